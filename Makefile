@@ -75,7 +75,7 @@ bench-cluster: setup ## Measure jobs and operator on a Kubernetes of its own (ne
 
 docs: setup ## Write again what is generated: reference pages, dashboards, the programs in the examples' manifests
 	$(BIN)/python -m backupsync.spec.reference
-	$(BIN)/python -m backupsync.cli.reference
+	$(BIN)/python -m backupsync_client.cli.reference
 	$(BIN)/python charts/readme.py
 	$(BIN)/python charts/api_page.py
 	$(BIN)/python charts/kubernetes_fields.py

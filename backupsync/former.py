@@ -8,13 +8,17 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from importlib.util import find_spec
+from types import CodeType, ModuleType
 from typing import Any, Final
 
+_OF_THE_CLIENT: Final = ("cli", "cluster", "local", "plotting", "simulate")
+"""Packages of `backupsync_client` that are found in `backupsync`, too."""
 _MOVED: Final = {
-    "backupsync.cli.log_output": "backupsync.cli.jobs",
+    "backupsync_client.cli.log_output": "backupsync_client.cli.jobs",
+    "backupsync_client.local.progress.figures": "backupsync_client.figures",
     "backupsync_aggregator.network.intake": "backupsync_aggregator.intake",
     "backupsync_aggregator.network.joining": "backupsync_aggregator.joining",
     "backupsync_aggregator.network.refusing": "backupsync_aggregator.refusing",
@@ -31,17 +35,11 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
     "backupsync.lifecycle.restarts": {
         "LOST_POD_SECONDS": "backupsync.lifecycle.starting:LOST_POD_SECONDS",
         "LOST_TIMEOUTS": "backupsync.lifecycle.starting:LOST_TIMEOUTS",
+        "acquit": "backupsync.lifecycle.forgiving:follow_up",
         "credit_commits": "backupsync.lifecycle.forgiving:credit_commits",
     },
     "backupsync.lifecycle.story": {"Found": "RankStory"},
     "backupsync.lifecycle.types": {"Condition": "JobCondition"},
-    "backupsync.local.forking": {"AT_START": "backupsync.local.beginnings:AT_START"},
-    "backupsync.local.signals": {"Interrupted": "SecondInterrupt"},
-    "backupsync.plotting.panels": {"Run": "DrawnReport"},
-    "backupsync.simulate.pace": {"Pace": "StepTimes"},
-    "backupsync.simulate.rules": {"Scene": "RuleScene"},
-    "backupsync.simulate.windows": {"Tally": "OpenWindow", "Window": "SimulatedWindow"},
-    "backupsync.simulate.world": {"Row": "JobRow"},
     "backupsync.stragglers.guards": {"Refusal": "GuardRefusal"},
     "backupsync.wire.schema": {"Run": "Neighbours"},
     "backupsync_aggregator.checkpoints.model_files": {
@@ -81,6 +79,30 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
         "schedule_problems": "backupsync_aggregator.tensors.schedule_checks:schedule_problems",
     },
     "backupsync_aggregator.tensors.stepping": {"Step": "SteppedPart"},
+    "backupsync_client.cli": {
+        "Exit": "backupsync.exits:Exit",
+        "begin_to_import_torch": "backupsync_client.local.forking:begin_to_import_torch",
+    },
+    "backupsync_client.cli.answers": {"print_reasons": "backupsync_client.cli.former:print_reasons"},
+    "backupsync_client.cli.jobs": {
+        "print_cluster_logs": "backupsync_client.cli.cluster_jobs:_print_logs",
+        "print_local_logs": "backupsync_client.cli.local_logs:print_logs",
+        "print_prefixed": "backupsync_client.cli.cluster_jobs:_print_prefixed",
+    },
+    "backupsync_client.cli.local_jobs": {
+        "log_file": "backupsync_client.cli.local_logs:_file",
+        "newest_logs": "backupsync_client.cli.local_logs:_newest",
+        "print_log": "backupsync_client.cli.local_logs:_print_one",
+        "print_logs": "backupsync_client.cli.local_logs:_print_all",
+    },
+    "backupsync_client.cli.target": {"Target": "backupsync_client.cli.former:Target"},
+    "backupsync_client.local.forking": {"AT_START": "backupsync_client.local.beginnings:AT_START"},
+    "backupsync_client.local.signals": {"Interrupted": "SecondInterrupt"},
+    "backupsync_client.plotting.panels": {"Run": "DrawnReport"},
+    "backupsync_client.simulate.pace": {"Pace": "StepTimes"},
+    "backupsync_client.simulate.rules": {"Scene": "RuleScene"},
+    "backupsync_client.simulate.windows": {"Tally": "OpenWindow", "Window": "SimulatedWindow"},
+    "backupsync_client.simulate.world": {"Row": "JobRow"},
     "backupsync_operator.api": {
         "Conflict": "Outdated",
         "Invalid": "Unacceptable",
@@ -92,6 +114,7 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
     "backupsync_operator.prometheus": {"Client": "PrometheusClient", "Source": "SampleSource"},
     "backupsync_operator.prometheus.asking": {"Source": "SampleSource"},
     "backupsync_operator.prometheus.client": {"Client": "PrometheusClient"},
+    "backupsync_operator.render": {"budget": "backupsync_operator.render.objects:budget"},
     "backupsync_operator.workers": {"Workers": "LookingTasks"},
     "backupsync_worker.connection.join": {"Joined": "JoinedConnection"},
     "backupsync_worker.connection.link": {"Link": "AttemptedLink"},
@@ -103,13 +126,17 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
 }
 
 
-class _FormerNames(MetaPathFinder, Loader):
+class _FormerNames(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return a module that has moved, or one whose names have changed; None for any other."""
-        if fullname in _MOVED:
-            return ModuleSpec(fullname, self)
+        if (today := _today(fullname)) != fullname:
+            found = find_spec(today)
+            if found is None:
+                return None
+            package = found.submodule_search_locations is not None
+            return ModuleSpec(fullname, _Alias(found), origin=found.origin, is_package=package)
         if fullname not in _RENAMED:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
@@ -117,14 +144,28 @@ class _FormerNames(MetaPathFinder, Loader):
             setattr(spec.loader, "exec_module", partial(_execute, spec.loader.exec_module))  # noqa: B010
         return spec
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        """Return what stands for a module that has moved."""
-        stand_in = ModuleType(spec.name)
-        stand_in.__dict__.update(vars(import_module(_MOVED[spec.name])), __name__=spec.name)
-        return stand_in
+
+class _Alias(Loader):
+    """Has a second name stand for the very same module."""
+
+    def __init__(self, today: ModuleSpec) -> None:
+        self._today = today
 
     def exec_module(self, module: ModuleType) -> None:
-        """Do nothing: it is whole."""
+        """Put today's module in its place: an import returns what it finds there."""
+        sys.modules[module.__name__] = import_module(self._today.name)
+
+    def get_code(self, _: str) -> CodeType | None:
+        """Return what `python -m` runs."""
+        assert isinstance(self._today.loader, InspectLoader)
+        return self._today.loader.get_code(self._today.name)
+
+
+def _today(module: str) -> str:
+    top, _, inside = module.partition(".")
+    if top == "backupsync" and inside.partition(".")[0] in _OF_THE_CLIENT:
+        module = f"backupsync_client.{inside}"
+    return _MOVED.get(module, module)
 
 
 def _execute(run: Any, module: ModuleType) -> None:

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.optim.sgd import sgd
 
 from backupsync.allocator import keep_freed_memory
-from backupsync.local.scheduling import keep_the_cpu_longer
+from backupsync_client.local.scheduling import keep_the_cpu_longer
 from backupsync_worker.tensors.device import HostCopier
 from backupsync_worker.tensors.gradient import norm_of
 

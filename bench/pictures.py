@@ -15,7 +15,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from saturation import BOUND
 
-from backupsync.plotting.sheet import COLOURS, dress, write
+from backupsync_client.plotting.sheet import COLOURS, dress, write
 
 Data = dict[str, Any]
 SIDES: Final = {"Auto": COLOURS[0], "Tcp": COLOURS[5], "DDP": COLOURS[1]}

@@ -14,7 +14,7 @@ import msgspec
 import rows
 from rows import Plan, Row
 
-from backupsync.local.events import Event
+from backupsync_client.local.events import Event
 
 DEMO: Final = Path(__file__).resolve().parents[1] / "examples" / "stragglers"
 sys.path.append(str(DEMO))

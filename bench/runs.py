@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import yaml
 
-from backupsync.local.beginnings import AT_START
-from backupsync.local.events import read_events
 from backupsync.trace import Iteration, Line, read_trace
+from backupsync_client.local.beginnings import AT_START
+from backupsync_client.local.events import read_events
 
 HERE: Final = Path(__file__).resolve().parent
 WARM_UP: Final = 2
@@ -63,7 +63,15 @@ class Run:
         job["spec"]["checkpoint"]["path"] = str(directory / "checkpoints")
         file = directory / "job.yaml"
         file.write_text(yaml.safe_dump(job))
-        self._command = [sys.executable, "-m", "backupsync.cli", "run", str(file), "--replace", "--quiet"]
+        self._command = [
+            sys.executable,
+            "-m",
+            "backupsync_client.cli",
+            "run",
+            str(file),
+            "--replace",
+            "--quiet",
+        ]
         self._command += ["--state-dir", str(directory / "state")]
         if profile is not None:
             self._command += ["--inject", str(profile)]

@@ -25,7 +25,7 @@ from raw_zmq import connected, gather
 from runs import tell
 from torch import Tensor
 
-from backupsync.local.scheduling import keep_the_cpu_longer
+from backupsync_client.local.scheduling import keep_the_cpu_longer
 from backupsync_worker.tensors.gradient import norm_of
 
 

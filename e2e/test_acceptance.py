@@ -53,7 +53,7 @@ def test_the_model_of_a_job_with_a_volume_is_fetched_and_loads(space: Space, tmp
 
     command = ["get-model", "digits", "--namespace", space.name, "--out", str(tmp_path), "--ema"]
     done = subprocess.run(
-        [sys.executable, "-m", "backupsync.cli", *command], capture_output=True, text=True, check=False
+        [sys.executable, "-m", "backupsync_client.cli", *command], capture_output=True, text=True, check=False
     )
 
     assert done.returncode == 0, done.stderr

@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator
 
-from backupsync.plotting.sheet import COLOURS, dress
+from backupsync_client.plotting.sheet import COLOURS, dress
 from backupsync_dashboards.client import AnsweredSeries
 from backupsync_dashboards.model import Panel
 from backupsync_dashboards.runner import QueryResult, TimeSpan

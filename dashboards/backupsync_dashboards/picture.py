@@ -15,7 +15,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from backupsync.plotting.sheet import write
+from backupsync_client.plotting.sheet import write
 from backupsync_dashboards.canvas import INK, Canvas
 from backupsync_dashboards.catalogue import DASHBOARDS
 from backupsync_dashboards.client import Prometheus, PrometheusError

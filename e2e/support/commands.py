@@ -109,4 +109,4 @@ class Commands:
             running.close()
 
     def _command(self, arguments: tuple[str, ...]) -> list[str]:
-        return [sys.executable, "-m", "backupsync.cli", *arguments, "--namespace", self.space.name]
+        return [sys.executable, "-m", "backupsync_client.cli", *arguments, "--namespace", self.space.name]

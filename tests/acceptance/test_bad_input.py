@@ -8,8 +8,8 @@ import yaml
 from engine_job import EngineJob, failed_with
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.trace import Gradient, Resumed
+from backupsync_client.cli.app import app
 
 TROUBLES = {
     "N below 1": ({"aggregation": {"workers": 0}}, "spec.aggregation.workers = 0"),

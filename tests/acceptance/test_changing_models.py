@@ -8,8 +8,8 @@ from engine_job import EngineJob
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.trace import Resumed
+from backupsync_client.cli.app import app
 
 THAWS, STOPS, END = 8, 14, 24
 

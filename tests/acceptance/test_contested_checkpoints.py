@@ -10,9 +10,9 @@ import pytest
 from engine_job import EngineJob
 
 from backupsync.exits import Exit
-from backupsync.local.events import read_events
 from backupsync.trace import Iteration, Resumed
 from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
+from backupsync_client.local.events import read_events
 
 FULL_FROM, FULL_UNTIL, CONTESTED_AT, END = 15, 25, 35, 45
 ROOM = 512 * 1024

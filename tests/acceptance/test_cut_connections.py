@@ -8,8 +8,8 @@ import pytest
 from engine_job import EngineJob
 from tcp_proxy import Proxy
 
-from backupsync.local.launches import Launches
 from backupsync.trace import Membership
+from backupsync_client.local.launches import Launches
 
 
 class Story(NamedTuple):

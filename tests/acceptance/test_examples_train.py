@@ -16,8 +16,8 @@ from engine_job import EngineJob
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.spec import parse_manifest_file
+from backupsync_client.cli.app import app
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ENDS = {"iterations", "examples", "epochs"}

@@ -1,7 +1,7 @@
 """With b = 0 a program that hangs would hold up every iteration for ever, and its heartbeats go on."""
 
-from backupsync.local.events import read_events
 from backupsync.trace import Membership
+from backupsync_client.local.events import read_events
 
 
 def test_a_hanging_worker_is_lost_replaced_and_the_job_ends(jobs):

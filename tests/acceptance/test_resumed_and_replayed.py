@@ -9,9 +9,9 @@ import pytest
 from engine_job import EngineJob
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
-from backupsync.local.home import JobDirectory
 from backupsync.trace import Membership, Resized, Resumed
+from backupsync_client.cli.app import app
+from backupsync_client.local.home import JobDirectory
 
 SCALE_AT, KILL_AT, END, EVERY = 12, 33, 50, 10
 

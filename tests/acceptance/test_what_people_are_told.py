@@ -2,8 +2,8 @@
 
 import pytest
 
-from backupsync.local.events import read_events
 from backupsync.trace import Evaluation, Iteration
+from backupsync_client.local.events import read_events
 
 
 @pytest.fixture(scope="module")

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from backupsync.kube import names
-from backupsync.local.events import Event
 from backupsync.trace import Gradient, Header, Iteration, Membership, TraceWriter
+from backupsync_client.local.events import Event
 
 STARTED = 1_000_000.0
 WELL, SLOW = 3.0, 6.0

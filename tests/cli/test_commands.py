@@ -9,12 +9,12 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.control import AggregatorStatus
 from backupsync.lifecycle.types import JobCondition, JobStatus
-from backupsync.local.events import append_event, event
-from backupsync.local.home import JobDirectory, RunFacts
 from backupsync.spec import parse_manifest
+from backupsync_client.cli.app import app
+from backupsync_client.local.events import append_event, event
+from backupsync_client.local.home import JobDirectory, RunFacts
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

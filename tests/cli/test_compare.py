@@ -3,7 +3,7 @@ import json
 from local_job import TINY
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
+from backupsync_client.cli.app import app
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.cli.entrypoints import look_at
+from backupsync_client.cli.entrypoints import look_at
 
 PROGRAM = """
 raise SystemExit("nobody runs this")

@@ -7,7 +7,7 @@ from local_job import TINY
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
+from backupsync_client.cli.app import app
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

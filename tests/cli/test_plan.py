@@ -8,9 +8,9 @@ from msgspec import structs
 from trace_lines import header
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.noise import NoiseSample
 from backupsync.trace import Gradient, Iteration, TraceWriter
+from backupsync_client.cli.app import app
 
 MANIFEST = {
     "apiVersion": "backupsync.dev/v1alpha1",

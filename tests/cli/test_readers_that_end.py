@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-COMMAND = [sys.executable, "-m", "backupsync.cli", "list", "--local", "--state-dir"]
+COMMAND = [sys.executable, "-m", "backupsync_client.cli", "list", "--local", "--state-dir"]
 
 
 @pytest.mark.parametrize("format_", ["text", "json"])

@@ -16,7 +16,7 @@ def python(text: str) -> subprocess.CompletedProcess:
 
 def test_no_command_pays_for_what_it_does_not_use():
     done = python(
-        "import sys; import backupsync.cli.app, backupsync.cluster; "
+        "import sys; import backupsync_client.cli.app, backupsync_client.cluster; "
         f"print(sorted(name for name in {HEAVY!r} if name in sys.modules))"
     )
     assert done.stdout.strip() == "[]", done.stderr
@@ -30,7 +30,7 @@ def test_the_extra_of_the_cluster_is_enough(command, tmp_path):
         "import sys; "
         f"[sys.modules.__setitem__(name, None) for name in {absent!r}]; "
         f"sys.argv = ['backupsync', {command!r}, '--kubeconfig', {str(tmp_path / 'none')!r}]; "
-        "from backupsync.cli import main; main()"
+        "from backupsync_client.cli import main; main()"
     )
     done = python(text)
     assert "which is not installed" not in done.stderr
@@ -42,7 +42,7 @@ def test_the_extra_of_the_cluster_is_enough(command, tmp_path):
 def test_without_the_client_the_remedy_is_named():
     done = python(
         "import sys; sys.modules['kubernetes'] = None; "
-        "sys.argv = ['backupsync', 'list', '--cluster']; from backupsync.cli import main; main()"
+        "sys.argv = ['backupsync', 'list', '--cluster']; from backupsync_client.cli import main; main()"
     )
     assert done.returncode == 2
     assert "pip install '.[cluster]'" in done.stderr

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from backupsync import cli
+from backupsync_client import cli
 
 
 @pytest.fixture
@@ -12,7 +12,7 @@ def without(monkeypatch):
     """Make a module, and everything of the command line, as if never imported."""
 
     def forget(module: str) -> None:
-        for name in [name for name in sys.modules if name.startswith("backupsync.cli.")]:
+        for name in [name for name in sys.modules if name.startswith("backupsync_client.cli.")]:
             monkeypatch.delitem(sys.modules, name)
         monkeypatch.setitem(sys.modules, module, None)
 
@@ -31,6 +31,6 @@ def test_a_missing_extra_is_named_with_its_remedy(without, capsys, module):
 
 
 def test_a_module_of_the_package_itself_that_is_missing_is_a_fault_and_shown_whole(without):
-    without("backupsync.cli.app")
+    without("backupsync_client.cli.app")
     with pytest.raises(ModuleNotFoundError):
         cli.main()

@@ -5,7 +5,7 @@ import json
 import pytest
 from fake_kubernetes import FakeKubernetes
 
-from backupsync.cluster import Client
+from backupsync_client.cluster import Client
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 from cluster_objects import JOB, JOBS, PODS, job_object, pod_object, pod_path
 from refusals import status
 
-from backupsync.cluster import (
+from backupsync_client.cluster import (
     Client,
     ClusterError,
     Conflict,
@@ -15,7 +15,7 @@ from backupsync.cluster import (
     TimedOut,
     Unreachable,
 )
-from backupsync.cluster.types import job_of
+from backupsync_client.cluster.types import job_of
 
 CLAIM = "/api/v1/namespaces/team/persistentvolumeclaims/digits-checkpoint"
 
@@ -58,7 +58,7 @@ def test_a_pod_without_kubeconfig_uses_its_service_account(fake, tmp_path, monke
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
     for name, text in (("token", "secret"), ("namespace", "team\n"), ("ca.crt", "x")):
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr("backupsync.cluster.login._SERVICE_ACCOUNT", tmp_path)
+    monkeypatch.setattr("backupsync_client.cluster.login._SERVICE_ACCOUNT", tmp_path)
     monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(tmp_path / "token"))
     monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(tmp_path / "ca.crt"))
     with Client() as client:

@@ -7,10 +7,10 @@ from cluster_objects import JOB, job_object, pod_object, pod_path
 from refusals import status
 from typer.testing import CliRunner
 
-from backupsync.cli import follow
-from backupsync.cli.app import app
-from backupsync.cli.follow import follow_job
-from backupsync.cluster import Unreachable, patience
+from backupsync_client.cli import follow
+from backupsync_client.cli.app import app
+from backupsync_client.cli.follow import follow_job
+from backupsync_client.cluster import Unreachable, patience
 
 MANIFEST = json.dumps(
     {key: value for key, value in job_object().items() if key != "metadata"}

@@ -6,12 +6,12 @@ import pytest
 from cluster_objects import JOB, job_object, pod_object, pod_path
 from refusals import status
 
-from backupsync.cluster import Client
-from backupsync.cluster.events import belongs
-from backupsync.cluster.explain import said_by_pods, said_by_status
-from backupsync.cluster.pods import state_of
-from backupsync.cluster.types import event_of, job_of
 from backupsync.lifecycle.types import ReplicaId
+from backupsync_client.cluster import Client
+from backupsync_client.cluster.events import belongs
+from backupsync_client.cluster.explain import said_by_pods, said_by_status
+from backupsync_client.cluster.pods import state_of
+from backupsync_client.cluster.types import event_of, job_of
 
 NOW = datetime(2026, 1, 2, 3, 5, tzinfo=UTC)
 EVENTS = "/api/v1/namespaces/team/events"

@@ -8,9 +8,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from backupsync.cluster import ClusterError
-from backupsync.cluster.model_transfer import AVERAGED, MODEL, SENDER, models_of, unpack
-from backupsync.cluster.tensor_file import extract_model, read_header
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
@@ -20,6 +17,9 @@ from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import state_dict
 from backupsync_aggregator.tensors.averaging import WeightedGradient
 from backupsync_aggregator.tensors.model_state import ModelState
+from backupsync_client.cluster import ClusterError
+from backupsync_client.cluster.model_transfer import AVERAGED, MODEL, SENDER, models_of, unpack
+from backupsync_client.cluster.tensor_file import extract_model, read_header
 
 SCHEMA = Schema(
     (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from backupsync.cluster import ClusterError, Conflict, Forbidden, NotFound, NotInstalled, Unreachable
-from backupsync.cluster.patience import AWAY_SECONDS, REFUSED_SECONDS, Patience
+from backupsync_client.cluster import ClusterError, Conflict, Forbidden, NotFound, NotInstalled, Unreachable
+from backupsync_client.cluster.patience import AWAY_SECONDS, REFUSED_SECONDS, Patience
 
 
 class Clock:

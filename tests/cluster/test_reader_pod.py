@@ -3,9 +3,9 @@
 import pytest
 from cluster_objects import job_object
 
-from backupsync.cluster import ClusterError
-from backupsync.cluster.reader_pod import parsed, reader_pod
 from backupsync.kube.checkpoints import place_of
+from backupsync_client.cluster import ClusterError
+from backupsync_client.cluster.reader_pod import parsed, reader_pod
 
 CLAIM = {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}}}
 

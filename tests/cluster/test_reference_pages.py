@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.cli import reference
+from backupsync_client.cli import reference
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -16,7 +16,7 @@ DOCS = ROOT / "docs"
 @pytest.mark.parametrize("name", sorted(reference.pages()))
 def test_a_page_is_as_it_would_be_made(name):
     committed = (DOCS / "reference" / name).read_text(encoding="utf-8")
-    assert committed == reference.pages()[name], "make it again: python -m backupsync.cli.reference"
+    assert committed == reference.pages()[name], "make it again: python -m backupsync_client.cli.reference"
 
 
 def test_the_pages_are_written_where_asked(tmp_path):

@@ -6,10 +6,10 @@ import sys
 import pytest
 from cluster_objects import JOB, job_object
 
-from backupsync.cluster import Invalid
-from backupsync.cluster.reader_pod import parsed, reader_pod
-from backupsync.cluster.runs import KEEPER, read_runs
 from backupsync.kube.checkpoints import place_of
+from backupsync_client.cluster import Invalid
+from backupsync_client.cluster.reader_pod import parsed, reader_pod
+from backupsync_client.cluster.runs import KEEPER, read_runs
 
 
 @pytest.fixture

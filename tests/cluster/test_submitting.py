@@ -6,9 +6,11 @@ import pytest
 from cluster_objects import JOB, JOBS, job_object
 from refusals import Refusal, status
 
-from backupsync.cluster import Conflict, Forbidden, Invalid
-from backupsync.cluster import program as program_module
-from backupsync.cluster.program import (
+from backupsync.errors import BackupSyncError
+from backupsync.spec import ManifestError, ProgramSpec
+from backupsync_client.cluster import Conflict, Forbidden, Invalid
+from backupsync_client.cluster import program as program_module
+from backupsync_client.cluster.program import (
     config_map,
     find_program,
     keys_of,
@@ -16,9 +18,7 @@ from backupsync.cluster.program import (
     read_files,
     with_program,
 )
-from backupsync.cluster.submission import read_submission
-from backupsync.errors import BackupSyncError
-from backupsync.spec import ManifestError, ProgramSpec
+from backupsync_client.cluster.submission import read_submission
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

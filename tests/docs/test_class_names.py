@@ -5,12 +5,12 @@ from collections import defaultdict
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-SOURCES = ("backupsync", "operator", "aggregator_image", "worker_image", "dashboards")
+SOURCES = ("backupsync", "client", "operator", "aggregator_image", "worker_image", "dashboards")
 TOLD = {
-    "backupsync/cluster/errors.py",
-    "backupsync/cluster/types.py",
+    "client/backupsync_client/cluster/errors.py",
+    "client/backupsync_client/cluster/types.py",
     "backupsync/errors.py",
-    "backupsync/local/events.py",
+    "client/backupsync_client/local/events.py",
     "backupsync/remarks/types.py",
     "backupsync/stragglers/types.py",
     "backupsync/trace/lines.py",

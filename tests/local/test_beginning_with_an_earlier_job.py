@@ -2,7 +2,7 @@
 
 from safetensors.torch import load_file
 
-from backupsync.local.home import JobDirectory
+from backupsync_client.local.home import JobDirectory
 
 SHORT = {"iterations": 3}
 STILL = {"iterations": 1, "optimizer": {"name": "SGD", "lr": 1e-30}}

@@ -2,7 +2,7 @@
 
 import os
 
-from backupsync.local import ownership
+from backupsync_client.local import ownership
 
 ENDLESS = {"iterations": 100_000}
 SHORT = {"iterations": 2}

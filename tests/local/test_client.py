@@ -10,7 +10,13 @@ import msgspec
 import pytest
 
 from backupsync.control import AggregatorStatus, Desired
-from backupsync.local.client import LARGEST_ANSWER, AggregatorClient, Poller, UnreachableError, read_port
+from backupsync_client.local.client import (
+    LARGEST_ANSWER,
+    AggregatorClient,
+    Poller,
+    UnreachableError,
+    read_port,
+)
 
 
 class Scripted:

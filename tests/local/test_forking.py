@@ -3,11 +3,11 @@
 import subprocess
 import sys
 
-from backupsync.local.beginnings import AT_START
+from backupsync_client.local.beginnings import AT_START
 
 _PROGRAM = """
 import os
-from backupsync.local.forking import start_process
+from backupsync_client.local.forking import start_process
 
 before = dict(os.environ)
 process = start_process(os.system, ("env",), "env")
@@ -18,7 +18,7 @@ assert dict(os.environ) == before
 
 _TALKATIVE = """
 import sys
-from backupsync.local.child import _write_to
+from backupsync_client.local.child import _write_to
 
 _write_to("/dev/full")
 print("lost", flush=True)

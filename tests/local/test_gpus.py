@@ -6,8 +6,8 @@ import pytest
 import torch
 from engine_job import make_job
 
-from backupsync.local import gpus
-from backupsync.local.gpus import Gpus
+from backupsync_client.local import gpus
+from backupsync_client.local.gpus import Gpus
 
 SAYS = """
 import os
@@ -104,7 +104,7 @@ def said(job) -> list[str]:
 
 def test_each_workers_process_begins_with_a_gpu_of_its_own(job, monkeypatch):
     pretended = Gpus("CUDA_VISIBLE_DEVICES", ("7", "9"))
-    monkeypatch.setattr("backupsync.local.launches.gpus_for", lambda device: pretended)
+    monkeypatch.setattr("backupsync_client.local.launches.gpus_for", lambda device: pretended)
     assert job.run() == 0, job.explain()
     assert [line.split()[1] for line in said(job)] == ["7,9", "9,7"]
 

@@ -4,7 +4,7 @@ import json
 
 from backupsync.exits import ExitKind
 from backupsync.lifecycle.types import Replica, ReplicaId
-from backupsync.local.last_words import Sayings, last_words
+from backupsync_client.local.last_words import Sayings, last_words
 
 TRACE = 'Traceback (most recent call last):\n  File "p.py", line 1, in f\nValueError: x'
 

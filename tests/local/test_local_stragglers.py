@@ -8,13 +8,13 @@ import yaml
 from engine_job import EngineJob, make_job
 
 from backupsync.lifecycle import stragglers
-from backupsync.local.events import read_events
-from backupsync.local.progress.reasons import told_by
-from backupsync.local.replay import _job_of
-from backupsync.local.samples import series_in
 from backupsync.report.history import History
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Gradient, Header
+from backupsync_client.local.events import read_events
+from backupsync_client.local.progress.reasons import told_by
+from backupsync_client.local.replay import _job_of
+from backupsync_client.local.samples import series_in
 
 RULE = {
     "mode": "Enforce",

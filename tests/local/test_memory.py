@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-_FORKED = "import backupsync.local.preload"
+_FORKED = "import backupsync_client.local.preload"
 _CONTAINER = "from backupsync import process; process.begin()"
 
 _PROGRAM = """

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from backupsync.errors import BackupSyncError
-from backupsync.local.home import JobDirectory
-from backupsync.local.observer import Silent
-from backupsync.local.outputs import Following, Outputs
+from backupsync_client.local.home import JobDirectory
+from backupsync_client.local.observer import Silent
+from backupsync_client.local.outputs import Following, Outputs
 
 DATA = Path(__file__).parents[1] / "versions" / "data"
 

@@ -8,15 +8,15 @@ from rich.console import Console
 
 from backupsync.control import AggregatorStatus, MemberStatus
 from backupsync.lifecycle.types import JobStatus
-from backupsync.local.events import Event
-from backupsync.local.observer import Snapshot
-from backupsync.local.progress.figures import clock, seconds, slowness
-from backupsync.local.progress.plain import PlainProgress, progress_line
-from backupsync.local.progress.reasons import reasons_of
-from backupsync.local.progress.summary import Ending, render_summary
-from backupsync.local.progress.view import render, render_status
 from backupsync.remarks import Remark
 from backupsync.spec import parse_manifest
+from backupsync_client.figures import clock, seconds, slowness
+from backupsync_client.local.events import Event
+from backupsync_client.local.observer import Snapshot
+from backupsync_client.local.progress.plain import PlainProgress, progress_line
+from backupsync_client.local.progress.reasons import reasons_of
+from backupsync_client.local.progress.summary import Ending, render_summary
+from backupsync_client.local.progress.view import render, render_status
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from window_page import BUSY, page
 
-from backupsync.local.samples import SampleReader
 from backupsync.spec import StragglerSpec
+from backupsync_client.local.samples import SampleReader
 
 RULE = StragglerSpec.model_validate({"window": {"seconds": 1}, "staleSeconds": 1})
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from backupsync.local.scheduling import SLICE, keep_the_cpu_longer
+from backupsync_client.local.scheduling import SLICE, keep_the_cpu_longer
 
 _SCHED_GETATTR = {"x86_64": 315, "aarch64": 275}
 

@@ -6,10 +6,10 @@ import pytest
 
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
-from backupsync.local import ownership
-from backupsync.local.files import tail, write_atomically
-from backupsync.local.home import JobDirectory, RunFacts, state_root
-from backupsync.local.memory import oom_kills
+from backupsync_client.local import ownership
+from backupsync_client.local.files import tail, write_atomically
+from backupsync_client.local.home import JobDirectory, RunFacts, state_root
+from backupsync_client.local.memory import oom_kills
 
 
 def test_the_state_directory_is_where_the_environment_says():

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from engine_job import make_job
 
-from backupsync.local.home import JobDirectory
+from backupsync_client.local.home import JobDirectory
 
 LONG = {"iterations": 100_000}
 SLOW = {"args": {"step_seconds": 0.02}}

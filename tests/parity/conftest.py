@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from engine_job import EngineJob, make_job
 
-from backupsync.local.forking import PRELOADED
+from backupsync_client.local.forking import PRELOADED
 
 PUBLIC = ["torchvision", "timm", "peft", "transformers.models.gpt2.modeling_gpt2"]
 

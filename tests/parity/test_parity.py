@@ -17,8 +17,8 @@ from engine_job import EngineJob
 from parity_zoo import Zoo
 from safetensors.torch import load_file
 
-from backupsync.local.forking import start_process
 from backupsync.trace import Gradient
+from backupsync_client.local.forking import start_process
 
 pytestmark = pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed")
 

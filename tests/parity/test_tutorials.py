@@ -10,8 +10,8 @@ import torch
 from engine_job import EngineJob
 from safetensors.torch import load_file
 
-from backupsync.local.forking import start_process
 from backupsync.trace import Gradient
+from backupsync_client.local.forking import start_process
 
 QUICK = os.environ.get("PARITY") != "all"
 ADAM = {"name": "Adam", "lr": 0.003, "fused": True}

@@ -3,9 +3,6 @@
 import msgspec
 import pytest
 
-from backupsync.cli.plot import named_apart
-from backupsync.plotting import PlotError, plot
-from backupsync.plotting.sheet import COLOURS, draw
 from backupsync.report import (
     Arrival,
     CurvePoint,
@@ -15,6 +12,9 @@ from backupsync.report import (
     Report,
     WorkerReport,
 )
+from backupsync_client.cli.plot import named_apart
+from backupsync_client.plotting import PlotError, plot
+from backupsync_client.plotting.sheet import COLOURS, draw
 
 
 def report(name: str = "digits", mode: str = "BackupSync", workers: int = 6, evaluations: int = 5) -> Report:

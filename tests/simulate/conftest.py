@@ -3,8 +3,8 @@
 import pytest
 
 from backupsync.inject import Profile
-from backupsync.simulate.pace import StepTimes
-from backupsync.simulate.world import JobRow, Shape, World
+from backupsync_client.simulate.pace import StepTimes
+from backupsync_client.simulate.world import JobRow, Shape, World
 
 
 @pytest.fixture

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from backupsync.simulate import FIRST_SEED, SCENARIOS, Setting, Shape, assessing, ours, simulate
-from backupsync.simulate.pace import Who
-from backupsync.simulate.rules import RuleScene
-from backupsync.simulate.windows import SimulatedWindow
 from backupsync.spec import StragglerSpec
 from backupsync.stragglers import Assessment, Remedy, StragglerHistory, Verdict
+from backupsync_client.simulate import FIRST_SEED, SCENARIOS, Setting, Shape, assessing, ours, simulate
+from backupsync_client.simulate.pace import Who
+from backupsync_client.simulate.rules import RuleScene
+from backupsync_client.simulate.windows import SimulatedWindow
 
 SHAPE = Shape()
 

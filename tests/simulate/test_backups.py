@@ -5,11 +5,11 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
 from backupsync.inject import Profile
-from backupsync.simulate import Setting, Shape
-from backupsync.simulate.backups import choices, gain
-from backupsync.simulate.sources import usual_iterations
+from backupsync_client.cli.app import app
+from backupsync_client.simulate import Setting, Shape
+from backupsync_client.simulate.backups import choices, gain
+from backupsync_client.simulate.sources import usual_iterations
 
 GUMBEL = {"kind": "Gumbel", "loc": 0.954, "scale": 0.1115}
 

@@ -5,7 +5,7 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from backupsync.cli.app import app
+from backupsync_client.cli.app import app
 
 FEW = ("--jobs", "1", "--hours", "1")
 

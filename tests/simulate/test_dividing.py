@@ -2,8 +2,8 @@
 
 import pytest
 
-from backupsync.simulate.dividing import Shown, advise
 from backupsync.spec import TrainingSpec
+from backupsync_client.simulate.dividing import Shown, advise
 
 
 def training(name="SGD"):

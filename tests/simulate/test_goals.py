@@ -2,9 +2,9 @@
 
 import pytest
 
-from backupsync.simulate import FIRST_SEED, PEERS, TUNING_SEEDS, Shape, compare, ours
-from backupsync.simulate.sources import of_scenarios
 from backupsync.spec import StragglerSpec
+from backupsync_client.simulate import FIRST_SEED, PEERS, TUNING_SEEDS, Shape, compare, ours
+from backupsync_client.simulate.sources import of_scenarios
 
 SPEC = StragglerSpec()
 JOBS = 2

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from backupsync.inject import Injector, Profile
-from backupsync.simulate.pace import BLOCK, StepTimes, Who
+from backupsync_client.simulate.pace import BLOCK, StepTimes, Who
 
 JITTER = {"kind": "Normal", "deviation": 0.1}
 CREW = [Who()] * 4

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import yaml
 
-from backupsync.simulate import NEVER, ORACLE, PEERS, SCENARIOS
 from backupsync.spec import StragglerSpec
+from backupsync_client.simulate import NEVER, ORACLE, PEERS, SCENARIOS
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/simulate-stragglers.md").read_text(encoding="utf-8")
 SCENARIO_NAMES = [scenario.name for scenario in SCENARIOS]

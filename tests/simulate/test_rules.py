@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from backupsync.simulate.pace import Who
-from backupsync.simulate.rules import NEVER, ORACLE, PEERS, RuleScene, patient
-from backupsync.simulate.windows import SimulatedWindow
+from backupsync_client.simulate.pace import Who
+from backupsync_client.simulate.rules import NEVER, ORACLE, PEERS, RuleScene, patient
+from backupsync_client.simulate.windows import SimulatedWindow
 
 
 def window(busy, accepted=None, whole=None, number=1):

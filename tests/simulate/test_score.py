@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from backupsync.simulate.compare import ALL, compare
-from backupsync.simulate.rules import NEVER, ORACLE
-from backupsync.simulate.score import Found, Ledger, Score, total
-from backupsync.simulate.sources import of_scenarios
-from backupsync.simulate.world import Shape
+from backupsync_client.simulate.compare import ALL, compare
+from backupsync_client.simulate.rules import NEVER, ORACLE
+from backupsync_client.simulate.score import Found, Ledger, Score, total
+from backupsync_client.simulate.sources import of_scenarios
+from backupsync_client.simulate.world import Shape
 
 WELL, SLOW = np.array([1.0, 1.0, 1.1]), np.array([1.0, 2.0, 1.1])
 

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from backupsync.errors import BackupSyncError
-from backupsync.simulate import SCENARIOS, Shape, compare, ours
-from backupsync.simulate.pace import StepTimes, Who
-from backupsync.simulate.score import REAL
-from backupsync.simulate.sources import of_profile, of_scenarios, of_trace
 from backupsync.spec import StragglerSpec
 from backupsync.trace import Gradient, Header, TraceWriter
+from backupsync_client.simulate import SCENARIOS, Shape, compare, ours
+from backupsync_client.simulate.pace import StepTimes, Who
+from backupsync_client.simulate.score import REAL
+from backupsync_client.simulate.sources import of_profile, of_scenarios, of_trace
 
 SHAPE = Shape()
 

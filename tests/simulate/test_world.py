@@ -6,8 +6,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from backupsync.inject import Profile
-from backupsync.simulate.pace import BLOCK, StepTimes, Who
-from backupsync.simulate.world import JobRow, Shape, World
+from backupsync_client.simulate.pace import BLOCK, StepTimes, Who
+from backupsync_client.simulate.world import JobRow, Shape, World
 
 
 def slow(rank, factor, **binding):

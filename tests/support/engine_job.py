@@ -21,18 +21,18 @@ from backupsync.errors import BackupSyncError
 from backupsync.inject import load_profile
 from backupsync.launch import AggregatorLaunch, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId
-from backupsync.local.child import run_role
-from backupsync.local.client import AggregatorClient, UnreachableError, read_port
-from backupsync.local.engine import Engine
-from backupsync.local.events import read_events
-from backupsync.local.forking import start_process
-from backupsync.local.launches import Launches
-from backupsync.local.observer import Silent
-from backupsync.local.outputs import Outputs
-from backupsync.local.preflight import torch_problems_in_fork
-from backupsync.local.run import RunOptions, examine, prepare, start
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient, Iteration, Line, Membership
+from backupsync_client.local.child import run_role
+from backupsync_client.local.client import AggregatorClient, UnreachableError, read_port
+from backupsync_client.local.engine import Engine
+from backupsync_client.local.events import read_events
+from backupsync_client.local.forking import start_process
+from backupsync_client.local.launches import Launches
+from backupsync_client.local.observer import Silent
+from backupsync_client.local.outputs import Outputs
+from backupsync_client.local.preflight import torch_problems_in_fork
+from backupsync_client.local.run import RunOptions, examine, prepare, start
 
 PROGRAMS = Path(__file__).parents[1] / "acceptance" / "programs"
 

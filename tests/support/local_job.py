@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 from backupsync.lifecycle.types import JobStatus
-from backupsync.local.home import JobDirectory
 from backupsync.trace import Line, read_trace
+from backupsync_client.local.home import JobDirectory
 
 PATIENCE_SECONDS = 60.0
 TINY = '''
@@ -98,7 +98,15 @@ class LocalJob:
 
     def command(self, *arguments: str) -> list[str]:
         """Return what a user types; like the command `backupsync`, it looks for no module beside the job."""
-        return [sys.executable, "-P", "-m", "backupsync.cli", *arguments, "--state-dir", str(self.state)]
+        return [
+            sys.executable,
+            "-P",
+            "-m",
+            "backupsync_client.cli",
+            *arguments,
+            "--state-dir",
+            str(self.state),
+        ]
 
     def start(self, *options: str, shell: str = "exec RUN", **environment: str) -> "LocalJob":
         """Start `backupsync run` in the background; `shell` is what a user types, with RUN in its place."""

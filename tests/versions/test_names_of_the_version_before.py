@@ -1,26 +1,13 @@
 """Every module, class, function and constant of 04bab85 is still imported under its name."""
 
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 OFFERED = [line.split() for line in (Path(__file__).parent / "data" / "names-1.txt").read_text().splitlines()]
-INNER = {
-    "backupsync.cli": {"Exit", "begin_to_import_torch"},
-    "backupsync.cli.answers": {"print_reasons"},
-    "backupsync.cli.cluster_jobs": {"metrics_targets"},
-    "backupsync.cli.local_jobs": {
-        "delete", "directories", "edit", "log_file", "metrics_targets", "newest_logs", "print_log",
-        "print_logs",
-    },
-    "backupsync.cli.log_output": {"print_local_logs", "print_cluster_logs", "print_prefixed"},
-    "backupsync.cli.target": {"Target"},
-    "backupsync.lifecycle.restarts": {"acquit"},
-    "backupsync_operator.render": {"budget"},
-    "backupsync_operator.render.objects": {"budget"},
-}  # fmt: skip
-"""What commands, planner and operator called within themselves, and have no counterpart to."""
 
 
 @pytest.mark.parametrize("package", sorted({module.partition(".")[0] for module, *_ in OFFERED}))
@@ -29,7 +16,7 @@ def test_each_is_found(package):
         if module.partition(".")[0] == package:
             found = import_module(module)
             missing = {name for name in names if not hasattr(found, name)}
-            assert missing == INNER.get(module, set()), module
+            assert not missing, module
 
 
 def test_a_class_that_is_called_otherwise_today_is_the_same_class():
@@ -40,3 +27,18 @@ def test_a_class_that_is_called_otherwise_today_is_the_same_class():
     assert Intake is import_module("backupsync_aggregator.intake").Intake
     with pytest.raises(ImportError, match="Nothing"):
         from backupsync_operator.metrics import Nothing  # noqa: F401
+
+
+def test_a_module_of_the_client_is_one_module_under_both_names():
+    import backupsync.cluster.errors
+    from backupsync import simulate
+
+    assert backupsync.cluster.errors is import_module("backupsync_client.cluster.errors")
+    assert simulate.__spec__.name == "backupsync_client.simulate"
+    with pytest.raises(ModuleNotFoundError, match=r"backupsync\.local\.nothing"):
+        import_module("backupsync.local.nothing")
+
+
+def test_the_command_line_runs_as_the_module_that_it_was():
+    command = [sys.executable, "-m", "backupsync.cli", "--help"]
+    assert "submit" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

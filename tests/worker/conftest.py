@@ -20,9 +20,9 @@ from scripted_aggregator import DEADLINE, ScriptedAggregator
 from torch import nn
 
 from backupsync.launch import WorkerLaunch, to_environment
-from backupsync.local.child import run_role
-from backupsync.local.forking import start_process
 from backupsync.spec import parse_manifest
+from backupsync_client.local.child import run_role
+from backupsync_client.local.forking import start_process
 from backupsync_worker import session as session_module
 from backupsync_worker.session import Session
 from backupsync_worker.signals import StopRequest

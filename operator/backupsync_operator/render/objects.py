@@ -81,11 +81,16 @@ def budgets(context: JobContext) -> list[dict[str, Any]]:
     At least N workers stay, so b may be drained at a time; with b = 0 there is none. An aggregator whose
     checkpoints end with its pod has one while it trains: a drain says so, instead of ending the job.
     """
-    aggregation = context.job.spec.aggregation
-    made = [_budget(context, "worker", aggregation.workers)] if aggregation.backup_workers else []
+    made = [of_workers] if (of_workers := budget(context)) else []
     if context.status.phase == "Running" and not context.place.durable:
         made.append(_budget(context, "aggregator", 1))
     return made
+
+
+def budget(context: JobContext) -> dict[str, Any] | None:
+    """The PodDisruptionBudget of the workers; None with b = 0."""
+    aggregation = context.job.spec.aggregation
+    return _budget(context, "worker", aggregation.workers) if aggregation.backup_workers else None
 
 
 def _budget(context: JobContext, role: Role, stay: int) -> dict[str, Any]:

@@ -102,7 +102,7 @@ def bytes_of(tensor: Tensor) -> Bytes:
 def _copy(target: int, source: int, size: int) -> None:
     """Copy bytes between two addresses, by the C library: unlike torch, it can pass by the cache.
 
-    (See backupsync.local.forking.) Where the target begins less than a kilobyte after the source, counted
+    (See the client's forking.py.) Where the target begins less than a kilobyte after the source, counted
     within a page, that takes five times as long, for the CPU takes what it is to read for what it has just
     written. There it goes by pieces, which are small enough to go through the cache.
     """

@@ -1,5 +1,0 @@
-"""`python -m backupsync.cli`."""
-
-from backupsync.cli import main
-
-main()

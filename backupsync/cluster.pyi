@@ -1,0 +1,2 @@
+# For type checkers and editors: at run time `backupsync.former` leads there.
+from backupsync_client.cluster import *  # noqa: F403

@@ -1,0 +1,5 @@
+"""`python -m backupsync_client.cli`."""
+
+from backupsync_client.cli import main
+
+main()

@@ -1,0 +1,143 @@
+"""The jobs on a cluster, as the commands see them."""
+
+from typing import TYPE_CHECKING, Any, Final
+
+import typer
+from msgspec import Struct
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from backupsync_client.cli.answers import print_line
+from backupsync_client.cli.cluster_view import event_line, render_job, render_jobs
+from backupsync_client.cli.follow import ENDED, follow_job
+from backupsync_client.cli.jobs import CommandResult, LogChoice, deleted, reasons, targets
+from backupsync_client.cli.options import Output
+from backupsync_client.cluster import ClusterError, Job, LogLine
+
+if TYPE_CHECKING:
+    from backupsync_client.cluster import Client
+
+_COLOURS: Final = ("cyan", "magenta", "blue", "yellow", "green", "red")
+
+
+class Cluster(Struct, frozen=True):
+    """A cluster, by kubeconfig."""
+
+    context: str | None = None
+    kubeconfig: str | None = None
+    namespace: str | None = None
+
+    def client(self) -> "Client":
+        """Return the client. Raises BackupSyncError where there is no way to the cluster."""
+        from backupsync_client.cluster import Client  # noqa: PLC0415
+
+        return Client(context=self.context, kubeconfig=self.kubeconfig, namespace=self.namespace)
+
+    @property
+    def said(self) -> str:
+        """The options that say it again."""
+        pairs = {"--context": self.context, "--kubeconfig": self.kubeconfig, "-n": self.namespace}
+        given = [f"{option} {value}" for option, value in pairs.items() if value is not None]
+        return " ".join(given) or "--cluster"
+
+    def list(self, *, all_namespaces: bool) -> CommandResult:
+        """Ask for the jobs of a namespace, or of all."""
+        with self.client() as client:
+            jobs = client.list(all_namespaces=all_namespaces)
+        if not jobs:
+            where = "any namespace" if all_namespaces else f"namespace {client.namespace}"
+            return CommandResult(text=[], data=jobs, note=f"no jobs in {where}")
+        return CommandResult(text=render_jobs(list(jobs), namespaces=all_namespaces), data=jobs)
+
+    def status(self, job: str, *, follow: bool) -> CommandResult:
+        """Ask how a job stands, or watch it to its end; a bad end is the command's own."""
+        with self.client() as client:
+            found = follow_job(client, job) if follow else client.get(job)
+            missing = client.unattended(found)
+        parts: list[RenderableType] = [render_job(found)]
+        parts += [Text(missing, style="yellow")] if missing else []
+        failed = follow and found.state != "Succeeded"
+        return CommandResult(text=Group(*parts), data=found, code=ENDED if failed else 0)
+
+    def events(self, job: str) -> CommandResult:
+        """Ask for the events of a job, its pods and its claim."""
+        with self.client() as client:
+            found = client.events(job)
+        return CommandResult(text=[event_line(event) for event in found], data=found)
+
+    def explain(self, job: str) -> CommandResult:
+        """Ask everyone concerned."""
+        with self.client() as client:
+            return reasons(job, [*client.explain(job)])
+
+    def print_logs(self, job: str, choice: LogChoice, output: Output) -> None:
+        """Print the logs of pods."""
+        with self.client() as client:
+            _print_logs(client, job, choice, output)
+
+    def metrics(self, job: str) -> CommandResult:
+        """Say where the running pods serve them, within the cluster."""
+        with self.client() as client:
+            return targets(metrics_targets(client, job))
+
+    def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
+        """Write it into the job's manifest."""
+        with self.client() as client:
+            changed = client.scale(job, workers=workers, backup_workers=backup_workers)
+        size = changed.aggregation
+        return _changed(changed, f"N = {size.workers}, b = {size.backup_workers}")
+
+    def suspend(self, job: str, *, wanted: bool) -> CommandResult:
+        """Write it into the job's manifest."""
+        with self.client() as client:
+            changed = client.suspend(job) if wanted else client.resume(job)
+        go_on = f"suspending; go on with `backupsync resume {job} {self.said}`"
+        return _changed(changed, go_on if wanted else "resuming")
+
+    def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
+        """Delete the object; Kubernetes deletes what belongs to it."""
+        with self.client() as client:
+            claim = client.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout)
+        return deleted(job, f"PersistentVolumeClaim {claim}" if claim else "")
+
+
+def _changed(job: Job, what: str) -> CommandResult:
+    if job.finished:
+        what = f"has ended ({job.state}), so nothing comes of it"
+    return CommandResult(text=[f"job {job.name}: {what}"], data=job)
+
+
+def metrics_targets(client: "Client", name: str) -> list[dict[str, Any]]:
+    """Return where /metrics of the running pods are served within the cluster, as file_sd targets."""
+    found = [
+        {"targets": [f"{endpoint.address}:{endpoint.port}"], "labels": endpoint.labels}
+        for endpoint in client.endpoints(name)
+    ]
+    if not found:
+        raise ClusterError(f"job {name}: no pod of it runs, so nothing serves its metrics")
+    return found
+
+
+def _print_logs(client: "Client", job: str, choice: LogChoice, output: Output) -> None:
+    lines = client.logs(
+        job,
+        rank=choice.rank,
+        role=choice.role,
+        attempt=choice.attempt,
+        previous=choice.previous,
+        follow=choice.follow,
+    )
+    for line in lines:
+        if output is Output.JSON:
+            print_line(line)
+        elif choice.everyone:
+            _print_prefixed(job, line)
+        else:
+            typer.echo(line.text)
+
+
+def _print_prefixed(job: str, line: LogLine) -> None:
+    """Print a line with whose it is, in a colour of its own where there is a terminal."""
+    whose = line.pod.removeprefix(f"{job}-")
+    colour = "white" if line.role == "aggregator" else _COLOURS[line.rank % len(_COLOURS)]
+    typer.echo(typer.style(f"{whose:<14} | ", fg=colour) + line.text)

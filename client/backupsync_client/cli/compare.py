@@ -1,0 +1,101 @@
+"""`backupsync compare`: local runs side by side, as after a sweep."""
+
+import sys
+from contextlib import suppress
+from typing import Annotated, Any
+
+import typer
+from msgspec import structs
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from backupsync.lifecycle.types import JobStatus
+from backupsync.report import from_trace, read_report
+from backupsync.report.comparison import Compared, Result, best, compare
+from backupsync.trace import TraceError, read_trace
+from backupsync_client.cli.answers import give
+from backupsync_client.cli.jobs import CommandResult
+from backupsync_client.cli.local_jobs import Local
+from backupsync_client.cli.options import Output, OutputOption, StateDir
+from backupsync_client.figures import clock, number
+from backupsync_client.local.home import JobDirectory, state_root
+
+
+def compare_jobs(
+    jobs: Annotated[
+        list[str], typer.Argument(metavar="JOB...", help="Names of local jobs, running ones too.")
+    ],
+    output: OutputOption = Output.TEXT,
+    state_dir: StateDir = None,
+) -> None:
+    """Show runs side by side: the fields in which their manifests differ, and what came of it."""
+    here = Local(state_root(state_dir))
+    runs = compare([_run(here.job(name)) for name in dict.fromkeys(jobs)])
+    table = _table(runs)
+    give(CommandResult(text=table if sys.stdout.isatty() else _whole(table), data=runs), output)
+
+
+def _whole(table: Table) -> list[str]:
+    """Return the lines of a table that no terminal cuts off."""
+    console = Console(width=1000, color_system=None)
+    with console.capture() as captured:
+        console.print(table)
+    return [line.rstrip() for line in captured.get().splitlines()]
+
+
+def _run(directory: JobDirectory) -> tuple[dict[str, Any], Result]:
+    manifest = directory.read_job().model_dump(mode="json", by_alias=True)
+    return manifest, _result(directory)
+
+
+def _result(directory: JobDirectory) -> Result:
+    seen = _as_last_seen(directory.read_status())
+    with suppress(TraceError):  # one that has not begun has no header, either
+        if directory.report_file.exists() and directory.lock.holder() is None:
+            told = Result.of_report(read_report(directory.report_file))
+        elif directory.trace_file.exists():
+            told = Result.of_report(from_trace(read_trace(directory.trace_file)))
+        else:
+            return seen
+        # A job may fail though its aggregator was only stopped.
+        return structs.replace(told, outcome=seen.outcome)
+    return seen
+
+
+def _as_last_seen(status: JobStatus) -> Result:
+    """Return what the status says of a run: all there is where it keeps no trace."""
+    seen = status.progress
+    loss = {} if seen is None or seen.loss is None else {"loss": seen.loss}
+    return Result(
+        outcome=None if status.active else status.phase,
+        iterations=seen.iteration if seen else 0,
+        wall_seconds=status.active_seconds,
+        metrics={**loss, **seen.metrics, **seen.evaluation} if seen else {},
+    )
+
+
+def _table(runs: list[Compared]) -> Table:
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
+    settings = list(runs[0].settings)
+    for heading in ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics):
+        right = heading in metrics or heading in ("ITERATIONS", "WALL")
+        table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
+    highest = {name: best(runs, name) for name in metrics}
+    for run in runs:
+        table.add_row(
+            run.job,
+            *(Text("–" if run.settings[name] is None else str(run.settings[name])) for name in settings),
+            run.outcome or "running",
+            f"{run.iterations:,}",
+            clock(run.wall_seconds),
+            *(_metric(run.metrics.get(name), highest[name]) for name in metrics),
+        )
+    return table
+
+
+def _metric(value: float | None, highest: float | None) -> Text:
+    if value is None:
+        return Text("–")
+    return Text(number(value), style="bold green" if value == highest else "")

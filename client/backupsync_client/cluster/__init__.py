@@ -1,0 +1,55 @@
+"""A BackupSyncJob on a cluster, from Python: `from backupsync.cluster import Client`."""
+
+from backupsync_client.cluster.client import Client
+from backupsync_client.cluster.errors import (
+    ClusterError,
+    Conflict,
+    Ended,
+    Forbidden,
+    Invalid,
+    NotFound,
+    NotInstalled,
+    TimedOut,
+    Unreachable,
+)
+from backupsync_client.cluster.types import (
+    Aggregation,
+    Aggregator,
+    Condition,
+    Decision,
+    Event,
+    Job,
+    JobState,
+    LogLine,
+    Member,
+    Progress,
+    Run,
+    Workers,
+)
+from backupsync_client.cluster.waiting import Until
+
+__all__ = [
+    "Aggregation",
+    "Aggregator",
+    "Client",
+    "ClusterError",
+    "Condition",
+    "Conflict",
+    "Decision",
+    "Ended",
+    "Event",
+    "Forbidden",
+    "Invalid",
+    "Job",
+    "JobState",
+    "LogLine",
+    "Member",
+    "NotFound",
+    "NotInstalled",
+    "Progress",
+    "Run",
+    "TimedOut",
+    "Unreachable",
+    "Until",
+    "Workers",
+]

@@ -1,0 +1,52 @@
+"""Fetching a job's model: from the aggregator's pod while it runs, else from its volume, by another pod."""
+
+import tempfile
+from pathlib import Path
+
+from backupsync.kube.checkpoints import place_of
+from backupsync_client.cluster.connection import Connection, Object
+from backupsync_client.cluster.exec import CommandOutput
+from backupsync_client.cluster.model_transfer import SENDER, models_of, unpack
+from backupsync_client.cluster.reader_pod import parsed
+from backupsync_client.cluster.types import job_of
+from backupsync_client.cluster.volume_access import left_behind, pod_with, reader
+
+
+def fetch_model(
+    connection: Connection, job: Object, out: Path, averaged: bool, image: str | None
+) -> list[Path]:
+    """Fetch the model into `out`; see `Client.get_model`."""
+    told = job_of(job)
+    place = place_of(parsed(job), told.uid)
+    command = [
+        "python3",
+        "-c",
+        SENDER,
+        place.directory,
+        "finished" if told.state == "Succeeded" else "newest",
+    ]
+    with pod_with(connection, job, place, image) as (pod, container):
+        return _fetch(connection, (told.namespace, pod, container), command, out, averaged)
+
+
+def fetch_retained(
+    connection: Connection, name: str, out: Path, averaged: bool, image: str | None
+) -> list[Path]:
+    """Fetch the newest model on the claim that a deleted job left."""
+    gone, place, image = left_behind(connection, name, image)
+    command = ["python3", "-c", SENDER, place.directory, "retained"]
+    with reader(connection, gone, place, image) as (pod, container):
+        return _fetch(connection, (connection.namespace, pod, container), command, out, averaged)
+
+
+def _fetch(
+    connection: Connection, where: tuple[str, str, str], command: list[str], out: Path, averaged: bool
+) -> list[Path]:
+    out.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=out) as folder:
+        output = CommandOutput(connection, *where, command)
+        try:
+            unpack(output, Path(folder))
+        finally:
+            output.close()
+        return models_of(Path(folder), out, averaged)

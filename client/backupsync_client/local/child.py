@@ -1,0 +1,98 @@
+"""What a process of the local engine does before its role begins: its log, its session, its death.
+
+Imported by the forkserver, so it imports nothing heavy itself.
+"""
+
+import ctypes
+import faulthandler
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from multiprocessing.connection import wait
+from typing import Any
+
+from backupsync.exits import Exit
+from backupsync.fatal import list_no_modules
+from backupsync.launch import AggregatorLaunch, WorkerLaunch, to_environment
+from backupsync.leaving import leave
+from backupsync.streams import patient
+from backupsync_client.local.scheduling import keep_the_cpu_longer
+
+ROLE_MODULES = {"worker": "backupsync_worker.main", "aggregator": "backupsync_aggregator.main"}
+_PR_SET_PDEATHSIG = 1
+
+
+def die_with_parent() -> None:
+    """Ask the kernel to kill this process when its parent dies (Linux; elsewhere a thread watches)."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def run_role(
+    role: str, launch: WorkerLaunch | AggregatorLaunch, log: str, environment: Mapping[str, str] | None = None
+) -> None:
+    """Become the role; never returns."""
+    # A session of its own: the terminal's Ctrl-C is the engine's alone, and whatever the program
+    # starts (loader workers) can be ended with it as one process group.
+    os.setsid()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for number in (signal.SIGHUP, signal.SIGQUIT):  # ignored by the forkserver
+        signal.signal(number, signal.SIG_DFL)
+    die_with_parent()
+    _write_to(log)
+    if role == "worker":
+        keep_the_cpu_longer()  # before any thread begins, which does as the one that starts it
+    threading.Thread(target=_watch, args=(multiprocessing.parent_process(),), daemon=True).start()
+    _be_nobodys_child()
+    os.environ.update({**(environment or {}), **to_environment(launch)})
+    leave(_run(role, launch))
+
+
+def _run(role: str, launch: WorkerLaunch | AggregatorLaunch) -> int:
+    try:
+        main: Callable[[Any], int] = import_module(ROLE_MODULES[role]).main
+        list_no_modules()
+        return int(main(launch))
+    except SystemExit as error:
+        if isinstance(error.code, str):
+            print(error.code, file=sys.stderr)  # noqa: T201 -- what the interpreter does with it
+            return Exit.CRASHED
+        return int(error.code or 0)
+    except BaseException:
+        traceback.print_exc()
+        return Exit.CRASHED
+
+
+def _write_to(log: str) -> None:
+    handle = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
+        stream.flush()
+        os.dup2(handle, stream.fileno())
+        setattr(sys, name, patient(stream.fileno()))
+    os.close(handle)
+    faulthandler.enable(sys.stderr)
+
+
+def _be_nobodys_child() -> None:
+    """Have multiprocessing and `sys.argv` be as in a process that a shell has started.
+
+    Else a `DataLoader` of the program would start its processes as this one was started, which imports torch
+    anew in each and takes no lambda; and libraries that look would take this for a helper process.
+    """
+    multiprocessing.set_start_method(None, force=True)
+    multiprocessing.current_process().name = "MainProcess"
+    multiprocessing.process._parent_process = None  # type: ignore[attr-defined]
+    del sys.argv[1:]  # the command line of `backupsync run`
+
+
+def _watch(parent: Any) -> None:
+    if parent is None:
+        return
+    wait([parent.sentinel])
+    os.killpg(0, signal.SIGKILL)

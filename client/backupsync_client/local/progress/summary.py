@@ -1,0 +1,115 @@
+"""The end of a run in words: what came out, how fast, whose gradients counted, where everything lies."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from backupsync.checkpoint_names import AVERAGED, MODEL
+from backupsync.lifecycle.types import JobStatus
+from backupsync.remarks import Remark
+from backupsync.report import Report
+from backupsync.spec import BackupSyncJob
+from backupsync_client.figures import clock, count, number, seconds
+from backupsync_client.local.home import has_checkpoint
+from backupsync_client.local.progress.flow import Flow
+from backupsync_client.local.progress.view import PHASE_STYLES
+
+_ROWS = 40
+"""Workers that are listed."""
+
+
+class Ending(Struct, frozen=True, kw_only=True):
+    """What is known when a run is over."""
+
+    job: BackupSyncJob
+    status: JobStatus
+    report: Report | None
+    checkpoints: str
+    trace: str
+    report_path: Path
+    logs: str
+    go_on: str
+
+
+def render_summary(ending: Ending) -> RenderableType:
+    """Return the summary."""
+    parts: list[RenderableType] = [_headline(ending)]
+    if ending.report is not None and ending.report.iterations:
+        parts += [_figures(ending.report), _workers(ending.report)]
+    parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(ending)]
+    parts += [_labelled(name, place) for name, place in _places(ending)]
+    return Group(*parts)
+
+
+def _headline(ending: Ending) -> Text:
+    status = ending.status
+    phase = status.phase if status.phase in ("Succeeded", "Failed") else "Stopped"
+    style = PHASE_STYLES.get(phase, "bold yellow")
+    text = Text.assemble((ending.job.metadata.name, "bold"), "  ", (phase, style))
+    # The trace knows the last iterations even where the aggregator could not answer any more.
+    done = ending.report.iterations if ending.report else status.progress and status.progress.iteration
+    text.append(f"  after {count(done or 0)} iterations")
+    if status.evaluation_problem and not any(r.reason == "EvaluationsMissing" for r in _remarks(ending)):
+        said = status.evaluation_problem.strip().splitlines()[-1]
+        text.append(f"\nthe newest evaluation has no result: {said}", "yellow")
+    if phase == "Stopped":
+        return text.append(f"; {ending.go_on}")
+    for condition in status.conditions:
+        if condition.type == phase and condition.status == "True":
+            text.append(f"\n{condition.reason}: {condition.message}" if phase == "Failed" else "")
+    return text
+
+
+def _remarks(ending: Ending) -> Sequence[Remark]:
+    """Return what deserves a word: of the whole run where its trace is there."""
+    if ending.report is not None:
+        return ending.report.remarks
+    return ending.status.progress.remarks if ending.status.progress is not None else ()
+
+
+def _figures(report: Report) -> RenderableType:
+    final, text = Flow(), Text()
+    for name, value in sorted(report.final.items()):
+        final.add(name, number(value), "bold")
+    if (times := report.iteration_seconds) is not None:
+        text.append("iteration ", "dim")
+        text.append(f"p50 {seconds(times.p50)}  p90 {seconds(times.p90)}  p99 {seconds(times.p99)}")
+        if (ideal := report.ideal_seconds) is not None:
+            text.append("   ideal p50 ", "dim").append(seconds(ideal.p50))
+    text.append("   wall ", "dim").append(clock(report.wall_seconds))
+    text.append("   examples/s ", "dim").append(f"{report.examples_per_second:,.0f}")
+    return Group(*([final] if report.final else []), text)
+
+
+def _workers(report: Report) -> RenderableType:
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    refused = any(worker.refused for worker in report.workers)
+    for heading in ("rank", "accepted", "dropped", *(["refused"] if refused else []), "compute p50"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    for worker in report.workers[:_ROWS]:
+        counts = (worker.accepted, worker.dropped, *([worker.refused] if refused else []))
+        table.add_row(str(worker.rank), *map(count, counts), seconds(worker.compute_seconds_p50))
+    if len(report.workers) <= _ROWS:
+        return table
+    return Group(table, Text(f"… and {len(report.workers) - _ROWS} more, in the report", style="dim"))
+
+
+def _labelled(name: str, said: str, style: str = "") -> Text:
+    return Text.assemble((f"{name:<12}", style or "dim"), (said, style), overflow="fold")
+
+
+def _places(ending: Ending) -> Iterator[tuple[str, str]]:
+    checkpoints = Path(ending.checkpoints)
+    for name in (MODEL, AVERAGED):
+        if (checkpoints / name).exists():
+            yield "model", str(checkpoints / name)
+    if ending.status.phase != "Succeeded" and has_checkpoint(ending.checkpoints):
+        yield "checkpoints", ending.checkpoints
+    if ending.report is not None:
+        yield "report", str(ending.report_path)
+        yield "trace", ending.trace
+    yield "logs", ending.logs

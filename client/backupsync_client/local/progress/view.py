@@ -1,0 +1,210 @@
+"""The picture of a job in a terminal: how far, how fast, who is accepted, dropped, slow."""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from msgspec import structs
+from rich.console import Group, RenderableType
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from backupsync.control import AggregatorStatus, MemberStatus
+from backupsync.lifecycle.types import JobStatus
+from backupsync.spec import BackupSyncJob
+from backupsync_client.figures import clock, count, number, seconds, share_done, slowness
+from backupsync_client.local.observer import Snapshot
+from backupsync_client.local.progress.flow import Flow
+
+PHASE_STYLES = {
+    "Training": "bold green",
+    "Evaluating": "bold green",
+    "Succeeded": "bold green",
+    "Failed": "bold red",
+    "Suspended": "bold yellow",
+    "Interrupted": "bold yellow",
+    "Stopping": "bold yellow",
+}
+_STATES = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
+_COLUMNS: dict[str, Literal["left", "right"]] = {
+    "rank": "right",
+    "attempt": "right",
+    "state": "left",
+    "doing": "left",
+    "accepted": "right",
+    "  ": "left",
+    "dropped": "right",
+    "refused": "right",
+    "busy p50": "right",
+    " ": "left",
+}
+_WIDE = 100
+_ROOM = {"  ": 78, "state": 68, "doing": 57}
+"""Columns that give way first, and the width of the table with them."""
+_MORE = 9
+"""What `attempt` and `refused` need each, where they are shown."""
+_WIDE_BAR = 16
+_NARROW_BAR = 8
+
+
+def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableType:
+    """Return the whole picture; there is room for `rows` workers and `width` columns."""
+    status = snapshot.aggregator
+    parts: list[RenderableType] = [_title(snapshot)]
+    if status is None:
+        parts.append(Text(_waiting(snapshot), style="dim"))
+        return Group(*parts)
+    parts += [progress_bar(status), figure_line(status), Text()]
+    if status.members:
+        slow = slowness(status.members, snapshot.job.spec.stragglers.slow.ratio)
+        parts.append(_workers(status, slow, rows, width, active=snapshot.status.active))
+    return Group(*parts)
+
+
+def render_status(
+    job: BackupSyncJob, status: JobStatus, pid: int | None, manifest: str = "MANIFEST"
+) -> RenderableType:
+    """Return the picture of a job as `backupsync status` shows it; `pid` is its engine's."""
+    if pid is None and status.active:
+        return _interrupted(job, status, manifest)
+    snapshot = Snapshot(job=job, status=status, replicas=(), aggregator=status.progress)
+    where = Text(f"engine: process {pid}" if pid else "engine: none runs", style="dim")
+    conditions = [
+        Text.assemble((f"{c.type}={c.status}", "bold"), f"  {c.reason}  ", (c.message, "dim"))
+        for c in status.conditions
+    ]
+    remarks = () if status.progress is None else status.progress.remarks
+    words = [Text(remark.message, style="yellow") for remark in remarks]
+    return Group(render(snapshot), Text(), *words, *conditions, where)
+
+
+def _interrupted(job: BackupSyncJob, status: JobStatus, manifest: str) -> RenderableType:
+    """What was written last says that all runs well: whoever wrote it was killed, and nothing runs."""
+    last = status.progress and structs.replace(status.progress, phase="Suspended")
+    then = structs.replace(status, phase="Interrupted", progress=last)
+    why = Text(f"nothing runs: the engine was killed; go on with `backupsync run {manifest}`", "yellow")
+    if last is None:
+        return Group(Text.assemble((job.metadata.name, "bold"), "  ", ("Interrupted", "bold yellow")), why)
+    return Group(render(Snapshot(job=job, status=then, replicas=(), aggregator=last)), Text(), why)
+
+
+def phase_of(snapshot: Snapshot) -> str:
+    """Return the word that says best what the job does."""
+    if snapshot.stopping:
+        return "Stopping"
+    if snapshot.aggregator is not None and snapshot.status.phase == "Running":
+        return snapshot.aggregator.phase
+    return snapshot.status.phase
+
+
+def _title(snapshot: Snapshot) -> Text:
+    phase = phase_of(snapshot)
+    aggregation = snapshot.job.spec.aggregation
+    style = PHASE_STYLES.get(phase, "bold cyan")
+    title = Text.assemble((snapshot.job.metadata.name, "bold"), "  ", (phase, style))
+    n, b = aggregation.workers, aggregation.backup_workers
+    live = None
+    if (status := snapshot.aggregator) is not None:
+        n, b = aggregation.in_force(status.required, status.backups)
+        live = sum(member.state == "Live" for member in status.members)
+        if status.epoch > 1:
+            title.append(f"  aggregator epoch {status.epoch}", "dim")
+    if aggregation.mode == "Async":
+        title.append(f"  Async  {n} workers", "dim")
+    else:
+        title.append(f"  {aggregation.mode}  N={n} b={b}", "dim")
+    if live is not None and snapshot.status.active:
+        title.append(f"  live {live}", "red" if live < n else "dim")
+    return title
+
+
+def _waiting(snapshot: Snapshot) -> str:
+    running = sum(replica.phase == "Running" for replica in snapshot.replicas)
+    return f"{running} processes are starting …" if running else "starting …"
+
+
+def progress_bar(status: AggregatorStatus) -> RenderableType:
+    """Return how far and how fast, in one line."""
+    share = share_done(status)
+    bar = Table.grid(padding=(0, 1), expand=True)
+    bar.add_column(ratio=1)
+    bar.add_column(justify="right", no_wrap=True)
+    total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
+    words = Text.assemble("iteration ", (f"{count(status.iteration)}{total}", "bold"))
+    if status.phase not in ("Suspended", "Succeeded", "Failed"):
+        words.append(f"  {status.rate:.3g}/s")
+        if status.eta_seconds is not None:
+            words.append(f"  {clock(status.eta_seconds)} left", "dim")
+    line = ProgressBar(total=None if share is None else 1.0, completed=share or 0.0, pulse=share is None)
+    bar.add_row(line, words)
+    return bar
+
+
+def figure_line(status: AggregatorStatus) -> RenderableType:
+    """Return loss, learning rate, metrics and evaluation, side by side."""
+    flow = Flow()
+    known = {"loss": status.loss, "lr": status.learning_rate}
+    pairs = {name: number(value) for name, value in known.items() if value is not None}
+    pairs |= {"examples": count(status.examples)}
+    if status.noise_scale is not None:
+        pairs["noise scale"] = str(status.noise_scale)
+    pairs |= {key: number(figure) for key, figure in sorted(status.metrics.items())}
+    for name, said in pairs.items():
+        flow.add(name, said)
+    for name, value in sorted(status.evaluation.items()):
+        flow.add(name, number(value), "bold green")
+    return flow
+
+
+def _workers(
+    status: AggregatorStatus, slow: Mapping[int, float], rows: int, width: int, *, active: bool
+) -> RenderableType:
+    members = sorted(status.members, key=lambda member: (member.rank, member.attempt))
+    shown = [m for m in members if m.state != "Fenced"] or members
+    hidden = _hidden(shown, width, active=active)
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    for heading, justify in _COLUMNS.items():
+        if heading not in hidden:
+            table.add_column(heading.strip(), justify=justify, no_wrap=True)
+    bar = _WIDE_BAR if width >= _WIDE else _NARROW_BAR
+    for member in shown[:rows]:
+        cells = _row(member, slow.get(member.rank), bar)
+        table.add_row(*(cell for heading, cell in cells.items() if heading not in hidden))
+    if len(shown) <= rows:
+        return table
+    return Group(table, Text(f"… and {len(shown) - rows} more", style="dim"))
+
+
+def _hidden(members: Sequence[MemberStatus], width: int, *, active: bool) -> set[str]:
+    """What a worker did last is no news once all are gone, nor is a column that says the same everywhere."""
+    hidden = set() if active else {"state", "doing"}
+    if all(member.attempt == 1 for member in members):
+        hidden.add("attempt")
+    if not any(member.refused for member in members):
+        hidden.add("refused")
+    left = width - _MORE * len({"attempt", "refused"} - hidden)
+    return hidden | {heading for heading, room in _ROOM.items() if left < room}
+
+
+def _row(member: MemberStatus, slow: float | None, bar: int) -> dict[str, RenderableType]:
+    cells: tuple[RenderableType, ...] = (
+        str(member.rank),
+        Text(str(member.attempt), style="dim" if member.attempt == 1 else "yellow"),
+        Text(member.state.lower(), style=_STATES[member.state]),
+        member.phase,
+        count(member.accepted),
+        _share(member, bar),
+        Text(count(member.dropped), style="yellow" if member.dropped else "dim"),
+        Text(count(member.refused), style="red" if member.refused else "dim"),
+        seconds(member.busy_p50_seconds),
+        Text(f"slow {slow:.1f}×" if slow else "", style="bold red"),
+    )
+    return dict(zip(_COLUMNS, cells, strict=True))
+
+
+def _share(member: MemberStatus, bar: int) -> Text:
+    whole = member.accepted + member.dropped
+    if not whole:
+        return Text("╶" * bar, style="bright_black")
+    taken = round(bar * member.accepted / whole)
+    return Text.assemble(("━" * taken, "green"), ("━" * (bar - taken), "yellow"))

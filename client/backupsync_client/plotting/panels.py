@@ -1,0 +1,246 @@
+"""The pictures of a sheet: each draws every run into one set of axes."""
+
+from bisect import bisect
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+
+from backupsync.report import EvaluationPoint, LoggedPoint, Report
+from backupsync_client.figures import seconds
+from backupsync_client.plotting.times import beyond, unit_up_to, usual_end
+
+FIGURES: Final = (
+    "iteration p50", "iteration p99", "over ideal p50", "wall time", "examples / s", "dropped", "refused",
+    "mini-batches applied", "loss",
+)  # fmt: skip
+
+
+_MARKED: Final = 60
+"""Points of a curve up to which each has a mark."""
+_NAME: Final = 51
+"""Characters that the names of all runs have room for in the table."""
+
+
+class DrawnReport(NamedTuple):
+    """A report and its colour on the sheet."""
+
+    report: Report
+    colour: str
+
+    @property
+    def label(self) -> str:
+        """Name, mode, N and b."""
+        r = self.report
+        size = (
+            f"N={r.required}, b={r.backup_workers}"
+            if r.mode != "Async"
+            else f"{r.required} workers, 1 gradient per update"
+        )
+        return f"{r.name}  ({r.mode}, {size})"
+
+
+def swatch(run: DrawnReport) -> Patch:
+    """The run's entry in the sheet's legend."""
+    return Patch(color=run.colour, label=run.label)
+
+
+def iteration_times(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """ECDF of the iteration time, with the ideal order statistic dashed; few slow ones do not stretch it."""
+    shares = [i / 100 for i in range(101)]
+    begun = [run for run in runs if run.report.iteration_quantiles]
+    end = 1.05 * max((usual_end(run.report.iteration_quantiles) for run in begun), default=0.0)
+    unit = unit_up_to(end)
+    for run in begun:
+        report = run.report
+        axes.plot(unit.of(report.iteration_quantiles), shares, color=run.colour, linewidth=2)
+        if report.ideal_quantiles:
+            axes.plot(
+                unit.of(report.ideal_quantiles), shares, color=run.colour, linewidth=1.3, linestyle="--"
+            )
+    axes.set(title="Iteration time", xlabel=unit.name, ylabel="share of iterations")
+    axes.set_ylim(0, 1.02)
+    if end:
+        axes.set_xlim(0, end * unit.per_second)
+    styles = [Line2D([], [], color="0.3", linewidth=2, label="measured")]
+    if any(run.report.ideal_quantiles for run in runs):
+        label = "ideal: N-th of the injected times"
+        styles.append(Line2D([], [], color="0.3", linewidth=1.3, linestyle="--", label=label))
+    for run in begun:
+        quantiles = run.report.iteration_quantiles
+        if told := beyond(quantiles, end):
+            mark: dict[str, Any] = {"color": run.colour, "marker": ">", "linestyle": ""}
+            axes.plot(unit.of([end]), [bisect(quantiles, end) / 100], **mark, clip_on=False, zorder=3)
+            styles.append(Line2D([], [], **mark, label=told))
+    # Below the axes: a distribution may lie anywhere inside them.
+    axes.legend(handles=styles, loc="upper center", bbox_to_anchor=(0.5, -0.12), ncols=2, frameon=False)
+
+
+def arrivals(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """Median arrival of the k-th gradient, with the span from p10 to p90; hollow beyond N."""
+    shown = [run for run in runs if run.report.arrivals]
+    unit = unit_up_to(max((arrival.p90 for run in shown for arrival in run.report.arrivals), default=0.0))
+    for index, run in enumerate(shown):
+        shift = (index - (len(shown) - 1) / 2) * 0.14
+        for arrival in run.report.arrivals:
+            late = arrival.k > run.report.required
+            x, (p10, p50, p90) = arrival.k + shift, unit.of((arrival.p10, arrival.p50, arrival.p90))
+            axes.vlines(x, p10, p90, color=run.colour, alpha=0.35, linewidth=4)
+            face = "white" if late else run.colour
+            axes.plot(x, p50, "o", color=run.colour, markerfacecolor=face, markersize=7)
+            if arrival.ideal_mean is not None:
+                ideal_mean = arrival.ideal_mean * unit.per_second
+                axes.plot(x, ideal_mean, "_", color="0.15", markersize=13, markeredgewidth=1.5)
+    axes.set(title="Arrival of the k-th gradient since the iteration began", xlabel="k", ylabel=unit.name)
+    if not shown:
+        _nothing(axes, "no synchronous run")
+        return
+    most = max(len(run.report.arrivals) for run in shown)
+    axes.set_xticks(range(1, most + 1) if most <= 24 else [])
+    axes.set_ylim(0, axes.get_ylim()[1] * 1.2)  # room for the legend
+    grey: dict[str, Any] = {"color": "0.3", "marker": "o", "linestyle": ""}
+    marks = [Line2D([], [], **grey, label="median, bar from p10 to p90")]
+    if any(arrival.k > run.report.required for run in shown for arrival in run.report.arrivals):
+        marks.append(Line2D([], [], **grey, markerfacecolor="white", label="beyond N, unless abandoned"))
+    if any(arrival.ideal_mean is not None for run in shown for arrival in run.report.arrivals):
+        ideal: dict[str, Any] = {"color": "0.15", "marker": "_", "linestyle": "", "markersize": 11}
+        marks.append(Line2D([], [], **ideal, label="mean of the ideal"))
+    axes.legend(handles=marks, loc="upper left", frameon=False)
+
+
+def losses(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """Training loss of every update against wall time, faint, and its running mean."""
+    for run in runs:
+        points = [(p.wall_seconds, p.loss) for p in run.report.curve if p.loss is not None]
+        if not points:
+            continue
+        at, values = zip(*points, strict=True)
+        axes.plot(at, values, color=run.colour, alpha=0.25, linewidth=0.8)
+        axes.plot(at, _running_mean(values), color=run.colour, linewidth=1.8)
+    axes.set(title="Training loss against wall time", xlabel="seconds", ylabel="training loss")
+    axes.set_xlim(left=0)
+    if all(p.loss is None or p.loss >= 0 for run in runs for p in run.report.curve):
+        axes.set_ylim(bottom=0)
+    styles = [
+        Line2D([], [], color="0.3", alpha=0.35, linewidth=0.8, label="every update"),
+        Line2D([], [], color="0.3", linewidth=1.8, label="running mean"),
+    ]
+    axes.legend(handles=styles, loc="upper right", frameon=False)
+
+
+def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """The first metric that every run evaluated (accuracy before others) or, if none, logged."""
+    evaluated = [_series(run.report.evaluations) for run in runs]
+    logged = [_series(run.report.logged) for run in runs]
+    for word, series in (("evaluated", evaluated), ("logged", logged)):
+        shared = set.intersection(*map(set, series))
+        if not shared:
+            continue
+        metric = "accuracy" if "accuracy" in shared else min(shared)
+        for run, known in zip(runs, series, strict=True):
+            at, values = zip(*known[metric], strict=True)
+            marker = "o" if len(values) <= _MARKED else ""
+            axes.plot(at, values, color=run.colour, linewidth=1.6, marker=marker, markersize=3.5)
+        title = "Evaluation" if word == "evaluated" else "What the program logged"
+        axes.set(title=f"{title} against wall time", xlabel="seconds", ylabel=f"{word} {metric}")
+        axes.set_xlim(left=0)
+        return
+    axes.set_title("Evaluation against wall time")
+    _nothing(axes, "no metric that every run evaluated")
+
+
+def outcomes(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """Accepted, dropped and refused gradients of every rank, stacked."""
+    width = 0.8 / len(runs)
+    highest = 1
+    for index, run in enumerate(runs):
+        shift = (index - (len(runs) - 1) / 2) * width
+        for worker in run.report.workers:
+            bottom = 0
+            parts = ((worker.accepted, 1.0, ""), (worker.dropped, 0.35, "//"), (worker.refused, 0.12, "xx"))
+            for count, alpha, hatch in parts:
+                axes.bar(
+                    worker.rank + shift, count, width * 0.92, bottom=bottom,
+                    color=run.colour, alpha=alpha, hatch=hatch, edgecolor="white", linewidth=0.5,
+                )  # fmt: skip
+                bottom += count
+            highest = max(highest, bottom)
+    axes.set_ylim(0, highest * 1.14)  # room for the legend
+    ranks = sorted({worker.rank for run in runs for worker in run.report.workers})
+    axes.set_xticks(ranks if len(ranks) <= 24 else ranks[:: -(-len(ranks) // 24)])
+    axes.set(title="Gradients per worker", xlabel="rank", ylabel="gradients")
+    kinds = [
+        Patch(color="0.3", label="accepted"),
+        Patch(facecolor="0.3", alpha=0.35, hatch="//", edgecolor="white", label="dropped"),
+    ]
+    if any(worker.refused for run in runs for worker in run.report.workers):
+        kinds.append(Patch(facecolor="0.3", alpha=0.12, hatch="xx", edgecolor="white", label="refused"))
+    axes.legend(handles=kinds, loc="upper right", frameon=False, ncols=len(kinds))
+
+
+def figures(axes: Axes, runs: Sequence[DrawnReport]) -> None:
+    """The runs' main figures as a table."""
+    axes.set_axis_off()
+    axes.set_title("In figures")
+    cells = [_figures_of(run.report) for run in runs]
+    table = axes.table(
+        cellText=[list(row) for row in zip(*cells, strict=True)],
+        rowLabels=FIGURES,
+        colLabels=[_short(run.report.name, _NAME // len(runs)) for run in runs],
+        loc="center",
+        cellLoc="right",
+        edges="horizontal",
+    )
+    table.auto_set_font_size(False)
+    table.set_fontsize(9)
+    table.scale(1, 1.7)
+    for (row, column), cell in table.get_celld().items():
+        cell.set_edgecolor("0.8")
+        if row == 0:
+            cell.set_text_props(color=runs[column].colour, weight="bold")
+
+
+def _figures_of(r: Report) -> tuple[str, ...]:
+    times, ideal = r.iteration_seconds, r.ideal_seconds
+    return (
+        seconds(times.p50) if times else "-",
+        seconds(times.p99) if times else "-",
+        f"{times.p50 / ideal.p50:.2f} ×" if times and ideal else "-",
+        f"{r.wall_seconds:.1f} s",
+        f"{r.examples_per_second:,.0f}",
+        f"{r.dropped_ratio:.0%}",
+        f"{sum(worker.refused for worker in r.workers):,}",
+        f"{r.coverage:.0%}",
+        f"{r.final['loss']:.3g}" if "loss" in r.final else "-",
+    )
+
+
+Panel = Callable[[Axes, Sequence[DrawnReport]], None]
+ALL: Final[tuple[Panel, ...]] = (iteration_times, arrivals, outcomes, losses, evaluations, figures)
+
+
+def _running_mean(values: Sequence[float]) -> list[float]:
+    """Mean over the last fortieth of the points (at least 3)."""
+    span = max(3, len(values) // 40)
+    return [sum(w := values[max(0, i - span + 1) : i + 1]) / len(w) for i in range(len(values))]
+
+
+def _series(points: Sequence[EvaluationPoint | LoggedPoint]) -> dict[str, list[tuple[float, float]]]:
+    """Return seconds and value of every point, by metric."""
+    found: dict[str, list[tuple[float, float]]] = {}
+    for point in points:
+        for name, value in point.metrics.items():
+            found.setdefault(name, []).append((point.wall_seconds, value))
+    return found
+
+
+def _short(name: str, room: int) -> str:
+    return name if len(name) <= room else f"{name[: room - 1]}…"
+
+
+def _nothing(axes: Axes, why: str) -> None:
+    axes.set_xticks([])
+    axes.set_yticks([])
+    axes.text(0.5, 0.5, why, transform=axes.transAxes, ha="center", va="center", color="0.5")
