@@ -17,6 +17,14 @@ from typing import Any, Final
 _OF_THE_CLIENT: Final = ("cli", "cluster", "local", "plotting", "simulate")
 """Packages of `backupsync_client` that are found in `backupsync`, too."""
 _MOVED: Final = {
+    "backupsync.stragglers.breaker": "backupsync.stragglers.guards",
+    "backupsync.stragglers.causes": "backupsync.stragglers.verdicts",
+    "backupsync.stragglers.changes": "backupsync.stragglers.assess",
+    "backupsync.stragglers.latency": "backupsync.stragglers.patience",
+    "backupsync.stragglers.look": "backupsync.stragglers.verdicts",
+    "backupsync.stragglers.nodes": "backupsync.stragglers.steps",
+    "backupsync.stragglers.readings": "backupsync.stragglers.measures",
+    "backupsync.stragglers.series": "backupsync.stragglers.samples",
     "backupsync_client.cli.log_output": "backupsync_client.cli.jobs",
     "backupsync_client.local.progress.figures": "backupsync_client.figures",
     "backupsync_aggregator.network.intake": "backupsync_aggregator.intake",

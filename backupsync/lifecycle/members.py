@@ -18,7 +18,7 @@ from backupsync.lifecycle.types import (
     Start,
 )
 from backupsync.lifecycle.words import name_of
-from backupsync.stragglers.nodes import suspects
+from backupsync.stragglers.steps import suspects
 
 
 def id_of(intent: MemberIntent) -> ReplicaId:

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from backupsync.lifecycle.words import ranks_of
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerSpec
-from backupsync.stragglers.latency import detection_latency, window_length
+from backupsync.stragglers.patience import detection_latency, window_length
 
 EVENTS: Final = (
     "StragglerDetected",

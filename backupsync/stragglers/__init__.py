@@ -1,9 +1,13 @@
-"""The mind that judges stragglers: pure functions over plain data, the same for pods and processes."""
+"""The mind that judges stragglers: pure functions over plain data, the same for pods and processes.
+
+In the order of a judgement, which `assess` keeps: `samples` (what is known of the newest window), `measures`
+(who is slow in it), `patience` (who stays slow), `verdicts` (in words), `guards` (what forbids a remedy),
+`remedies` (which one is taken), `steps` (what came of it).
+"""
 
 from backupsync.stragglers.assess import assess
-from backupsync.stragglers.latency import detection_latency, window_length
-from backupsync.stragglers.samples import Samples, WorkerSample, unusable
-from backupsync.stragglers.series import METRICS, Series, samples_of
+from backupsync.stragglers.patience import detection_latency, window_length
+from backupsync.stragglers.samples import METRICS, Samples, Series, WorkerSample, samples_of, unusable
 from backupsync.stragglers.steps import remaining, set_back
 from backupsync.stragglers.types import (
     Assessment,

@@ -1,34 +1,32 @@
 """Who is persistently slow, and what to do about it: `assess`, a pure function over plain data.
 
 The order of things: what has become of the step under way; can the metrics be used; what does the newest
-window say (readings, measures, patience, circuit breaker); which worker is dealt with, or why none. Each has
-a module of its own beside this one.
+window say (readings, measures, patience, circuit breaker); which worker is dealt with, or why none. Last,
+what has changed is told.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from msgspec import structs
 
-from backupsync.spec.stragglers import StragglerSpec
-from backupsync.stragglers import changes
-from backupsync.stragglers.breaker import breaker_judged
-from backupsync.stragglers.look import Look
-from backupsync.stragglers.measures import measured
-from backupsync.stragglers.patience import all_slow, arrived, counted, is_fresh, windows_ahead
-from backupsync.stragglers.readings import readings_of
+from backupsync.spec.stragglers import StragglerMode, StragglerSpec
+from backupsync.stragglers.guards import breaker_judged
+from backupsync.stragglers.measures import measured, readings_of
+from backupsync.stragglers.patience import all_slow, arrived, counted, is_fresh, windows_ahead, windows_needed
 from backupsync.stragglers.remedies import Decided, decided, refused
 from backupsync.stragglers.samples import Samples
-from backupsync.stragglers.steps import Settled, forgotten, settled
+from backupsync.stragglers.steps import Settled, forgotten, settled, suspected
 from backupsync.stragglers.types import (
     Assessment,
     Finding,
     Notice,
+    RankRecord,
     Scene,
     StragglerHistory,
     Verdict,
 )
-from backupsync.stragglers.verdicts import verdict_of
+from backupsync.stragglers.verdicts import Look, verdict_of
 
 JUDGED_PHASES: Final = ("Training", "Evaluating")
 """Phases in which iterations are made: Evaluating where one worker does so while the others train."""
@@ -63,7 +61,7 @@ def _judged(spec: StragglerSpec, scene: Scene, samples: Samples, step: Settled, 
     if fresh:
         after, tripped = breaker_judged(spec, scene, samples, window, after)
         after = counted(spec, scene, window, readings, after)
-        after = forgotten(spec, changes.with_suspicions(scene, before, after, now), now)
+        after = forgotten(spec, with_suspicions(scene, before, after, now), now)
     look = Look(
         spec=spec,
         scene=scene,
@@ -76,8 +74,8 @@ def _judged(spec: StragglerSpec, scene: Scene, samples: Samples, step: Settled, 
     )
     verdicts = {r.member.rank: verdict_of(look, r) for r in readings}
     notices = [step.notice] if step.notice else []
-    notices += changes.of_ranks(before, after, verdicts)
-    notices += changes.of_breaker(before, after, tripped)
+    notices += of_ranks(before, after, verdicts)
+    notices += of_breaker(before, after, tripped)
     after, told = _once(look, after)
     notices += told
     if fresh and step.remedy is None:
@@ -123,7 +121,7 @@ def _blind(scene: Scene, step: Settled, guard: str, why: str, metrics: Finding) 
 
 
 def _once(look: Look, history: StragglerHistory) -> tuple[StragglerHistory, list[Notice]]:
-    found = changes.once(look.spec, look.scene, history, look.ahead)
+    found = once(look.spec, look.scene, history, look.ahead)
     new = [(word, notice) for word, notice in found if word not in history.told]
     if not new:
         return history, []
@@ -156,3 +154,77 @@ def _available(samples: Samples) -> Finding:
 def _unavailable(samples: Samples) -> Finding:
     reason = samples.reason or "MetricsMissing"
     return Finding(type="MetricsAvailable", status="Unknown", reason=reason, message=samples.problem)
+
+
+def with_suspicions(
+    scene: Scene, before: StragglerHistory, after: StragglerHistory, now: float
+) -> StragglerHistory:
+    """Return `after` with the nodes suspected on which stragglers were named, and those acquitted again."""
+    old = {r.rank: r for r in before.ranks}
+    history = after
+    if not scene.nodes_known:
+        return history
+    nodes = {m.rank: m.node for m in scene.members if not m.candidate}
+    for record in after.ranks:
+        was = old.get(record.rank, RankRecord(rank=record.rank, attempt=0))
+        new = [p for p in record.places if p not in was.places]
+        if new and len(record.places) > 1:  # it is the rank that is slow, wherever it runs
+            for place in was.places:
+                history = suspected(history, place, now, weight=-1.0)
+        elif new:
+            history = suspected(history, new[0], now)
+        elif was.places == (nodes.get(record.rank),) and not record.places:
+            history = suspected(history, was.places[0], now, weight=-1.0)  # it recovered where it was
+    return history
+
+
+def of_ranks(
+    before: StragglerHistory, after: StragglerHistory, verdicts: Mapping[int, Verdict]
+) -> Iterator[Notice]:
+    """Yield who was named, who recovered, and whose slowness follows the rank."""
+    old = {r.rank: r for r in before.ranks}
+    for record in after.ranks:
+        was = old.get(record.rank, RankRecord(rank=record.rank, attempt=0))
+        verdict = verdicts.get(record.rank)
+        if verdict is None:
+            continue
+        who = f"worker {record.rank} (attempt {record.attempt})"
+        if record.straggler and not was.straggler:
+            yield Notice(kind="Warning", reason="StragglerDetected", message=f"{who}: {verdict.reason}")
+        if was.straggler and not record.straggler:
+            yield Notice(kind="Normal", reason="StragglerRecovered", message=f"{who}: {verdict.reason}")
+        if len(record.places) > 1 and len(was.places) < 2:
+            message = (
+                f"worker {record.rank} was slow on {' and on '.join(record.places)}: the cause moves with "
+                f"the rank (its data, its volume, its program), so no other place is tried"
+            )
+            yield Notice(kind="Warning", reason="StragglerFollowsRank", message=message)
+
+
+def of_breaker(before: StragglerHistory, after: StragglerHistory, why: str) -> Iterator[Notice]:
+    """Yield that the circuit breaker opened or closed."""
+    if after.breaker_open and not before.breaker_open:
+        message = f"{why}: no worker is restarted or replaced until that is over"
+        yield Notice(kind="Warning", reason="StragglersJobWide", message=message)
+    if before.breaker_open and not after.breaker_open:
+        message = "the slowness of the whole job is over: stragglers are dealt with again"
+        yield Notice(kind="Normal", reason="StragglersJobWide", message=message)
+
+
+def once(
+    spec: StragglerSpec, scene: Scene, history: StragglerHistory, ahead: float | None
+) -> Iterator[tuple[str, Notice]]:
+    """Yield what is told once in the life of a job, with the word that it is remembered by."""
+    needed = windows_needed(spec, scene.backups)
+    if ahead is not None and history.windows + ahead < needed:
+        message = (
+            f"training ends in about {ahead:.1f} windows, and naming a straggler takes {needed}: with "
+            f"shorter ones (stragglers.window) it could be judged"
+        )
+        yield "TooShortToJudge", Notice(kind="Normal", reason="TooShortToJudge", message=message)
+    if scene.starving and spec.mode is not StragglerMode.OBSERVE:
+        message = (
+            "the workers of this machine keep each other from running: who is slow is shown, and nothing is "
+            "done about it; run fewer workers, or give them fewer threads"
+        )
+        yield "CPUOversubscribed", Notice(kind="Warning", reason="CPUOversubscribed", message=message)

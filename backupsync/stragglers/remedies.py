@@ -11,11 +11,10 @@ from msgspec import Struct, structs
 
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.stragglers.guards import GuardRefusal, refusal
-from backupsync.stragglers.look import Look
-from backupsync.stragglers.nodes import avoided
-from backupsync.stragglers.readings import Reading
-from backupsync.stragglers.steps import taken
+from backupsync.stragglers.measures import Reading
+from backupsync.stragglers.steps import avoided, taken
 from backupsync.stragglers.types import Notice, Remedy, Step, StragglerHistory, Verdict
+from backupsync.stragglers.verdicts import Look
 
 NODES_SAID: Final = 3
 """Nodes to keep off that are named in words."""

@@ -18,7 +18,7 @@ import msgspec
 
 from backupsync.kube import names
 from backupsync.stragglers import Suspicion
-from backupsync.stragglers.nodes import decayed_at
+from backupsync.stragglers.steps import decayed_at
 from backupsync_operator.api import Api, ApiError, NoSuchObject, Unacceptable
 from backupsync_operator.cr_status import memory_of
 from backupsync_operator.kinds import JOBS, NODES

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from backupsync.stragglers import StragglerHistory
-from backupsync.stragglers.nodes import AVOIDED_ABOVE, MOST_NODES, weight_of
+from backupsync.stragglers.steps import AVOIDED_ABOVE, MOST_NODES, weight_of
 
 
 def suspects(histories: Iterable[StragglerHistory], now: float) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ import pytest
 
 from backupsync.lifecycle.story import RankStory, duration, found_in_words, rule_in_words
 from backupsync.spec.stragglers import StragglerSpec
-from backupsync.stragglers.latency import detection_latency
+from backupsync.stragglers.patience import detection_latency
 
 
 def said(

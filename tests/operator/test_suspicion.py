@@ -1,7 +1,7 @@
 """Suspicion of nodes is shared between jobs, adds up and decays."""
 
 from backupsync.stragglers import StragglerHistory, Suspicion
-from backupsync.stragglers.nodes import HALF_LIFE_SECONDS, MOST_NODES
+from backupsync.stragglers.steps import HALF_LIFE_SECONDS, MOST_NODES
 from backupsync_operator.suspicion import suspects
 
 NOW = 1_800_000_000.0

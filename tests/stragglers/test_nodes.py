@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from backupsync.stragglers import Scene, StragglerHistory
-from backupsync.stragglers.nodes import (
+from backupsync.stragglers.steps import (
     HALF_LIFE_SECONDS,
     MOST_NODES,
     avoided,

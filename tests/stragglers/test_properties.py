@@ -11,7 +11,7 @@ from msgspec import structs
 
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.stragglers import MemberView, Samples, StragglerHistory, assess, unusable
-from backupsync.stragglers.nodes import MOST_NODES
+from backupsync.stragglers.steps import MOST_NODES
 from backupsync_aggregator.round.tickets import runs_to_the_end
 
 FACTORS = st.sampled_from([0.7, 1.0, 1.0, 1.0, 1.3, 2.0, 8.0])

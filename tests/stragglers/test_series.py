@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from backupsync.stragglers import METRICS, Samples, Series, samples_of
-from backupsync.stragglers.series import HEARTBEAT
+from backupsync.stragglers.samples import HEARTBEAT
 
 NOW = 5_000.0
 TARGET = {"namespace": "team", "pod": "digits-aggregator-2", "job_uid": "u-1", "node": "node-a"}

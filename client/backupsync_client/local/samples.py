@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from backupsync.spec import StragglerSpec
 from backupsync.stragglers import Samples, Series, samples_of, unusable
-from backupsync.stragglers.series import HEARTBEAT, METRICS
+from backupsync.stragglers.samples import HEARTBEAT, METRICS
 from backupsync_client.local.client import AggregatorClient, UnreachableError, read_port
 
 SHORTEST_SECONDS: Final = 0.25

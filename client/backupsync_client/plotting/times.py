@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from backupsync_client.local.progress import figures
+from backupsync_client import figures
 
 _FAR: Final = 3
 """Iterations of more than this many times the 90th percentile do not stretch the axis."""

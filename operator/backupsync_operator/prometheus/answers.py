@@ -14,7 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from backupsync.stragglers import Samples, Series, samples_of, unusable
-from backupsync.stragglers.series import OWN_LABELS
+from backupsync.stragglers.samples import OWN_LABELS
 from backupsync_operator.prometheus.queries import Question, look_back
 
 ONE_SCRAPE_SECONDS: Final = 0.05

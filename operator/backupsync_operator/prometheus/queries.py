@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from backupsync.kube.names import pod_name
 from backupsync.lifecycle.types import ReplicaId
-from backupsync.stragglers.series import HEARTBEAT, METRICS
+from backupsync.stragglers.samples import HEARTBEAT, METRICS
 
 ASKED: Final = (HEARTBEAT, *METRICS)
 """Names of all metrics that are asked for."""
