@@ -73,9 +73,10 @@ bench-full: setup ## The same, and growth, slower networks and what each option 
 bench-cluster: setup ## Measure jobs and operator on a Kubernetes of its own (needs what make cluster needs, and make images)
 	$(BIN)/python bench/cluster/bench.py $(ARGS)
 
-docs: setup ## Write again what is generated: reference pages, dashboards, the programs in the examples' manifests
+docs: setup ## Write again what is generated: the CRD, reference pages, dashboards, the programs in the examples' manifests
 	$(BIN)/python -m backupsync.spec.reference
 	$(BIN)/python -m backupsync_client.cli.reference
+	$(BIN)/python charts/crd.py
 	$(BIN)/python charts/readme.py
 	$(BIN)/python charts/api_page.py
 	$(BIN)/python charts/kubernetes_fields.py

@@ -1,6 +1,8 @@
 """The CRD says what the model says: one manifest, checked by the API server and by `backupsync run` alike."""
 
 import json
+import runpy
+from pathlib import Path
 
 import pytest
 import yaml
@@ -29,6 +31,11 @@ spec:
 @pytest.fixture(scope="module")
 def spec(schema):
     return dict(nodes(schema["properties"]["spec"]))
+
+
+def test_the_committed_crd_is_up_to_date():
+    maker = runpy.run_path(str(Path(__file__).parents[2] / "charts" / "crd.py"))
+    assert maker["CRD"].read_text(encoding="utf-8") == maker["text"](), "run `make docs`"
 
 
 def test_the_crd_knows_the_fields_of_the_model_and_no_others(spec):
