@@ -6,7 +6,7 @@ Level-triggered: the engine always says all of it, and the aggregator applies wh
 
 from typing import Final, Literal
 
-from msgspec import Struct, field
+from msgspec import Struct, field, structs
 
 from backupsync.noise import NoiseScale
 from backupsync.remarks import Remark
@@ -88,6 +88,16 @@ class Refusal(Struct, frozen=True):
     count: int = 1
 
 
+class VirtualStatus(Struct, frozen=True, kw_only=True):
+    """The workers of a job in virtual time."""
+
+    seconds: float
+    """On its clock."""
+    required: int
+    backups: int
+    members: tuple[MemberStatus, ...]
+
+
 class AggregatorStatus(Struct, frozen=True, kw_only=True):
     """`GET /status`: everything the engine may know without reading the trace."""
 
@@ -133,3 +143,11 @@ class AggregatorStatus(Struct, frozen=True, kw_only=True):
     """Mini-batches left out, since every worker that had one ended: those ends are explained."""
     remarks: tuple[Remark, ...] = ()
     """What deserves a word, though training goes on: see `backupsync.remarks`."""
+    virtual: VirtualStatus | None = None
+    """In virtual time; `members` are then the processes that compute."""
+
+    def for_people(self) -> "AggregatorStatus":
+        """Return it with the workers that the manifest asks for, be they virtual."""
+        if (its := self.virtual) is None:
+            return self
+        return structs.replace(self, required=its.required, backups=its.backups, members=its.members)

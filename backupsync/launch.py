@@ -111,6 +111,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     """Trace of a run to recompute instead of training anew."""
     injection: dict[str, Any] | None = None
     """Injection profile, for the trace's header."""
+    virtual: bool = False
+    """The manifest's workers are played by `injection`; the desired members only compute for them."""
     worker_threads: int = 1
     """Intra-op threads of every worker, for the trace's header."""
     threads: int = 1

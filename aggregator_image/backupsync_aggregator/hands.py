@@ -1,7 +1,6 @@
 """The hands of the round: they do what its effects say, in order, and nothing else."""
 
 import logging
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +15,7 @@ from backupsync.trace import Ended, Gradient, Iteration
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.saver import Saver
-from backupsync_aggregator.clock import Clock
+from backupsync_aggregator.clock import Clock, VirtualClock
 from backupsync_aggregator.growing import tell_layout, with_roles
 from backupsync_aggregator.network.gradients import Gradients
 from backupsync_aggregator.network.peers import LentParameters, Peer, Peers
@@ -62,7 +61,8 @@ class RoundHands:
         self.busy = BusyClock()
         """How long members were busy with what they answered last."""
         self._saver = saver
-        self._clock = clock
+        self.clock = clock
+        """By which the trace goes."""
         self._began = clock.now()
         self._updates = UpdateClock()
         self._ended: Ended | None = None
@@ -83,7 +83,7 @@ class RoundHands:
     def begin(self, model: ModelState, gradients: Gradients) -> None:
         """Take up the tensors: from now on the round may train."""
         self.model, self.gradients = model, gradients
-        self._began = self._clock.now()
+        self._began = self.clock.now()
 
     def take_roles(self, peer: Peer, message: wire.Roles) -> None:
         """Lay tensors out anew where a member says that roles have grown. Raises Rejected."""
@@ -118,7 +118,7 @@ class RoundHands:
             message = f"{self.finished.message}: asked to by SIGTERM, the next epoch goes on"
             self.finished = effects.Finish("Suspended", TERMINATED, message)
         self._save_end(iteration)
-        finish, now = self.finished, self._clock.now()
+        finish, now = self.finished, self.clock.now()
         line = self._ended or Ended(at=now, iteration=iteration, outcome="", reason="")
         self._recorder.write(
             msgspec.structs.replace(
@@ -184,7 +184,7 @@ class RoundHands:
             peer,
             wire.Assign(epoch, effect.iteration, effect.ticket, effect.next_ticket, effect.to_the_end),
         )
-        self.busy.handed(effect.member, effect.ticket, self._clock.now())
+        self.busy.handed(effect.member, effect.ticket, self.clock.now())
 
     def _tell_layout(self, peer: Peer, model: ModelState) -> bool:
         return tell_layout(peer, model, self._post, model.spec.aggregation.wire.dtype.value)
@@ -221,7 +221,7 @@ class RoundHands:
     def _apply(self, effect: effects.Apply) -> None:
         self._saver.verify()
         model, gradients = self._tensors()
-        begin = time.perf_counter()
+        begin = self.clock.now()
         ordered = sorted(effect.contributions, key=lambda c: c.place)
         inboxes = [gradients.held(part.member, part.ticket) for part in ordered]
         weighted = [
@@ -235,7 +235,7 @@ class RoundHands:
         self.learning_rate = applied.learning_rate
         for part in ordered:
             gradients.release(part.member, part.ticket)
-        took = time.perf_counter() - begin
+        took = self.clock.now() - begin
         if applied.noise is not None:
             self.noise.add(applied.noise)
         self._updates.applied(
@@ -244,7 +244,7 @@ class RoundHands:
 
     def numbers(self, metrics: dict[str, float], iteration: int, how: str) -> dict[str, float]:
         """Return the figures that are numbers; people are told once which ones were not."""
-        return self._recorder.numbers(metrics, iteration, how, self._clock.now())
+        return self._recorder.numbers(metrics, iteration, how, self.clock.now())
 
     def _dismiss(self, effect: effects.Dismiss) -> None:
         self.send_home(effect.member, effect.why, effect.detail)
@@ -292,7 +292,7 @@ class RoundHands:
             return
         if isinstance(line, Iteration):
             line = self._updates.update(line)
-        elif isinstance(line, Gradient):
+        elif isinstance(line, Gradient) and not isinstance(self.clock, VirtualClock):
             line = self.busy.completed(self._updates.gradient(line))
         self._recorder.write(line)
 

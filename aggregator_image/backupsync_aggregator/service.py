@@ -12,6 +12,7 @@ from backupsync.allocator import keep_freed_memory
 from backupsync.control import Desired
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.exits import Exit
+from backupsync.inject import Profile
 from backupsync.launch import AggregatorLaunch, control_token, pod_storage
 from backupsync.remarks import Account
 from backupsync.report.history import History
@@ -26,7 +27,7 @@ from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory, Lo
 from backupsync_aggregator.checkpoints.earlier import Earlier
 from backupsync_aggregator.checkpoints.renaming import begun_anew, renamed
 from backupsync_aggregator.checkpoints.saver import Beside, Saver
-from backupsync_aggregator.clock import Clock
+from backupsync_aggregator.clock import Clock, VirtualClock
 from backupsync_aggregator.control_server import ControlServer, Desk
 from backupsync_aggregator.hands import RoundHands
 from backupsync_aggregator.joining import Given, Identity, Joining, Office
@@ -39,7 +40,7 @@ from backupsync_aggregator.network.post import Post
 from backupsync_aggregator.network.transport import RouterLink
 from backupsync_aggregator.pacing import Pacing
 from backupsync_aggregator.refusing import Refusals, Refuser
-from backupsync_aggregator.round import AnyRound, Origin, ReplayRound, Round
+from backupsync_aggregator.round import AnyRound, Origin, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.events import DataLength, Event
 from backupsync_aggregator.status import JobIdentity, Publisher, Sources
 from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
@@ -74,14 +75,15 @@ class Service:
         self._launch, self._spec = launch, job.spec
         self._desired = _desired_of(launch)
         self._shares_memory = shares_memory(launch.endpoint, job.spec)
-        self._clock = Clock(progress.get("started"))
+        self._real = Clock(progress.get("started"))
         self._digest: str = progress.get("initial_digest", "")
         self._batches: int | None = progress.get("batches_per_epoch")
         self._earlier = earlier
         self._former: ModelState | None = None
         """State with names of the first version, until a worker shows today's."""
         self._pacing = Pacing(job.spec, progress, launch.replay_file)
-        self._round = self._decider(progress)
+        self._round = decider = self._decider(progress)
+        self._clock = VirtualClock(lambda: decider.now) if isinstance(decider, VirtualRound) else self._real
         self._metrics = AggregatorMetrics()
         account = Account.load(progress.get("account"))
         self._recorder = Recorder(_trace_of(launch), self._metrics, _windows_of(job.spec), account)
@@ -95,12 +97,15 @@ class Service:
             self._resume(loaded)
 
     def _decider(self, progress: dict[str, Any]) -> AnyRound:
-        now = self._clock.now()
+        now = self._real.now()
         if self._launch.replay_file is not None:
             traced = History.read(read_trace(Path(self._launch.replay_file)))
             done, examples = progress.get("iteration", 0), progress.get("examples", 0)
             return ReplayRound(traced.gradients, traced.iterations, now, iteration=done, examples=examples)
         origin = origin_of(progress, self._launch.epoch)
+        if self._launch.virtual:
+            profile = Profile.model_validate(self._launch.injection)
+            return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
         return Round(self._spec, origin, desire_of(self._desired), now)
 
     def run(self) -> int:
@@ -147,7 +152,7 @@ class Service:
             wake=wake,
             stop=stop,
             desk=desk,
-            clock=self._clock,
+            clock=self._real,
             peers=peers,
             post=post,
             hands=self._hands,
@@ -258,7 +263,8 @@ class Service:
             "next_ticket": self._round.next_ticket,
             "returned": list(self._round.returned),
             "epoch": self._launch.epoch,
-            "started": self._clock.started,
+            "started": self._real.started,
+            "at": self._clock.now(),
             "membership": sorted(list(member) for member in self._joining.desired),
             "batches_per_epoch": self._batches,
             "initial_digest": self._digest,
@@ -272,13 +278,14 @@ class Service:
             job=launch.job,
             uid=launch.uid,
             manifest=_with_limit(launch),
-            started=self._clock.started,
+            started=self._real.started,
             initial_digest=self._digest,
             batches_per_epoch=self._batches,
             versions=versions(),
             threads=launch.worker_threads,
             aggregator_threads=launch.threads,
             injection=launch.injection,
+            virtual=launch.virtual or msgspec.UNSET,
             pace=self._pacing.pace,
         )
 

@@ -1,10 +1,13 @@
 """What the engine is told: one snapshot of the round, the members and the disk."""
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from backupsync.control import SPEAKS, AggregatorStatus, MemberStatus, Phase
+from msgspec import structs
+
+from backupsync.control import SPEAKS, AggregatorStatus, MemberStatus, Phase, VirtualStatus
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.control_server import Desk
 from backupsync_aggregator.hands import RoundHands
@@ -12,7 +15,7 @@ from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.transport import RouterLink
 from backupsync_aggregator.refusing import Refusals
 from backupsync_aggregator.remarking import Remarks, with_facts
-from backupsync_aggregator.round import AnyRound
+from backupsync_aggregator.round import AnyRound, MemberFigures, VirtualRound
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -62,6 +65,8 @@ class Publisher:
         self._desk = desk
         self._shown = float("-inf")
         self._counted = (0, 0, 0)
+        self._first: tuple[float, int] | None = None
+        """In virtual time: when it was first seen to train, by the real clock, and at which iteration."""
         self._remarks = Remarks(sources.recorder, sources.saver, identity.manifest)
 
     def publish(self, round_: AnyRound, now: float, *, at_once: bool = False) -> None:
@@ -72,7 +77,7 @@ class Publisher:
         self._shown = now
         status = self.status(round_, now)
         self._desk.publish(status)
-        self._show_metrics(status)
+        self._show_metrics(status.for_people())
 
     def _show_metrics(self, status: AggregatorStatus) -> None:
         sources, metrics = self._from, self._from.metrics
@@ -97,9 +102,28 @@ class Publisher:
 
     def status(self, round_: AnyRound, now: float) -> AggregatorStatus:
         """Return the status at this moment."""
+        if not isinstance(round_, VirtualRound):
+            return self._status(round_, now)
+        made = self._status(round_, round_.now)
+        members = tuple(structs.replace(member, phase="virtual") for member in made.members)
+        its = VirtualStatus(seconds=round_.now, required=made.required, backups=made.backups, members=members)
+        if self._first is None and made.phase == "Training":
+            self._first = (now, made.iteration)
+        since, first = self._first or (now, made.iteration)
+        rate = (made.iteration - first) / (now - since) if now > since else 0.0  # people wait in real time
+        return structs.replace(
+            made,
+            required=0,
+            backups=0,
+            members=self._members(round_.processes.members),
+            rate=rate,
+            eta_seconds=_eta(round_, rate),
+            virtual=its,
+        )
+
+    def _status(self, round_: AnyRound, now: float) -> AggregatorStatus:
         recorder, hands = self._from.recorder, self._from.hands
         rate = recorder.rate(now)
-        left = None if round_.iterations_total is None else max(0, round_.iterations_total - round_.iteration)
         phase, reason, message = self._phase(round_)
         remarks = self._remarks.now(round_, now, over=hands.finished is not None)
         return AggregatorStatus(
@@ -118,7 +142,7 @@ class Publisher:
             examples=round_.examples,
             examples_total=round_.examples_total,
             rate=rate,
-            eta_seconds=left / rate if left is not None and rate > 0 else None,
+            eta_seconds=_eta(round_, rate),
             loss=recorder.loss,
             learning_rate=hands.learning_rate,
             noise_scale=hands.noise.scale,
@@ -126,7 +150,7 @@ class Publisher:
             evaluation_problem=recorder.evaluation_problem,
             metrics=hands.logged,
             checkpoint_iteration=self._from.saver.newest,
-            members=self._members(round_),
+            members=self._members(round_.members),
             refusals=self._from.refusals.all(),
             left_out=recorder.account.left_out,
             remarks=remarks,
@@ -142,9 +166,9 @@ class Publisher:
         )
         return round_.phase, "CheckpointFailed" if saver.problem else round_.reason, message
 
-    def _members(self, round_: AnyRound) -> tuple[MemberStatus, ...]:
+    def _members(self, members: Mapping[MemberId, MemberFigures]) -> tuple[MemberStatus, ...]:
         statuses = []
-        for member, view in sorted(round_.members.items()):
+        for member, view in sorted(members.items()):
             peer = self._from.peers.of(member)
             statuses.append(
                 MemberStatus(
@@ -162,3 +186,8 @@ class Publisher:
                 )
             )
         return tuple(statuses)
+
+
+def _eta(round_: AnyRound, rate: float) -> float | None:
+    total = round_.iterations_total
+    return None if total is None or rate <= 0 else max(0, total - round_.iteration) / rate

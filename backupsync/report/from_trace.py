@@ -68,6 +68,7 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         batches={outcome: _batches(sums.batches.get(outcome)) for outcome in ("accepted", "dropped")},
         loss_difference=sums.difference.mean(),
         noise_scale=sums.noise.scale,
+        virtual=header.virtual is True,
         resumes=sums.resumes,
         outcome=ended.outcome if ended else None,
         reason=ended.reason if ended else "",

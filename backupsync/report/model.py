@@ -170,6 +170,8 @@ class Report(Struct, frozen=True, kw_only=True):
     dropped is not a fair sample."""
     noise_scale: NoiseScale | None = None
     """Mini-batches up to which averaging more of them brings training further; None while unknown."""
+    virtual: bool = False
+    """Its times are those of a virtual clock."""
     resumes: int = 0
     """Times that a new aggregator took over."""
     outcome: str | None

@@ -52,6 +52,8 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     """The injection profile, filled in."""
     pace: Pace | None = None
     """None in version 1, where a step of the schedule is so many examples."""
+    virtual: bool | UnsetType = UNSET
+    """True where all times are virtual, made by `injection`; left out otherwise."""
 
 
 class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):

@@ -70,7 +70,7 @@ def _as_last_seen(status: JobStatus) -> Result:
     return Result(
         outcome=None if status.active else status.phase,
         iterations=seen.iteration if seen else 0,
-        wall_seconds=status.active_seconds,
+        wall_seconds=seen.virtual.seconds if seen and seen.virtual else status.active_seconds,
         metrics={**loss, **seen.metrics, **seen.evaluation} if seen else {},
     )
 

@@ -95,6 +95,11 @@ class Local(Struct, frozen=True):
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the manifest as it runs."""
+        if self.job(job).read_facts().virtual_processes:
+            raise BackupSyncError(
+                f"job {job}: runs in virtual time, where a command comes at no certain moment: stop it, and "
+                "go on with --set aggregation.workers=N"
+            )
         wanted = {"workers": workers, "backupWorkers": backup_workers}
         values = {key: value for key, value in wanted.items() if value is not None}
         changed = edit(self.job(job), "aggregation", values)

@@ -27,6 +27,7 @@ from backupsync_client.local.progress.plain import PlainProgress
 from backupsync_client.local.progress.summary import Ending, render_summary
 from backupsync_client.local.run import Prepared, RunOptions, checkpoint_path, examine, prepare, start
 from backupsync_client.local.signals import SecondInterrupt
+from backupsync_client.local.virtual import virtual_profile
 
 
 class LogFormat(StrEnum):
@@ -68,6 +69,18 @@ def run(
         typer.Option("--context", metavar="CONTEXT", help="Refused: `backupsync submit` is for clusters."),
     ] = None,
     state_dir: StateDir = None,
+    virtual: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PROFILE", help="Train with this profile's step times, without waiting for them."
+        ),
+    ] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="That compute with --virtual. (default: one a core; for a script, one a worker)"
+        ),
+    ] = None,
 ) -> None:
     """Run the job here: one aggregator and N+b workers.
 
@@ -80,6 +93,7 @@ def run(
             f"--context {context}: `run` works here; for a cluster: "
             f"backupsync submit {manifest} --context {context}"
         )
+    _require_one_clock(virtual, inject, replay, processes)
     changes = SaidBeside.parse(settings, name)
     job = read_job(manifest, changes)
     if replay is not None:
@@ -92,7 +106,9 @@ def run(
         replace=replace,
         resume=resume,
         log_format=log_format,
-        injection=_profile(inject),
+        injection=_profile(inject) if virtual is None else virtual_profile(virtual, job.spec),
+        virtual=virtual is not None,
+        processes=processes,
         said=f"{manifest}{changes.said}",
     )
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
@@ -124,8 +140,22 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
         say(f"{manifest}: {remark}")
 
 
+def _require_one_clock(
+    virtual: Path | None, inject: Path | None, replay: Path | None, processes: int | None
+) -> None:
+    if virtual is None and processes is not None:
+        raise BackupSyncError(
+            f"--processes {processes}: is for --virtual PROFILE; in real time each worker is a process"
+        )
+    if virtual is not None and (inject or replay):
+        other = "--inject" if inject else "--replay"
+        raise BackupSyncError(f"--virtual and {other} each say who comes first: give one")
+
+
 def _run(prepared: Prepared, outputs: Outputs, options: RunOptions, quiet: bool) -> int:
     observer = _observer(prepared, quiet)
+    if prepared.facts.virtual_processes and prepared.directory.read_job().spec.stragglers.mode != "Observe":
+        say("spec.stragglers.mode: in virtual time nobody is replaced; `backupsync simulate` shows that")
     outputs.link_trace()
     engine = start(prepared, Following(outputs, observer), options)
     try:
@@ -169,6 +199,7 @@ def _observer(prepared: Prepared, quiet: bool) -> Observer:
     observer: Observer = LiveProgress() if sys.stderr.isatty() else PlainProgress()
     if prepared.resumed_from is not None:
         injected = "; still with injected slowness (--inject none ends it)" if _injects(prepared) else ""
+        injected = "; still in virtual time" if prepared.facts.virtual_processes else injected
         changed = f"; with {prepared.changes}" if prepared.changes else ""
         say(f"job {prepared.directory.name}: goes on from its newest checkpoint{changed}{injected}")
     return observer

@@ -44,6 +44,7 @@ from backupsync_client.local.observer import Observer, Snapshot
 from backupsync_client.local.processes import ProcessTable, Spawn
 from backupsync_client.local.samples import SampleReader
 from backupsync_client.local.signals import SecondInterrupt, StopSignals, WakeUp
+from backupsync_client.local.virtual import of_processes
 
 LOOK_SECONDS = 0.2
 """Longest time between two looks: job.json is polled, not watched."""
@@ -83,6 +84,10 @@ class Engine:
     def job(self) -> BackupSyncJob:
         """The manifest in force."""
         return self._job
+
+    @property
+    def _planned(self) -> BackupSyncJob:
+        return of_processes(self._job, self._facts.virtual_processes)
 
     @property
     def interrupted(self) -> bool:
@@ -125,7 +130,7 @@ class Engine:
             stop_requested=self._signals.requested,
             samples=self._samples.latest if self._samples is not None else None,
         )
-        made = plan(self._job, observed, self._status, time.time())
+        made = plan(self._planned, observed, self._status, time.time())
         if not self._written(made):
             return structs.replace(made, actions=(), requeue_after=LOOK_SECONDS)
         self._processes.keep(self._intended)
@@ -225,7 +230,8 @@ class Engine:
         self._close_lines()
         http_file = self._directory.http_file(epoch)
         self._poller = Poller(http_file, epoch, self._token, self._wake.set)
-        self._samples = SampleReader(http_file, epoch, self._job.spec.stragglers, self._wake.set)
+        if not self._facts.virtual_processes:  # else no process is to blame for a slow worker
+            self._samples = SampleReader(http_file, epoch, self._job.spec.stragglers, self._wake.set)
 
     def _close_lines(self) -> None:
         for line in (self._poller, self._samples):
@@ -235,7 +241,7 @@ class Engine:
     def _prepare(self, replica: ReplicaId, starts: int) -> Spawn:
         if replica.role == "worker":
             return self._launches.worker(self._job, replica, starts)
-        desired = self._status.desired or _desired(self._job)
+        desired = self._status.desired or _desired(self._planned)
         return self._launches.aggregator(self._job, replica, desired, begun=self._status.begun)
 
     def _over(self) -> bool:
@@ -249,12 +255,13 @@ class Engine:
         self._wake.clear()
 
     def _show(self) -> None:
+        answer = self._answer() or self._progress()
         self._observer.show(
             Snapshot(
                 job=self._job,
                 status=self._status,
                 replicas=self._processes.replicas(),
-                aggregator=self._answer() or self._progress(),
+                aggregator=answer and answer.for_people(),
                 stopping=self._signals.requested,
                 explanation=self._explanation,
                 at=time.time(),

@@ -50,6 +50,8 @@ class RunFacts(Struct, frozen=True, kw_only=True):
     """Seed of Python's hashes in its processes; empty in what versions before this field have left."""
     replay_trace: str | None = None
     """Trace of the run that this one recomputes."""
+    virtual_processes: int = 0
+    """Processes that compute for a job in virtual time, whose clock goes by `injection`; 0 in real time."""
     home: str = ""
     """Where its state lay when it last began; empty in what versions before this field have left."""
 

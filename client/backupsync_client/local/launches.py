@@ -15,6 +15,7 @@ from backupsync.spec import BackupSyncJob, JobSpec, Transport
 from backupsync_client.local.gpus import Gpus, gpus_for
 from backupsync_client.local.home import JobDirectory, RunFacts
 from backupsync_client.local.processes import Spawn
+from backupsync_client.local.virtual import of_processes
 
 
 def endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
@@ -65,10 +66,11 @@ class Launches:
     def worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> Spawn:
         """Return the spawn of a worker."""
         start = self._free_start(replica, starts)
+        virtual = self._facts.virtual_processes
         launch = WorkerLaunch(
             job=job.metadata.name,
             uid=self._facts.uid,
-            manifest=job.model_dump(mode="json", by_alias=True),
+            manifest=of_processes(job, virtual).model_dump(mode="json", by_alias=True),
             key_file=str(self._directory.key_file),
             endpoint=self._endpoint(job),
             log_format=self._log_format,
@@ -79,7 +81,7 @@ class Launches:
             program_directory=self._facts.program_directory,
             metrics_port=0,
             metrics_file=str(self._directory.metrics_file(replica.rank, replica.attempt)),
-            injection=self._facts.injection,
+            injection=None if virtual else self._facts.injection,
             threads=self._facts.threads,
         )
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
@@ -106,6 +108,7 @@ class Launches:
             trace_limit=self._trace_limit(job.spec),
             replay_file=self._facts.replay_trace,
             injection=self._facts.injection,
+            virtual=self._facts.virtual_processes > 0,
             worker_threads=self._facts.threads,
             threads=aggregator_threads(),
         )

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from backupsync.errors import BackupSyncError
 from backupsync.folders import folder_of
+from backupsync.inject import Profile
 from backupsync.launch import hash_seed
 from backupsync.lifecycle import taken_up
 from backupsync.lifecycle.types import JobStatus
@@ -26,6 +27,7 @@ from backupsync_client.local.forking import begin_to_import_torch
 from backupsync_client.local.home import FINISHED, JobDirectory, RunFacts, has_checkpoint
 from backupsync_client.local.launches import choose_port, worker_threads
 from backupsync_client.local.observer import Observer
+from backupsync_client.local.virtual import processes_for, require_times
 
 
 class RunOptions(Struct, frozen=True, kw_only=True):
@@ -36,6 +38,10 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     """Go on from the newest checkpoint though the job has ended."""
     log_format: str = "text"
     injection: dict[str, Any] | None = None
+    virtual: bool = False
+    """Nobody waits for the times of `injection`: a virtual clock goes by them."""
+    processes: int | None = None
+    """That compute in virtual time."""
     said: str = ""
     """The manifest, and what was said beside it, as the command line has it."""
 
@@ -105,7 +111,8 @@ def _begin(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options:
         program_directory=str(folder_of(manifest)),
         checkpoint_directory=str(checkpoints),
         endpoint_port=choose_port(job.spec),
-        threads=worker_threads(job.spec),
+        threads=(job.spec.training.threads or 1) if options.virtual else worker_threads(job.spec),
+        virtual_processes=processes_for(job.spec, options.processes) if options.virtual else 0,
         injection=options.injection,
         hash_seed=hash_seed(),
         started=time.time(),
@@ -148,10 +155,24 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
             f"{original}, and both would write there; go on with that one, or begin another job with the "
             "checkpoints: spec.checkpoint.from.path"
         )
+    _examine_clock(job, facts, options)
     if kept:
         _examine_seed(job, directory)
     if kept and job.spec.training.epochs is not None:
         _examine_epochs(job, directory)
+
+
+def _examine_clock(job: BackupSyncJob, facts: RunFacts, options: RunOptions) -> None:
+    """A trace has one clock."""
+    virtual = facts.virtual_processes > 0
+    if options.injection is not None and options.virtual != virtual:
+        option, clock = ("--inject", "virtual") if virtual else ("--virtual", "real")
+        raise BackupSyncError(
+            f"{option}: job {job.metadata.name} has run in {clock} time: go on without the option, or start "
+            "anew with --replace"
+        )
+    if virtual and options.injection is None:
+        require_times(Profile.model_validate(facts.injection), "the profile that it began with", job.spec)
 
 
 def _examine_seed(job: BackupSyncJob, directory: JobDirectory) -> None:
@@ -186,6 +207,9 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
         "hash_seed": facts.hash_seed or hash_seed(),
         "home": str(directory.path),
     }
+    if facts.virtual_processes:
+        asked = options.processes if options.virtual else facts.virtual_processes
+        changed["virtual_processes"] = processes_for(job.spec, asked)
     facts = msgspec.structs.replace(facts, **changed)
     directory.create()
     before = directory.read_job()

@@ -39,7 +39,7 @@ class DrawnReport(NamedTuple):
             if r.mode != "Async"
             else f"{r.required} workers, 1 gradient per update"
         )
-        return f"{r.name}  ({r.mode}, {size})"
+        return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''})"
 
 
 def swatch(run: DrawnReport) -> Patch:

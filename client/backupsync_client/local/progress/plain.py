@@ -59,6 +59,7 @@ def progress_line(snapshot: Snapshot) -> str:
     parts = [
         f"iteration {count(status.iteration)}{total}",
         f"{status.rate:.3g} it/s",
+        f"virtual time {clock(status.virtual.seconds)}" if status.virtual is not None else "",
         f"loss {number(status.loss)}" if status.loss is not None else "",
         f"lr {number(status.learning_rate)}" if status.learning_rate is not None else "",
         figures(status.metrics),

@@ -80,7 +80,9 @@ def _figures(report: Report) -> RenderableType:
         text.append(f"p50 {seconds(times.p50)}  p90 {seconds(times.p90)}  p99 {seconds(times.p99)}")
         if (ideal := report.ideal_seconds) is not None:
             text.append("   ideal p50 ", "dim").append(seconds(ideal.p50))
-    text.append("   wall ", "dim").append(clock(report.wall_seconds))
+    text.append("   virtual time " if report.virtual else "   wall ", "dim").append(
+        clock(report.wall_seconds)
+    )
     text.append("   examples/s ", "dim").append(f"{report.examples_per_second:,.0f}")
     return Group(*([final] if report.final else []), text)
 

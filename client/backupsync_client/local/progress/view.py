@@ -67,7 +67,8 @@ def render_status(
     """Return the picture of a job as `backupsync status` shows it; `pid` is its engine's."""
     if pid is None and status.active:
         return _interrupted(job, status, manifest)
-    snapshot = Snapshot(job=job, status=status, replicas=(), aggregator=status.progress)
+    answer = status.progress and status.progress.for_people()
+    snapshot = Snapshot(job=job, status=status, replicas=(), aggregator=answer)
     where = Text(f"engine: process {pid}" if pid else "engine: none runs", style="dim")
     conditions = [
         Text.assemble((f"{c.type}={c.status}", "bold"), f"  {c.reason}  ", (c.message, "dim"))
@@ -80,7 +81,7 @@ def render_status(
 
 def _interrupted(job: BackupSyncJob, status: JobStatus, manifest: str) -> RenderableType:
     """What was written last says that all runs well: whoever wrote it was killed, and nothing runs."""
-    last = status.progress and structs.replace(status.progress, phase="Suspended")
+    last = status.progress and structs.replace(status.progress.for_people(), phase="Suspended")
     then = structs.replace(status, phase="Interrupted", progress=last)
     why = Text(f"nothing runs: the engine was killed; go on with `backupsync run {manifest}`", "yellow")
     if last is None:
@@ -146,6 +147,8 @@ def figure_line(status: AggregatorStatus) -> RenderableType:
     known = {"loss": status.loss, "lr": status.learning_rate}
     pairs = {name: number(value) for name, value in known.items() if value is not None}
     pairs |= {"examples": count(status.examples)}
+    if status.virtual is not None:
+        pairs["virtual time"] = clock(status.virtual.seconds)
     if status.noise_scale is not None:
         pairs["noise scale"] = str(status.noise_scale)
     pairs |= {key: number(figure) for key, figure in sorted(status.metrics.items())}

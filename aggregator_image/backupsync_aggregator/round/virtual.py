@@ -1,0 +1,191 @@
+"""A job in virtual time: the real round decides, real processes compute, and nobody waits.
+
+The round sees N + b workers whose steps take as long as a profile says. Each ticket that it hands out is
+computed at once by one of a few processes; the answer is held back until the virtual clock comes to it. The
+clock stands still while a process computes, so nothing that the round sees depends on real time.
+"""
+
+import heapq
+from dataclasses import dataclass, replace
+from itertools import count
+
+from msgspec import structs
+
+from backupsync.control import DesiredMember
+from backupsync.inject import Injector, Profile, local_node
+from backupsync.spec import JobSpec
+from backupsync.wire.messages import Outcome, Reason, Timing
+from backupsync_aggregator.round import events
+from backupsync_aggregator.round.effects import (
+    Apply,
+    AssignTicket,
+    Effect,
+    Finish,
+    HaveEvaluated,
+    NoticeStale,
+    TellOutcome,
+    WriteDown,
+)
+from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.machine import Round
+from backupsync_aggregator.round.processes import Answer, Errand, Processes
+from backupsync_aggregator.round.state import Origin
+
+
+@dataclass(slots=True)
+class _Flight:
+    """What a virtual worker is busy with."""
+
+    errand: Errand
+    since: float
+    seconds: float
+    given_up: bool = False
+    told: bool = False
+    """Its process knows what has become of it."""
+
+
+class VirtualRound(Round):
+    """The round of N + b virtual workers, towards hands that know only the real processes."""
+
+    def __init__(self, spec: JobSpec, origin: Origin, profile: Profile, processes: int, now: float) -> None:
+        """`now`: where the virtual clock stands."""
+        size = spec.aggregation
+        members = tuple(DesiredMember(rank, 1) for rank in range(size.total))
+        super().__init__(spec, origin, events.Desire(members, size.workers, size.backup_workers), now)
+        self.now = now
+        """Virtual seconds since the job began."""
+        self.processes = Processes(processes)
+        self._injectors = [Injector(profile, rank, 1, local_node(rank, 1)) for rank in range(size.total)]
+        self._flights: dict[MemberId, _Flight] = {}
+        self._due: list[tuple[float, int, _Flight]] = []
+        self._order = count()
+        self._made_by: dict[MemberId, MemberId] = {}
+        """The process that holds each accepted gradient of the running iteration."""
+        self._out: list[Effect] = []
+
+    def on(self, event: events.Event, now: float) -> list[Effect]:
+        """Take note of what a process or the engine says; return what to do, in order."""
+        if self._state.finish is not None:
+            return super().on(event, now)
+        self._out = []
+        self._take(event)
+        while self._state.finish is None:
+            if self.phase == "Evaluating":
+                self.processes.call_off_tickets()
+            self._out += self.processes.hand_out()
+            if not self._advance():
+                break
+        return self._out
+
+    def _take(self, event: events.Event) -> None:
+        match event:
+            case events.MemberJoined():
+                self.processes.joined(event, self.iteration)
+            case events.Left(member):
+                self.processes.left(member, self.iteration)
+            case events.MemberReady():
+                self.processes.ready(event)
+                self._begin(event.batches_per_epoch)
+            case events.Desire():
+                self._ask(replace(self._state.desire, suspend=event.suspend, stop=event.stop))
+            case events.ProgramFinished() | events.ProgramNoticed():
+                self._begin(None)
+                self._ask(replace(event, member=MemberId(0, 1)))
+            case events.Tick():
+                pass
+            case _ if isinstance(event, Answer):
+                self.processes.answered(event, self.iteration)
+            case _:
+                self._ask(event)
+
+    def _begin(self, batches_per_epoch: int | None) -> None:
+        """All virtual workers come at once, with the first process."""
+        if self.live:
+            return
+        members = [MemberId(rank, 1) for rank in range(len(self._injectors))]
+        for member in members:
+            self._ask(events.MemberJoined(member, 0))
+        for member in members:
+            self._ask(events.MemberReady(member, -1, batches_per_epoch))
+
+    def _advance(self) -> bool:
+        """Let the next worker answer; False where processes have to work first."""
+        # Any answer may bring an update. In Async the processes compute on through it, as workers do.
+        if not self._due or self.processes.waiting or (self.processes.busy and not self._state.is_async):
+            return False
+        at, _, flight = self._due[0]
+        asked, answer = flight.errand.asked, flight.errand.answer
+        over = self.phase == "Evaluating" and isinstance(asked, AssignTicket)
+        if over or self._flights.get(asked.member) is not flight:
+            heapq.heappop(self._due)
+            if over and self._state.evaluations.due:  # somebody has to be free for the last evaluation
+                self._land(flight, None)
+            return True
+        if answer is None:
+            return False
+        heapq.heappop(self._due)
+        self.now = at
+        self._land(flight, None if flight.given_up else answer)
+        return True
+
+    def _land(self, flight: _Flight, answer: Answer | None) -> None:
+        """Have its worker answer as the process did, or give up (None), and be ready again."""
+        asked = flight.errand.asked
+        timing = Timing(compute=self.now - flight.since, injected=flight.seconds)
+        if answer is None:
+            assert isinstance(asked, AssignTicket)
+            answer = events.BatchAbandoned(asked.member, asked.iteration, asked.ticket, timing)
+        elif isinstance(answer, events.Committed):
+            answer = replace(answer, commit=structs.replace(answer.commit, attempt=1, timing=timing))
+        elif isinstance(answer, events.EvaluationDone):
+            answer = replace(answer, seconds=0.0)
+        self._ask(replace(answer, member=asked.member))
+        if self._flights.get(asked.member) is flight:  # else it has its next ticket already
+            del self._flights[asked.member]
+        self._ask(events.MemberReady(asked.member, -1))
+
+    def _ask(self, event: events.Event) -> None:
+        """Ask the round, and translate what it says to its workers."""
+        for effect in super().on(event, self.now):
+            match effect:
+                case AssignTicket(member, iteration, ticket):
+                    self._start(effect, self._injectors[member.rank].step(iteration, ticket).due(0.0))
+                case HaveEvaluated():
+                    self._start(effect, 0.0)
+                case NoticeStale(member):
+                    self._cut_short(self._flights[member])
+                case TellOutcome(member):
+                    self._tell(self._flights[member], effect)
+                case Apply():
+                    self._apply(effect)
+                case WriteDown() | Finish():
+                    self._out.append(effect)
+
+    def _start(self, asked: AssignTicket | HaveEvaluated, seconds: float) -> None:
+        flight = self._flights[asked.member] = _Flight(Errand(asked), self.now, seconds)
+        self.processes.give(flight.errand)
+        heapq.heappush(self._due, (self.now + seconds, next(self._order), flight))
+
+    def _cut_short(self, flight: _Flight) -> None:
+        if isinstance(flight.errand.asked, AssignTicket) and not flight.errand.asked.to_the_end:
+            flight.given_up = True
+            heapq.heappush(self._due, (self.now, next(self._order), flight))
+
+    def _tell(self, flight: _Flight, outcome: TellOutcome) -> None:
+        answer = flight.errand.answer
+        if isinstance(answer, events.Committed) and not flight.told:
+            flight.told = True
+            self._out.append(replace(outcome, member=answer.member))
+            if outcome.outcome is Outcome.ACCEPTED:
+                self._made_by[outcome.member] = answer.member
+
+    def _apply(self, update: Apply) -> None:
+        parts = tuple(replace(part, member=self._made_by.pop(part.member)) for part in update.contributions)
+        self._out.append(replace(update, contributions=parts))
+        if self._state.is_async:
+            return
+        # What is still on its way is late. The hands forget it now: its process may get the ticket again.
+        for member, flight in self._flights.items():
+            if isinstance(asked := flight.errand.asked, AssignTicket):
+                late = TellOutcome(member, asked.iteration, asked.ticket, Outcome.DROPPED, reason=Reason.LATE)
+                self._tell(flight, late)

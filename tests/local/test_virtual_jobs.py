@@ -1,0 +1,55 @@
+"""`backupsync run --virtual`, with real processes."""
+
+import pytest
+from typer.testing import CliRunner
+
+from backupsync.trace import Iteration
+from backupsync_client.cli.app import app
+
+HOURS = "stepSeconds: 3600\nrules: [{kind: Exponential, mean: 0.5}]"
+
+
+def profile(job, text=HOURS):
+    (job.directory / "profile.yaml").write_text(text)
+    return "--virtual", str(job.directory / "profile.yaml")
+
+
+def test_any_number_of_processes_comes_to_the_bits_of_a_process_for_each_worker(job):
+    job.write(aggregation={"workers": 4, "backupWorkers": 2})
+    assert job.run(*profile(job), "--processes", "1") == 0, job.explain()
+    alone = job.trace[1:]
+    assert job.run(*profile(job), "--processes", "3", "--replace") == 0, job.explain()
+    assert job.trace[1:] == alone
+    assert len(list(job.home.logs.glob("worker-*"))) == 3
+    assert job.report["virtual"]
+    assert job.report["wall_seconds"] > 20 * 3600
+    assert len(job.report["workers"]) == 6
+    assert "N=4 b=2" in job.call("status", job.name, "--local").stdout
+    assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
+    assert "bit for bit" in job.output
+
+
+def test_its_clock_goes_on_where_it_stood(job):
+    assert job.write().run(*profile(job, "stepSeconds: 60")) == 0, job.explain()
+    refused = job.call("run", str(job.manifest), "--resume", "--inject", "none")
+    assert f"--inject: job {job.name} has run in virtual time" in refused.stderr
+    assert job.write(training={"iterations": 30}).run("--resume") == 0, job.explain()
+    assert [line.at for line in job.trace if isinstance(line, Iteration)] == [60.0 * n for n in range(1, 31)]
+
+
+@pytest.mark.parametrize(
+    ("text", "more", "said"),
+    [
+        ("rules: []", (), "stepSeconds: is missing"),
+        ("stepSeconds: 1\nrules: [{kind: Kill}]", (), "rules[0].kind = 'Kill'"),
+        ("recorded: {path: times.csv}", (), "has no times of rank 1, and the job has 2 workers"),
+        (HOURS, ("--inject", "none"), "--virtual and --inject"),
+    ],
+)
+def test_what_gives_no_clock_is_refused_before_anything_is_written(job, text, more, said):
+    (job.directory / "times.csv").write_text("iteration,rank,seconds\n0,0,1.5\n")
+    words = ["run", str(job.write().manifest), *profile(job, text), *more, "--state-dir", str(job.state)]
+    answer = CliRunner().invoke(app, words)
+    assert answer.exit_code == 2
+    assert said in answer.stderr
+    assert not job.state.exists()
