@@ -4,7 +4,7 @@ Level-triggered: the engine always says all of it, and the aggregator applies wh
 (term, generation); a lower pair is refused, the applied one is echoed in the status.
 """
 
-from typing import Final, Literal
+from typing import Final, Literal, Self
 
 from msgspec import Struct, field, structs
 
@@ -88,6 +88,14 @@ class Refusal(Struct, frozen=True):
     count: int = 1
 
 
+class SplitChoice(Struct, frozen=True):
+    """What `aggregation.choose` has found last."""
+
+    reason: str
+    """SplitKept, SplitRecommended, SplitChanged or SplitUnknown."""
+    message: str
+
+
 class VirtualStatus(Struct, frozen=True, kw_only=True):
     """The workers of a job in virtual time."""
 
@@ -143,10 +151,11 @@ class AggregatorStatus(Struct, frozen=True, kw_only=True):
     """Mini-batches left out, since every worker that had one ended: those ends are explained."""
     remarks: tuple[Remark, ...] = ()
     """What deserves a word, though training goes on: see `backupsync.remarks`."""
+    choice: SplitChoice | None = None
     virtual: VirtualStatus | None = None
     """In virtual time; `members` are then the processes that compute."""
 
-    def for_people(self) -> "AggregatorStatus":
+    def for_people(self) -> Self:
         """Return it with the workers that the manifest asks for, be they virtual."""
         if (its := self.virtual) is None:
             return self

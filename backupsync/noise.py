@@ -17,6 +17,20 @@ from msgspec import Struct
 _HORIZON: Final = 64
 """Samples that a figure is made of: G shrinks while a model learns."""
 _FEWEST: Final = 8
+ENDLESS: Final = 1e9
+"""The noise scale of gradients that are all noise: each further one counts in full."""
+_NORMALIZING: Final = (
+    "Adam",
+    "RMSprop",
+    "Adagrad",
+    "Adadelta",
+    "NAdam",
+    "RAdam",
+    "Adafactor",
+    "Muon",
+    "Rprop",
+)
+"""Optimizers that divide by the size of gradients."""
 
 
 class NoiseSample(Struct, frozen=True):
@@ -54,7 +68,41 @@ def sample_of(norms: Sequence[float], weights: Sequence[float], mean_norm: float
     left = 1 / count
     square = math.fsum(share * norm * norm for share, norm in zip(shares, norms, strict=True))
     variance = (square - mean_norm * mean_norm) / (1 - left)
-    return NoiseSample(variance, square - variance) if math.isfinite(variance) else None
+    return (
+        NoiseSample(variance, square - variance)
+        if math.isfinite(variance * variance + square * square)
+        else None
+    )
+
+
+def worth(gradients: int, reference: int, noise_scale: float) -> float:
+    """Return how many updates of `reference` gradients one of so many is worth: AdaScale's gain."""
+    return gradients * (reference + noise_scale) / (reference * (gradients + noise_scale))
+
+
+def rate_factor(gradients: int, reference: int, noise_scale: float, optimizer: str) -> float:
+    """Return the factor of a rate that was tuned for `reference` gradients; Adam's kin goes by the root."""
+    if optimizer.startswith(_NORMALIZING):
+        return math.sqrt(gradients / reference)
+    return worth(gradients, reference, noise_scale)
+
+
+def over_training(samples: Sequence[tuple[int, NoiseSample]]) -> float | None:
+    """Return the noise scale of a stretch of training, from samples with the number k of their gradients.
+
+    The scale grows while a model learns. Each part counts by the progress that was made in it, which is the
+    share of the signal in its updates: with that mean, the whole stretch takes 1 + n/N updates.
+    """
+    progress = lost = 0.0
+    for begin in range(0, len(samples), _FEWEST):
+        part = samples[begin : begin + _FEWEST]
+        square = math.fsum(sample.signal + sample.variance / k for k, sample in part) / len(part)
+        if square > 0:
+            progress += max(0.0, math.fsum(sample.signal for _, sample in part)) / square
+            lost += max(0.0, math.fsum(sample.variance for _, sample in part)) / square
+    if not progress:
+        return ENDLESS if lost else None
+    return min(ENDLESS, lost / progress)
 
 
 class NoiseMeter(Struct, omit_defaults=True):
@@ -81,6 +129,12 @@ class NoiseMeter(Struct, omit_defaults=True):
             keep * four + signal * signal,
             keep * five + variance * signal,
         )
+
+    @property
+    def guess(self) -> float:
+        """The noise scale however uncertain it is, for who has to act on it."""
+        variance, signal = self.sums[:2]
+        return min(ENDLESS, max(0.0, variance) / signal) if signal > 0 else ENDLESS
 
     @property
     def scale(self) -> NoiseScale | None:

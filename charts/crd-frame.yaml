@@ -167,6 +167,15 @@ spec:
                 it again
               fieldPath: .spec.aggregation.droppedBatches
             - rule: >-
+                (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') ==
+                (has(oldSelf.spec.aggregation.choose) ? oldSelf.spec.aggregation.choose : 'Never') ||
+                (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) &&
+                self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
+                'ManagedBy'))
+              message: >-
+                aggregation.choose cannot be changed once the job exists: delete the job and create it again
+              fieldPath: .spec.aggregation.choose
+            - rule: >-
                 self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues ||
                 (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) &&
                 self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
@@ -337,6 +346,12 @@ spec:
                         'maxStaleness is for mode Async; mode %s never applies a stale
                         gradient'.format([self.mode])
                       fieldPath: .maxStaleness
+                    - rule: "!has(self.choose) || self.choose == 'Never' || self.mode == 'BackupSync'"
+                      message: "choose makes backup workers: set mode to BackupSync, or choose to Never"
+                      messageExpression: >-
+                        'choose %s makes backup workers, and mode %s takes none: set mode to BackupSync, or
+                        choose to Never'.format([self.choose, self.mode])
+                      fieldPath: .choose
                     - rule: self.belowQuorum.minimum <= self.workers
                       message: belowQuorum.minimum must not exceed workers
                       messageExpression: >-

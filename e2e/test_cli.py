@@ -249,3 +249,23 @@ def test_a_namespace_that_is_not_there_is_said_and_nothing_made(space: Space, ru
     assert done.code == 2
     assert "spec.aggregation.workers = 0" in done.err
     assert space.api.list("job", space.name) == []
+
+
+@pytest.mark.full
+def test_a_job_that_adapts_stops_waiting_for_a_slow_worker_and_plan_agrees(
+    space: Space, run: Commands
+) -> None:
+    args = {"cpu_seconds": 0.001, "heavy": 2, "heavy_cpu_seconds": 0.4}
+    sections: Object = {
+        "program": {"entrypoint": "linear:Computing", "args": args},
+        "aggregation": {"workers": 3, "backupWorkers": 0, "choose": "Adapt"},
+        "training": {"iterations": 1_000_000, "scaling": "Adaptive"},
+        "stragglers": {"window": {"iterations": 12, "seconds": 1, "samples": 3}},
+    }
+    job = space.start("adapts", **sections)
+
+    job.wait(lambda: job.holds("WellSplit", "SplitKept"))
+
+    assert "N = 2, b = 1" in job.condition("WellSplit")["message"]
+    assert "SplitChanged: now N = 2, b = 1" in run("explain", "adapts").out
+    job.wait(lambda: "The job's own N = 2, b = 1 is within 5 %" in run("plan", "adapts").out)

@@ -60,6 +60,10 @@ CROSS_FIELD = {
         {"aggregation": {"maxStaleness": 3}},
         {"aggregation": {"mode": "Async", "backupWorkers": 0, "maxStaleness": 3}},
     ),
+    "choose in Sync": Twins(
+        {"aggregation": {"mode": "Sync", "backupWorkers": 0, "choose": "Adapt"}},
+        {"aggregation": {"mode": "Sync", "backupWorkers": 0, "choose": "Never"}},
+    ),
     "minimum above N": Twins(
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 5}}},
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 4}}},
@@ -118,6 +122,7 @@ FIXED: dict[str, Object] = {
     "aggregation.mode": {"aggregation": {"mode": "Sync", "backupWorkers": 0}},
     "aggregation.belowQuorum": {"aggregation": {"belowQuorum": {"policy": "Fail"}}},
     "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
+    "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
     "aggregation.maxRequeues": {"aggregation": {"maxRequeues": 4}},
     "aggregation.abandonLate": {"aggregation": {"abandonLate": False}},
     "aggregation.nonFiniteLimit": {"aggregation": {"nonFiniteLimit": 3}},

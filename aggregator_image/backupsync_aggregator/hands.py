@@ -53,8 +53,6 @@ class RoundHands:
         self.learning_rate: float | None = None
         self.logged: dict[str, float] = {}
         """What the program logged, mean over the last iteration's accepted."""
-        self.noise = NoiseMeter()
-        """How noisy gradients are, as far as this process has seen."""
         self._peers = peers
         self._post = post
         self._recorder = recorder
@@ -79,6 +77,11 @@ class RoundHands:
             effects.WriteDown: lambda effect: self._later.append(partial(self._record, effect)),
             effects.Finish: self._finish,
         }
+
+    @property
+    def noise(self) -> NoiseMeter:
+        """How noisy gradients are."""
+        return NoiseMeter() if self.model is None else self.model.rate.noise
 
     def begin(self, model: ModelState, gradients: Gradients) -> None:
         """Take up the tensors: from now on the round may train."""
@@ -236,8 +239,6 @@ class RoundHands:
         for part in ordered:
             gradients.release(part.member, part.ticket)
         took = self.clock.now() - begin
-        if applied.noise is not None:
-            self.noise.add(applied.noise)
         self._updates.applied(
             effect.iteration, took, applied.learning_rate, self.logged, applied.scale, applied.noise
         )

@@ -1,6 +1,7 @@
 """The loop: one thread that owns the sockets, asks the round, and does what it says."""
 
 from collections import deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,6 +57,8 @@ class LoopParts:
     publisher: Publisher
     wire: WireSpec
     """How long a member may be silent, or hang."""
+    chosen: Callable[[], Iterable[Event]] = tuple
+    """Gives what has followed from the lines written so far."""
 
 
 class Loop:
@@ -117,6 +120,7 @@ class Loop:
                     self._parts.hands.execute(effect)
                 if not self._events:
                     self._parts.hands.catch_up()
+                    self._events.extend(self._parts.chosen())
                 self._notice_losses()
         finally:
             self._feeding = False

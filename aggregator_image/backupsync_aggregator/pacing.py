@@ -5,6 +5,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from backupsync.noise import NoiseMeter
 from backupsync.spec import JobSpec, ManifestError
 from backupsync.trace import Noticed, Pace, read_trace
 from backupsync_aggregator.tensors.model_state import ModelState
@@ -23,6 +26,8 @@ class Pacing:
         kept = progress.get("schedule", {})
         self._workers: int | None = kept.get("workers")
         self._gradients: int | None = kept.get("gradients")
+        self._worth: float | None = kept.get("worth")
+        self._noise = msgspec.convert(kept.get("noise", {}), NoiseMeter)
         self._examples: int = progress.get("examples", 0)
         self._replayed = Path(replay_file) if replay_file else None
         self._rate: LearningRate | None = None
@@ -34,6 +39,8 @@ class Pacing:
         training, self._rate = model.spec.training, model.rate
         if self._gradients is None:
             self._gradients = math.ceil(self._examples / training.batch_size)
+        model.rate.noise = self._noise
+        model.rate.worth = self._worth or self._gradients / model.spec.reference_workers
         if self._replayed is not None:
             paces = paces_of(read_trace(self._replayed))
             self.pace = paces[0][1]
@@ -60,4 +67,9 @@ class Pacing:
 
     def kept(self) -> dict[str, Any]:
         """Return what the next aggregator has to know."""
-        return {"workers": self._workers, "gradients": self._rate.gradients if self._rate else 0}
+        return {
+            "workers": self._workers,
+            "gradients": self._rate.gradients if self._rate else 0,
+            "worth": self._rate.worth if self._rate else 0.0,
+            "noise": msgspec.to_builtins(self._noise),
+        }

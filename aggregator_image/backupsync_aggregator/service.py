@@ -27,6 +27,7 @@ from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory, Lo
 from backupsync_aggregator.checkpoints.earlier import Earlier
 from backupsync_aggregator.checkpoints.renaming import begun_anew, renamed
 from backupsync_aggregator.checkpoints.saver import Beside, Saver
+from backupsync_aggregator.choosing import Chooser
 from backupsync_aggregator.clock import Clock, VirtualClock
 from backupsync_aggregator.control_server import ControlServer, Desk
 from backupsync_aggregator.hands import RoundHands
@@ -86,7 +87,9 @@ class Service:
         self._clock = VirtualClock(lambda: decider.now) if isinstance(decider, VirtualRound) else self._real
         self._metrics = AggregatorMetrics()
         account = Account.load(progress.get("account"))
-        self._recorder = Recorder(_trace_of(launch), self._metrics, _windows_of(job.spec), account)
+        self._chooser = Chooser(job.spec, lambda: self._hands.noise.guess)
+        reader = self._chooser.on if job.spec.aggregation.chooses else None
+        self._recorder = Recorder(_trace_of(launch), self._metrics, _windows_of(job.spec), account, reader)
         self._closing = ExitStack()
         try:
             self._loop = self._put_together(launch.key(), directory)
@@ -143,7 +146,9 @@ class Service:
         identity = Identity(launch.uid, key, launch.epoch, wire, self._shares_memory)
         office = Office(self._begin, self._feed, self._obey)
         self._joining = Joining(identity, peers, post, self._hands, refuser, office)
-        sources = Sources(link, peers, self._recorder, self._saver, self._hands, self._metrics, refusals)
+        sources = Sources(
+            link, peers, self._recorder, self._saver, self._hands, self._metrics, refusals, self._chooser
+        )
         publisher = Publisher(
             JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest), sources, desk
         )
@@ -161,6 +166,7 @@ class Service:
             refuser=refuser,
             publisher=publisher,
             wire=wire,
+            chosen=self._chooser.due,
         )
         return Loop(parts, self._round, self._desired)
 
@@ -262,6 +268,7 @@ class Service:
             "examples": self._round.examples,
             "next_ticket": self._round.next_ticket,
             "returned": list(self._round.returned),
+            "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "epoch": self._launch.epoch,
             "started": self._real.started,
             "at": self._clock.now(),
@@ -334,6 +341,7 @@ def origin_of(progress: dict[str, Any], epoch: int) -> Origin:
         next_ticket=progress.get("next_ticket", 0),
         returned=tuple(progress.get("returned", ())),
         epoch=epoch,
+        chosen=tuple(progress.get("chosen", ())),
     )
 
 

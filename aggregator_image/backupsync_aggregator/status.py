@@ -9,6 +9,7 @@ from msgspec import structs
 
 from backupsync.control import SPEAKS, AggregatorStatus, MemberStatus, Phase, VirtualStatus
 from backupsync_aggregator.checkpoints.saver import Saver
+from backupsync_aggregator.choosing import Chooser
 from backupsync_aggregator.control_server import Desk
 from backupsync_aggregator.hands import RoundHands
 from backupsync_aggregator.network.peers import Peers
@@ -52,6 +53,7 @@ class Sources:
     hands: RoundHands
     metrics: AggregatorMetrics
     refusals: Refusals
+    chooser: Chooser | None = None
 
 
 class Publisher:
@@ -154,6 +156,7 @@ class Publisher:
             refusals=self._from.refusals.all(),
             left_out=recorder.account.left_out,
             remarks=remarks,
+            choice=self._from.chooser.choice if self._from.chooser else None,
         )
 
     def _phase(self, round_: AnyRound) -> tuple[Phase, str, str]:

@@ -8,7 +8,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Any, Literal, NamedTuple
 
-from backupsync.kube.names import CHECKPOINT_DIRECTORY, EARLIER_DIRECTORY, claim_name
+from backupsync.kube.names import CHECKPOINT_DIRECTORY, EARLIER_DIRECTORY, SCRATCH_DIRECTORY, claim_name
 from backupsync.spec import BackupSyncJob
 
 _EPHEMERAL = ("emptyDir", "ephemeral")
@@ -23,6 +23,11 @@ class CheckpointPlace(NamedTuple):
     durable: bool
     message: str
     """In words, for the Accepted condition."""
+
+    @property
+    def traces(self) -> str:
+        """The directory of the job's traces."""
+        return self.directory if self.durable else SCRATCH_DIRECTORY
 
 
 def place_of(job: BackupSyncJob, uid: str) -> CheckpointPlace:

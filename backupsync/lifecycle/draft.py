@@ -46,6 +46,7 @@ _CONDITIONS = (
     "StragglersPresent",
     "MetricsAvailable",
     "CrashLooping",
+    "WellSplit",
 )
 
 

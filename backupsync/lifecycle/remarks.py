@@ -1,6 +1,6 @@
 """What the aggregator says of the run beside its progress, passed on to people once: as events of the job."""
 
-from backupsync.control import AggregatorStatus
+from backupsync.control import AggregatorStatus, SplitChoice
 from backupsync.lifecycle.draft import Draft
 from backupsync.remarks.asked import SUMMED_UP
 
@@ -8,6 +8,8 @@ from backupsync.remarks.asked import SUMMED_UP
 def pass_on(draft: Draft, answer: AggregatorStatus) -> None:
     """Announce an evaluation that failed, and whatever else deserves a word though training goes on."""
     _evaluation(draft, answer.evaluation_problem)
+    if answer.choice is not None:
+        _choice(draft, answer.choice)
     if answer.phase in ("Succeeded", "Failed"):
         return  # the message of the end has the facts
     for remark in answer.remarks:
@@ -16,6 +18,14 @@ def pass_on(draft: Draft, answer: AggregatorStatus) -> None:
             draft.announce(
                 "Normal" if remark.reason == SUMMED_UP else "Warning", remark.reason, remark.message
             )
+
+
+def _choice(draft: Draft, choice: SplitChoice) -> None:
+    """Show how the workers are split into N and b as a condition, and announce a better split once."""
+    holds = {"SplitKept": "True", "SplitUnknown": "Unknown"}.get(choice.reason, "False")
+    if holds == "False" and all(c.message != choice.message for c in draft.status.conditions):
+        draft.announce("Normal", choice.reason, choice.message)
+    draft.condition("WellSplit", holds, choice.reason, choice.message)
 
 
 def _evaluation(draft: Draft, problem: str) -> None:

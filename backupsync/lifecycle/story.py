@@ -9,6 +9,7 @@ from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerSpec
 from backupsync.stragglers.patience import detection_latency, window_length
 
 EVENTS: Final = (
+    "SplitChanged",
     "StragglerDetected",
     "StragglerRecovered",
     "StragglerRestarted",

@@ -184,6 +184,7 @@ class JobCondition(Struct, frozen=True, kw_only=True):
         "StragglersPresent",
         "MetricsAvailable",
         "CrashLooping",
+        "WellSplit",
     ]
     status: Literal["True", "False", "Unknown"]
     reason: str

@@ -3,6 +3,7 @@
 from backupsync.spec.aggregation import (
     AggregationSpec,
     BelowQuorum,
+    Choose,
     DroppedBatches,
     Mode,
     QuorumSpec,
@@ -27,6 +28,7 @@ __all__ = [
     "BackupSyncJob",
     "BelowQuorum",
     "CheckpointSpec",
+    "Choose",
     "DroppedBatches",
     "JobSpec",
     "ManifestError",

@@ -37,6 +37,14 @@ class DroppedBatches(StrEnum):
     REQUEUE = "Requeue"
 
 
+class Choose(StrEnum):
+    """Who divides the workers into N and b."""
+
+    NEVER = "Never"
+    RECOMMEND = "Recommend"
+    ADAPT = "Adapt"
+
+
 class Transport(StrEnum):
     """The transport between workers and aggregator."""
 
@@ -110,6 +118,9 @@ class AggregationSpec(SpecModel):
     """N: gradients averaged in every iteration."""
     backup_workers: int = Field(default=0, ge=0, le=MOST_WORKERS)
     """b: workers beyond N, whose gradients are dropped when they come late."""
+    choose: Choose | None = None
+    """Recommend says at the close of a window (`stragglers.window`) which split of the same workers would
+    be at least 5 % faster; Adapt moves N there, by one a window and never below half. Unset: Never."""
     max_staleness: int | None = Field(default=None, ge=0)
     """Async only: gradients computed on parameters older than this many updates are dropped."""
     below_quorum: QuorumSpec = QuorumSpec()
@@ -133,6 +144,11 @@ class AggregationSpec(SpecModel):
         if self.dropped_batches is None:
             return every_example
         return self.dropped_batches is DroppedBatches.REQUEUE
+
+    @property
+    def chooses(self) -> bool:
+        """Whether the aggregator looks for a better split."""
+        return self.choose not in (None, Choose.NEVER)
 
     @property
     def total(self) -> int:
@@ -171,6 +187,15 @@ class AggregationSpec(SpecModel):
         if self.max_staleness is not None and self.mode is not Mode.ASYNC:
             raise ValueError(
                 f"maxStaleness is for mode Async; mode {self.mode} never applies a stale gradient"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _choice_fits(self) -> Self:
+        if self.choose not in (None, Choose.NEVER) and self.mode is not Mode.BACKUP_SYNC:
+            raise ValueError(
+                f"choose {self.choose} makes backup workers, and mode {self.mode} takes none: set mode to "
+                "BackupSync, or choose to Never"
             )
         return self
 

@@ -16,6 +16,8 @@ class Scaling(StrEnum):
     """lr × k / referenceWorkers (the paper's 0.045·N)."""
     SQRT = "Sqrt"
     """lr × sqrt(k / referenceWorkers)."""
+    ADAPTIVE = "Adaptive"
+    """lr × what k gradients bring over referenceWorkers, by their noise (AdaScale)."""
 
 
 class ParameterGroup(SpecModel):
@@ -131,7 +133,9 @@ class TrainingSpec(SpecModel):
     warmup: WarmupSpec | None = None
     """Linear warm-up of the learning rate."""
     scaling: Scaling = Scaling.NONE
-    """None, Linear (times k over referenceWorkers) or Sqrt (its root), with k gradients accepted."""
+    """How the learning rate follows the k gradients of an update: None, Linear (times k over
+    referenceWorkers), Sqrt (its root), or Adaptive (by what they bring, given their noise; the root for
+    Adam and its kin). With Adaptive a schedule that counts its own steps advances by the same gain."""
     reference_workers: int | None = Field(default=None, ge=1)
     """Number of workers that `optimizer.lr` was tuned for; defaults to `aggregation.workers`."""
     clip_norm: float | None = Field(default=None, gt=0)

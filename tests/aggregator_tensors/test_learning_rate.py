@@ -7,6 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from backupsync.noise import NoiseSample
 from backupsync.spec import OptimizerSpec, ScheduleSpec, TrainingSpec
 from backupsync.trace import Pace
 from backupsync_aggregator.tensors.schedule import LearningRate, Rates
@@ -194,3 +195,28 @@ def test_numbers_that_yaml_reads_as_text_are_numbers():
     schedule = {"name": "CosineAnnealingLR", "T_max": 10, "eta_min": "1e-3"}
     assert refusal(**schedule) == ""
     assert rates(training(schedule=schedule), 11)[-1] == pytest.approx(1e-3)
+
+
+def adaptive(updates: int, **more) -> list[Rates]:
+    """The rates of updates of 16 gradients, each worth 2.5 of four: the noise scale is 16."""
+    rate, made = LearningRate(training(scaling="Adaptive", **more), REFERENCE), []
+    rate.noise.add(NoiseSample(32.0, 2.0))
+    for _ in range(updates):
+        made.append(rate.at(0, 16))
+        rate.applied(16)
+    return made
+
+
+def test_an_adaptive_rate_follows_adascales_gain_and_the_root_in_a_group_of_adam():
+    (made,) = adaptive(1, optimizer={"groups": [{"match": ["*.bias"], "name": "AdamW"}]})
+    assert [group["lr"] for group in made.groups] == pytest.approx([0.4 * 2.5, 0.4 * 2])
+
+
+def test_a_schedule_with_steps_of_its_own_advances_by_the_gain():
+    made = adaptive(5, schedule={"name": "StepLR", "step_size": 5, "gamma": 0.5})
+    assert [each.base for each in made] == pytest.approx([1, 1, 0.5, 0.5, 0.25])
+
+
+def test_an_adaptive_schedule_that_takes_the_jobs_length_still_ends_with_it():
+    made = adaptive(10, schedule={"name": "PolynomialLR"})
+    assert [each.base for each in made] == pytest.approx([1 - step / 10 for step in range(10)])

@@ -54,10 +54,10 @@ def test_the_best_division_comes_first_with_what_to_change(trace, tmp_path):
     answer = call("--trace", trace(noisy), "--plot", tmp_path / "choice.png")
     assert answer.exit_code == 0, answer.output
     first, _, heading, best, *_ = answer.stdout.splitlines()
-    assert first == "3 machines, noise scale 4.0 ± 0.0"
+    assert first == "3 machines, noise scale 4.0"
     assert heading.split()[:2] == ["N", "b"]
     assert best.split()[:2] == ["2", "1"]
-    assert "The job as it runs is within 5 % of that: leave it." in answer.stdout
+    assert "The job's own N = 2, b = 1 is within 5 % of that: leave it." in answer.stdout
     assert (tmp_path / "choice.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -77,7 +77,11 @@ def test_an_unknown_noise_is_said(trace):
 
 @pytest.mark.parametrize(
     ("words", "said"),
-    [((), "name a job that has run here, or a trace"), (("none",), "no job has run here")],
+    [
+        ((), "name a job or its manifest, or a trace"),
+        (("none", "--virtual", "p.yaml"), "are for a manifest"),
+        (("none",), "no job has run here"),
+    ],
 )
 def test_what_cannot_be_planned_is_said(monkeypatch, tmp_path, words, said):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path))

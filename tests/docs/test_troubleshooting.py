@@ -85,7 +85,7 @@ NO_REASONS = {
     # A condition that repeats another's reason.
     "Stalled",
     # Conditions, steps and verdicts of stragglers.
-    *("StragglersPresent", "MetricsAvailable", "CrashLooping"),
+    *("StragglersPresent", "MetricsAvailable", "CrashLooping", "WellSplit"),
     *("Restart", "Surge", "CancelSurge", "Healthy"),
     # What a pod's end is told by: shown within a message.
     *("ContainerCreating", "PodInitializing", "ContainerStatusUnknown", "Disrupted", "Evicted", "NodeLost"),

@@ -53,3 +53,40 @@ def test_what_gives_no_clock_is_refused_before_anything_is_written(job, text, mo
     assert answer.exit_code == 2
     assert said in answer.stderr
     assert not job.state.exists()
+
+
+ONE_SLOW = "stepSeconds: 10\nrules: [{kind: Persistent, factor: 3, ranks: [1]}]"
+
+
+def test_a_job_that_adapts_says_so_keeps_its_choice_and_is_recomputed(job):
+    def write(iterations):
+        return job.write(
+            aggregation={"workers": 4, "choose": "Adapt"},
+            training={"iterations": iterations, "scaling": "Adaptive"},
+            stragglers={"window": {"iterations": 12, "samples": 3}},
+        )
+
+    assert write(20).run(*profile(job, ONE_SLOW)) == 0, job.explain()
+    assert job.output.count("SplitChanged: now N = 3, b = 1, as N = 3, b = 1 trains") == 1
+    assert write(50).run("--resume") == 0, job.explain()
+    updates = [line for line in job.trace if isinstance(line, Iteration)]
+    assert [(line.required, line.seconds) for line in updates] == [(4, 30.0)] * 13 + [(3, 10.0)] * 37
+    assert {line.learning_rate for line in updates[:13]} == {0.05}
+    assert all(0.05 * 3 / 4 < line.learning_rate < 0.05 for line in updates[13:])
+    assert "WellSplit=True (SplitKept)" in job.call("explain", job.name, "--local").stdout
+    assert "The job's own N = 3, b = 1 is within 5 %" in job.call("plan", job.name).stdout
+    assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
+
+
+def test_plan_tries_a_manifest_that_has_never_run_and_leaves_nothing(job):
+    job.write(
+        aggregation={"workers": 4, "mode": "Sync"},
+        training={"iterations": 10**6},
+        checkpoint={"path": "kept"},
+    )
+    answer = job.call("plan", str(job.manifest), *profile(job, ONE_SLOW))
+    assert "--set aggregation.backupWorkers=1 --set aggregation.mode=BackupSync" in answer.stdout, (
+        answer.stderr
+    )
+    assert not job.state.exists()
+    assert not (job.directory / "kept").exists()

@@ -162,6 +162,12 @@ class HostileWorld(RuleBasedStateMachine):
         self.wanted = kept | new
         self.desire(workers, backups)
 
+    @precondition(lambda self: self.job.spec.aggregation.mode == "BackupSync" and self.job.ledger.began)
+    @rule(backups=st.integers(0, 2))
+    def choose(self, backups):
+        machines = self.job.desired.workers + self.job.desired.backup_workers
+        self.job.on(events.Chosen(max(1, machines - backups), machines))
+
     @precondition(lambda self: self.wanted)
     @rule(data=st.data(), beside=st.booleans())
     def replace(self, data, beside):

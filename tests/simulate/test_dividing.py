@@ -1,9 +1,12 @@
 """How machines are divided into N and b: by step times and the noise of gradients."""
 
 import pytest
+from msgspec import structs
 
+from backupsync.dividing import advise
+from backupsync.noise import NoiseSample, over_training
+from backupsync.report.shown import Shown
 from backupsync.spec import TrainingSpec
-from backupsync_client.simulate.dividing import Shown, advise
 
 
 def training(name="SGD"):
@@ -54,3 +57,19 @@ def test_more_machines_are_like_those_that_have_run():
     advice = advise(shown(1, 3), 8, 1, training(), 2)
     assert advice.best.workers == 4
     assert advice.of(5).iteration_seconds == pytest.approx(3)
+
+
+def test_a_backup_that_computes_late_batches_to_their_end_is_missed_in_the_next_iterations():
+    """One step in ten takes ten times as long: a single backup is mostly still busy when it is needed."""
+    times = {rank: [1.0] * 9 + [10.0] for rank in range(4)}
+    at_once = Shown(times=times, iteration_seconds=4.1, arrivals=[1.0, 1.03, 1.47, 4.1])
+    never = structs.replace(at_once, finishing=1.0)
+    assert advise(at_once, 4, 4, training(), 4).of(3).iteration_seconds == pytest.approx(1.47)
+    assert 2.2 < advise(never, 4, 4, training(), 4).of(3).iteration_seconds < 3.2
+
+
+def test_the_noise_scale_of_a_run_is_the_mean_by_progress():
+    """With 4 gradients, 8 updates at n = 4 make as much progress as 16 at n = 12."""
+    samples = [(4, NoiseSample(400.0, 100.0))] * 8 + [(4, NoiseSample(12.0, 1.0))] * 16
+    assert over_training(samples) == pytest.approx(8)
+    assert over_training([]) is None

@@ -81,7 +81,7 @@ RULES = [
     ),
     ({f"{T}.schedule": {"T_max": 5}}, f"{T}.schedule.name: is required"),
     ({f"{T}.warmup": {"examples": 5, "startFactor": 1}}, "warmup.startFactor = 1: must be less than 1"),
-    ({f"{T}.scaling": "linear"}, f"{T}.scaling = 'linear': must be 'None', 'Linear' or 'Sqrt'"),
+    ({f"{T}.scaling": "linear"}, f"{T}.scaling = 'linear': must be 'None', 'Linear', 'Sqrt' or 'Adaptive'"),
     ({f"{T}.clipNorm": 0}, f"{T}.clipNorm = 0: must be greater than 0"),
     ({f"{T}.emaDecay": 1}, f"{T}.emaDecay = 1: must be less than 1"),
     ({f"{T}.device": "gpu"}, f"{T}.device = 'gpu': does not fit; auto, cpu, cuda or cuda:INDEX."),

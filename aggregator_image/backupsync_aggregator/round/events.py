@@ -30,6 +30,14 @@ class Desire:
 
 
 @dataclass(frozen=True, slots=True)
+class Chosen:
+    """Another N of the same N + b is faster (`aggregation.choose`); it holds until others are desired."""
+
+    workers: int
+    machines: int
+
+
+@dataclass(frozen=True, slots=True)
 class MemberJoined:
     """A member completed the join (again, when its process or connection is new)."""
 
@@ -132,6 +140,7 @@ class Tick:
 
 Event = (
     Desire
+    | Chosen
     | MemberJoined
     | Left
     | MemberReady

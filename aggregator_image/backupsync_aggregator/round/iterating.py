@@ -50,6 +50,7 @@ def begin(state: State) -> None:
 
 def watch(state: State) -> None:
     """Look at quorum, deadlines and suspension."""
+    state.aim()
     if not state.begun:
         if _nothing_left(state) and state.roster.waiting:
             _end_completed(state)

@@ -84,6 +84,12 @@ class Round:
         return self._state.quorum.backups
 
     @property
+    def chosen(self) -> tuple[int, ...]:
+        """What a successor has to know of an N that was chosen: see `Origin`."""
+        state = self._state
+        return (state.chosen, state.desire.workers, state.desire.backup_workers) if state.chosen else ()
+
+    @property
     def live(self) -> int:
         """Ranks with a live member."""
         return self._state.roster.live
@@ -182,6 +188,11 @@ def _ready(state: State, event: events.MemberReady) -> None:
         state.stirred = state.stirred or not state.begun
 
 
+def _chosen(state: State, event: events.Chosen) -> None:
+    if event.machines == state.desire.workers + state.desire.backup_workers:  # else it was scaled meanwhile
+        state.chosen, state.stirred = event.workers, True
+
+
 def _tick(state: State, _: events.Tick) -> None:
     state.stirred = True
 
@@ -203,5 +214,6 @@ _HANDLERS: dict[type, Callable[[State, Any], None]] = {
     events.ProgramFinished: ending.finished,
     events.DataLength: data_length.known,
     events.ProgramNoticed: _noticed,
+    events.Chosen: _chosen,
     events.Tick: _tick,
 }

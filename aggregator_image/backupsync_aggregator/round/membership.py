@@ -35,12 +35,13 @@ def left(state: State, event: events.Left) -> None:
 
 def desired(state: State, event: events.Desire) -> None:
     """A new desired state: its members at once, N and b between iterations."""
+    if (event.workers, event.backup_workers) != (state.desire.workers, state.desire.backup_workers):
+        state.chosen = None
     state.desire = event
     state.stirred = True
     if event.stop:
         stop(state)
         return
-    state.quorum.aim(event.workers, event.backup_workers)
     state.quorum.excuse(event.waiting, state.now)
     state.roster.forget_gone()
     state.roster.desire(event.members)

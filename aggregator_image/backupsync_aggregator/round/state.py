@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from backupsync.spec import JobSpec, Mode
+from backupsync.spec import Choose, JobSpec, Mode
 from backupsync.trace import Line, Membership
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, WriteDown
 from backupsync_aggregator.round.evaluation import Evaluations
@@ -27,6 +27,8 @@ class Origin:
     """Tickets handed out before, but not finished: they go out first."""
     epoch: int = 1
     """Epoch of this aggregator, minted by the planner."""
+    chosen: tuple[int, ...] = ()
+    """The N that was chosen, then the N and b that were desired meanwhile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,9 @@ class State:
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = Evaluations(spec.training.evaluation)
         self.desire = desire
+        same = origin.chosen[1:] == (desire.workers, desire.backup_workers)
+        self.chosen = origin.chosen[0] if same and spec.aggregation.choose is Choose.ADAPT else None
+        """N in place of the desired one."""
 
         self.iteration = origin.iteration
         self.examples = origin.examples
@@ -89,6 +94,15 @@ class State:
     def begun(self) -> bool:
         """Whether N were live once."""
         return self.quorum.begun
+
+    def aim(self) -> None:
+        """Aim at the N that was chosen, else at the desired one.
+
+        The job bears the loss of as many workers as the desired b: a higher N gives way to that.
+        """
+        desired = self.desire.workers
+        workers = min(self.chosen or desired, max(desired, self.roster.live))
+        self.quorum.aim(workers, desired + self.desire.backup_workers - workers)
 
     def emit(self, *effects: Effect) -> None:
         """Have something done, after what was emitted before."""

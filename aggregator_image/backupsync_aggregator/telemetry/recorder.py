@@ -2,7 +2,7 @@
 
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from statistics import median
 
 import msgspec
@@ -33,7 +33,10 @@ class Recorder:
         metrics: AggregatorMetrics,
         windows: WindowMaker,
         account: Account | None = None,
+        reader: Callable[[Line, bool], None] | None = None,
     ) -> None:
+        """`reader` is shown every line, and whether it closes a window."""
+        self._reader = reader
         self.loss: float | None = None
         self.evaluation: dict[str, float] = {}
         """Newest evaluation."""
@@ -97,6 +100,8 @@ class Recorder:
         window = self._windows.on(line)
         if window is not None:
             self._metrics.windows.show(window)
+        if self._reader is not None:
+            self._reader(line, window is not None)
         if self._trace is not None and self._opened:
             self._trace.write(_readable(line))
         elif self._trace is not None:

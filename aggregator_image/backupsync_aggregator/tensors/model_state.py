@@ -16,7 +16,7 @@ import torch
 
 from backupsync.errors import BackupSyncError
 from backupsync.noise import NoiseSample, sample_of
-from backupsync.spec import JobSpec
+from backupsync.spec import JobSpec, Scaling
 from backupsync.wire.frames import Buffer
 from backupsync.wire.memory import SharedMemory
 from backupsync.wire.schema import FLOATING, Schema, Slot
@@ -141,9 +141,11 @@ class ModelState:
         """
         mean = GradientMean(self.schema, gradients)
         written = self._buffer_mean.take(gradients, self._buffers)
+        norm = self._norm(mean) if self._needs_norm(gradients) else None
+        if (noise := _noise(gradients, norm)) is not None:
+            self.rate.noise.add(noise)
         rates = self.rate.at(examples_before, len(gradients))
         self._stepper.set(rates.groups)
-        norm = self._norm(mean) if self._needs_norm(gradients) else None
         scale = self._clip(mean, norm)
         decay = self._decay()
 
@@ -158,13 +160,15 @@ class ModelState:
         self.updates += 1
         self.rate.applied(len(gradients))
         examples = sum(gradient.examples for gradient in gradients)
-        return Applied(rates.base, examples, scale, _noise(gradients, norm))
+        return Applied(rates.base, examples, scale, noise)
 
     def _needs_norm(self, gradients: Sequence[WeightedGradient]) -> bool:
         """Whether the mean's norm is worth a pass of its own: to clip by it, and at times for the noise."""
         if self.spec.training.clip_mean_norm is not None:
             return True
-        return len(gradients) > 1 and not self.updates % _NOISE_EVERY and gradients[0].norm is not None
+        acted_on = self.spec.training.scaling is Scaling.ADAPTIVE or self.spec.aggregation.chooses
+        due = acted_on or not self.updates % _NOISE_EVERY
+        return due and len(gradients) > 1 and gradients[0].norm is not None
 
     def _clip(self, mean: GradientMean, norm: float | None) -> float:
         """Have the mean, of this norm, clipped as the manifest says; return the factor."""

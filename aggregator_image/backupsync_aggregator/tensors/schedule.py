@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import torch
 
+from backupsync.noise import NoiseMeter, rate_factor, worth
 from backupsync.spec import OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec
 from backupsync.trace import Pace
 from backupsync_aggregator.tensors.optimizer import Group, assign_groups, build
@@ -49,6 +50,12 @@ class LearningRate:
         """Updates made."""
         self.gradients = 0
         """Gradients applied in them."""
+        self.worth = 0.0
+        """What they were worth, in updates of `reference_workers`."""
+        self.noise = NoiseMeter()
+        """How noisy gradients are."""
+        optimizer = training.optimizer
+        self._classes = [optimizer.name, *(group.name or optimizer.name for group in optimizer.groups)]
 
     def follow(self, paces: Paces, updates: int = 0, gradients: int = 0) -> None:
         """Take over how the schedule follows the job, and how far the job is."""
@@ -58,15 +65,19 @@ class LearningRate:
         """Count an update."""
         self.updates += 1
         self.gradients += gradients
+        self.worth += worth(gradients, self._reference, self.noise.guess)
 
     def at(self, examples: int, accepted: int) -> Rates:
         """Return the rates of the next update: after `examples`, for a mean over `accepted` (k) gradients."""
         pace = next(pace for begin, pace in reversed(self._paces) if begin <= self.updates)
         self._schedule.advance(self._steps(pace, examples), pace.steps if pace else None)
-        factor = self._warmup(examples) * self._scaling(accepted)
-        return Rates(tuple(group | {"lr": group["lr"] * factor} for group in self._schedule.groups()))
+        factors = (self._warmup(examples) * self._scaling(accepted, name) for name in self._classes)
+        groups = zip(self._schedule.groups(), factors, strict=True)
+        return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 
     def _steps(self, pace: Pace | None, examples: int) -> int:
+        if self._training.scaling is Scaling.ADAPTIVE and not self._schedule.fitted:
+            return int(self.worth)
         if pace is None:
             return examples // (self._reference * self._training.batch_size)
         if pace.gradients is not None:
@@ -79,7 +90,7 @@ class LearningRate:
             return 1.0
         return warmup.start_factor + (1 - warmup.start_factor) * min(1.0, examples / warmup.examples)
 
-    def _scaling(self, accepted: int) -> float:
+    def _scaling(self, accepted: int, optimizer: str) -> float:
         match self._training.scaling:
             case Scaling.NONE:
                 return 1.0
@@ -87,6 +98,8 @@ class LearningRate:
                 return accepted / self._reference
             case Scaling.SQRT:
                 return math.sqrt(accepted / self._reference)
+            case Scaling.ADAPTIVE:
+                return rate_factor(accepted, self._reference, self.noise.guess, optimizer)
 
 
 class Schedule:
@@ -95,7 +108,8 @@ class Schedule:
     def __init__(self, optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> None:
         self._optimizer = optimizer
         self._words = words_of(schedule) if schedule else None
-        self._fitted = self._words is not None and takes_length(self._words)
+        self.fitted = self._words is not None and takes_length(self._words)
+        """It takes its length from the job."""
         self._shadow = _shadow(assign_groups(optimizer, ()), optimizer)
         self._made: Made | None = None
         self._steps = 0
@@ -106,8 +120,8 @@ class Schedule:
         """Go to `steps` in a job of `length`. Past its end a schedule keeps its last rate, and says so."""
         if self._words is None:
             return
-        length = length if self._fitted else None
-        if self._fitted and length is not None:
+        length = length if self.fitted else None
+        if self.fitted and length is not None:
             steps = min(steps, length - 1)  # the last examples may come in smaller batches than the others
         if self._made is None or length != self._length or steps < self._steps:
             self._shadow = _shadow(assign_groups(self._optimizer, ()), self._optimizer)

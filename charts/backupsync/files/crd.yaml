@@ -156,6 +156,14 @@ spec:
             it again
           fieldPath: .spec.aggregation.droppedBatches
         - rule: >-
+            (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') == (has(oldSelf.spec.aggregation.choose)
+            ? oldSelf.spec.aggregation.choose : 'Never') || (has(self.status) && !has(self.status.startTime)
+            && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+            c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.choose cannot be changed once the job exists: delete the job and create it again
+          fieldPath: .spec.aggregation.choose
+        - rule: >-
             self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
@@ -348,6 +356,14 @@ spec:
                   messageExpression: >-
                     'maxStaleness is for mode Async; mode %s never applies a stale gradient'.format([self.mode])
                   fieldPath: .maxStaleness
+                - rule: >-
+                    !has(self.choose) || self.choose == 'Never' || self.mode == 'BackupSync'
+                  message: >-
+                    choose makes backup workers: set mode to BackupSync, or choose to Never
+                  messageExpression: >-
+                    'choose %s makes backup workers, and mode %s takes none: set mode to BackupSync, or
+                    choose to Never'.format([self.choose, self.mode])
+                  fieldPath: .choose
                 - rule: self.belowQuorum.minimum <= self.workers
                   message: belowQuorum.minimum must not exceed workers
                   messageExpression: >-
@@ -391,6 +407,16 @@ spec:
                     minimum: 0
                     maximum: 1000
                     default: 0
+                  choose:
+                    description: >-
+                      Recommend says at the close of a window (`stragglers.window`) which split of the
+                      same workers would be at least 5 % faster; Adapt moves N there, by one a window
+                      and never below half. Unset: Never.
+                    type: string
+                    enum:
+                    - Never
+                    - Recommend
+                    - Adapt
                   maxStaleness:
                     description: >-
                       Async only: gradients computed on parameters older than this many updates are dropped.
@@ -655,13 +681,16 @@ spec:
                         default: 0.0
                   scaling:
                     description: >-
-                      None, Linear (times k over referenceWorkers) or Sqrt (its root), with k gradients
-                      accepted.
+                      How the learning rate follows the k gradients of an update: None, Linear (times
+                      k over referenceWorkers), Sqrt (its root), or Adaptive (by what they bring, given
+                      their noise; the root for Adam and its kin). With Adaptive a schedule that counts
+                      its own steps advances by the same gain.
                     type: string
                     enum:
                     - None
                     - Linear
                     - Sqrt
+                    - Adaptive
                     default: None
                   referenceWorkers:
                     description: >-

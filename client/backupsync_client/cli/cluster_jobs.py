@@ -1,5 +1,6 @@
 """The jobs on a cluster, as the commands see them."""
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import typer
@@ -79,6 +80,12 @@ class Cluster(Struct, frozen=True):
         """Say where the running pods serve them, within the cluster."""
         with self.client() as client:
             return targets(metrics_targets(client, job))
+
+    def trace(self, job: str, scratch: Path) -> Path:
+        """Fetch it from the job's volume."""
+        with self.client() as client:
+            client.get_trace(job, scratch / "trace.jsonl")
+        return scratch / "trace.jsonl"
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the job's manifest."""

@@ -1,5 +1,6 @@
 """What the commands need of the jobs in one place: `Jobs`. Local processes have theirs, a cluster its own."""
 
+from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
@@ -72,6 +73,10 @@ class Jobs(Protocol):
 
     def metrics(self, job: str) -> CommandResult:
         """Where its metrics are served."""
+        ...
+
+    def trace(self, job: str, scratch: Path) -> Path:
+        """A file with its trace so far, in `scratch` where it has to be fetched."""
         ...
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:

@@ -93,6 +93,15 @@ class Local(Struct, frozen=True):
         """Say on which ports its processes serve them."""
         return targets(metrics_targets(self.job(job)))
 
+    def trace(self, job: str, scratch: Path) -> Path:  # noqa: ARG002
+        """Name the file in its state."""
+        path = self.job(job).trace_file
+        if not path.exists():
+            raise BackupSyncError(
+                f"job {job}: has left no trace; run it with spec.trace.limitMebibytes above 0"
+            )
+        return path
+
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the manifest as it runs."""
         if self.job(job).read_facts().virtual_processes:

@@ -20,7 +20,7 @@ from backupsync_client.local.home import state_root
 
 P = ParamSpec("P")
 
-__all__ = ["Cluster", "Local", "on_cluster", "resolve", "targeted"]
+__all__ = ["Cluster", "Local", "here_unless_said", "on_cluster", "resolve", "targeted"]
 
 VARIABLE: Final = "BACKUPSYNC_TARGET"
 
@@ -80,6 +80,16 @@ _EITHER: Final[dict[str, tuple[Any, Any]]] = {
 def targeted(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., None]:
     """Let the user say where the command works: `--local`, or one of the options that name a cluster."""
     return _with_options(command, _EITHER, lambda given: resolve(**given))
+
+
+def here_unless_said(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., None]:
+    """The same for a command that changes nothing, and looks at this machine where nothing is said."""
+
+    def target(given: dict[str, Any]) -> Jobs:
+        usual = "local" if given["state_dir"] else os.environ.get(VARIABLE) or "local"
+        return resolve(**given, environment={VARIABLE: usual})
+
+    return _with_options(command, _EITHER, target)
 
 
 def on_cluster(command: Callable[Concatenate[Cluster, P], None]) -> Callable[..., None]:

@@ -241,6 +241,12 @@ class Client:
             return fetch_retained(self._connection, name, out, averaged, image)
         return fetch_model(self._connection, job, out, averaged, image)
 
+    def get_trace(self, name: str, out: Path) -> None:
+        """Fetch the job's trace, as far as it is written, into `out`. Pods are as for `get_model`."""
+        from backupsync_client.cluster.trace_fetch import fetch_trace  # noqa: PLC0415
+
+        fetch_trace(self._connection, self._get(name), out)
+
     def checkpoints(
         self, name: str, *, remove: Sequence[str] = (), image: str | None = None
     ) -> Sequence[Run]:

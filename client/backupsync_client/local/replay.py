@@ -28,7 +28,7 @@ from backupsync_client.local.run import RunOptions, prepare, start
 
 _FREE = ("worker", "aggregator", "checkpoint", "runPolicy", "stragglers", "security", "trace")
 """Parts of the spec that no bit of the parameters depends on."""
-_RESIZED = ("workers", "backupWorkers")
+_RESIZED = ("workers", "backupWorkers", "choose")
 _HANDED_OUT = ("droppedBatches", "maxRequeues", "abandonLate")
 """Who computes what, and when: the trace says what came of it."""
 _END = ("iterations", "examples", "epochs")
@@ -181,7 +181,7 @@ def _job_of(job: BackupSyncJob, history: History) -> BackupSyncJob:
     spec["training"]["evaluation"]["everyIterations"] = 0
     if spec["aggregation"]["mode"] == "BackupSync":
         spec["aggregation"]["mode"] = "Sync"
-    spec["aggregation"].update(workers=ranks, backupWorkers=0)
+    spec["aggregation"].update(workers=ranks, backupWorkers=0, choose=None)
     spec["aggregation"]["belowQuorum"]["minimum"] = 1
     spec["runPolicy"] = {"backoffLimit": 0}
     spec["checkpoint"] = {"everyIterations": 2**31, "from": _earlier(job, traced)}

@@ -10,7 +10,7 @@ from backupsync_client.plotting.sheet import COLOURS, dress, write
 from backupsync_client.plotting.times import unit_up_to
 
 if TYPE_CHECKING:
-    from backupsync_client.simulate.dividing import Advice
+    from backupsync.dividing import Advice
 
 
 def plot(advice: "Advice", out: Path) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
+from backupsync.noise import worth
 from backupsync_client.simulate.pace import StepTimes
 from backupsync_client.simulate.run import Setting
 from backupsync_client.simulate.world import JobRow, Shape, Tell, World, silent
@@ -69,7 +70,7 @@ def choices(setting: Setting, shape: Shape, most: int, tell: Tell = silent) -> C
 
 def gain(faster: float, required: int, machines: int, noise_scale: float) -> float:
     """Speed to a given quality over that with b = 0, were iterations `faster` with N = `required`."""
-    return faster * (1 + noise_scale / machines) / (1 + noise_scale / required)
+    return faster * worth(required, machines, noise_scale)
 
 
 def _seconds(setting: Setting, shape: Shape, most: int, tell: Tell) -> list[float]:

@@ -75,7 +75,7 @@ def of_trace(path: Path, seeds: range) -> Traced:
     Only batches that ran to the end are taken: the others were cut short when their iteration had its N. Each
     job plays them from points of its own, over and over: what ranks had in common at one moment is lost.
     """
-    required, backups, times = recorded_times(path)
+    required, backups, times = _recorded_times(path)
     draw = random.Random(seeds.start)
     jobs = tuple(
         Profile(seed=seed, recorded=Recorded(path=path.name, times=_from_another_point(times, draw)))
@@ -87,11 +87,8 @@ def of_trace(path: Path, seeds: range) -> Traced:
     return Traced(asked, (required, backups))
 
 
-def recorded_times(path: Path, workers: int | None = None) -> tuple[int, int, dict[int, list[float]]]:
-    """Return N, b and each rank's step times of a traced run: as it began, or of so many `workers`.
-
-    Raises TraceError, BackupSyncError.
-    """
+def _recorded_times(path: Path) -> tuple[int, int, dict[int, list[float]]]:
+    """Return N, b and each rank's step times of a traced run. Raises TraceError, BackupSyncError."""
     aggregation: dict[str, Any] = {}
     known: dict[tuple[int, int], list[float]] = {}
     for line in read_trace(path):
@@ -101,7 +98,7 @@ def recorded_times(path: Path, workers: int | None = None) -> tuple[int, int, di
             assert line.busy_seconds is not None
             known.setdefault((line.rank, line.attempt), []).append(line.busy_seconds)
     required, backups = int(aggregation.get("workers", 1)), int(aggregation.get("backupWorkers", 0))
-    times = {rank: _of_rank(path, rank, known) for rank in range(workers or required + backups)}
+    times = {rank: _of_rank(path, rank, known) for rank in range(required + backups)}
     longest = min(max(map(len, times.values())), MAX_ROWS // len(times))
     whole = {rank: (row * -(-longest // len(row)))[:longest] for rank, row in times.items()}
     return required, backups, whole

@@ -79,10 +79,9 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
 
 def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]) -> AggregatorLaunch:
     place = context.place
-    traces = place.directory if place.durable else names.SCRATCH_DIRECTORY
     # A file per epoch: a predecessor that is cut off still writes to its own. Together, in the order of their
     # names, they are one trace.
-    trace = f"{traces}/trace-epoch-{replica.attempt:08d}.jsonl"
+    trace = f"{place.traces}/trace-epoch-{replica.attempt:08d}.jsonl"
     return AggregatorLaunch(
         **_common(context) | {"manifest": _with_beginning(context, _manifest(context))},
         endpoint=f"tcp://*:{wire_port(context)}",

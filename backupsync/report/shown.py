@@ -1,0 +1,138 @@
+"""What a run shows of its machines, line by line: all that a division into N and b is judged by."""
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from backupsync.errors import BackupSyncError
+from backupsync.noise import NoiseSample, over_training
+from backupsync.report.sums import Sums
+from backupsync.spec import AggregationSpec, BackupSyncJob, Mode
+from backupsync.spec.stragglers import FULL_BATCH_SHARE
+from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed, Summary
+
+_KEPT: Final = 1000
+"""Step times of a rank that are taken from a trace."""
+
+
+class Shown(Struct, frozen=True, kw_only=True):
+    """What a run has shown."""
+
+    times: Mapping[int, Sequence[float]]
+    """Seconds that each rank took from the parameters to its gradient, where nobody cut it short."""
+    iteration_seconds: float
+    """Mean."""
+    arrivals: Sequence[float]
+    """Mean time to the first gradient of an iteration, the second, ... up to N."""
+    finishing: float = 0.0
+    """Share of late mini-batches that are computed to their end."""
+
+
+class StepWatch:
+    """Keeps the newest step times of each rank, and the mean arrivals since N or b last changed."""
+
+    def __init__(self, aggregation: AggregationSpec, kept: int) -> None:
+        """`kept`: step times of one rank."""
+        self.workers, self.machines = aggregation.workers, aggregation.total
+        self._abandons, self._kept = aggregation.abandon_late, kept
+        self._times: dict[int, tuple[int, deque[float]]] = {}
+        """Of each rank: its newest attempt, which may stand on another machine, and the times of that."""
+        self._running: list[float] = []
+        self._warm = False
+        """The first iteration is over: it waits for programs that start."""
+        self.begin_anew()
+
+    def begin_anew(self) -> None:
+        """Forget the arrivals."""
+        self._iterations, self._seconds, self._arrivals = 0, 0.0, [0.0] * self.workers
+
+    def on(self, line: Line) -> None:
+        """Take note of a line of the trace."""
+        if isinstance(line, Gradient):
+            self._gradient(line)
+        elif isinstance(line, Iteration):
+            self._iteration(line)
+        elif isinstance(line, Resized):
+            self.resize(line.required, line.backups)
+        elif isinstance(line, Summary) and (sizes := Sums.load(line).sizes):
+            self.resize(*sizes[-1][1:])
+        elif isinstance(line, Resumed):
+            self._running, self._warm = [], False
+
+    def resize(self, workers: int, backups: int) -> None:
+        """N and b are these from now on."""
+        if (workers, workers + backups) != (self.workers, self.machines):
+            self.workers, self.machines = workers, workers + backups
+            self.begin_anew()
+
+    def lack(self) -> str:
+        """Say what is still to be seen; nothing once `shown` can be asked."""
+        if not self._iterations:
+            return f"no iteration with N = {self.workers} has been timed yet"
+        unseen = next((rank for rank in range(self.machines) if rank not in self._times), None)
+        return "" if unseen is None else f"worker {unseen} has computed no mini-batch to its end yet"
+
+    def shown(self) -> Shown:
+        """Return what was seen."""
+        return Shown(
+            times={rank: list(self._times[rank][1]) for rank in range(self.machines)},
+            iteration_seconds=self._seconds / self._iterations,
+            arrivals=[seconds / self._iterations for seconds in self._arrivals],
+            finishing=1 / FULL_BATCH_SHARE if self._abandons else 1.0,
+        )
+
+    def _gradient(self, line: Gradient) -> None:
+        if line.outcome == "accepted":
+            self._running.append(line.arrival_seconds or 0.0)
+        uncensored = line.to_the_end or not self._abandons or self.workers == self.machines
+        if not (self._warm and uncensored and line.busy_seconds and line.reason in (None, "late")):
+            return
+        attempt, times = self._times.get(line.rank, (0, None))
+        if times is None or line.attempt > attempt:
+            self._times[line.rank] = (line.attempt, deque([line.busy_seconds], self._kept))
+        elif line.attempt == attempt:
+            times.append(line.busy_seconds)
+
+    def _iteration(self, line: Iteration) -> None:
+        if self._warm and len(self._running) == self.workers and line.live >= self.machines:
+            self._iterations += 1
+            self._seconds += line.seconds
+            self._arrivals = [so_far + new for so_far, new in zip(self._arrivals, self._running, strict=True)]
+        self._running, self._warm = [], True
+
+
+class Seen(NamedTuple):
+    """All that a trace says about a division."""
+
+    job: BackupSyncJob
+    """As it began."""
+    shown: Shown
+    noise_scale: float | None
+    """Over all its updates; None where none of them was looked at."""
+
+
+def seen_in(lines: Iterable[Line], source: str) -> Seen:
+    """Read a trace; `source` names it in errors. Raises BackupSyncError."""
+    rest = iter(lines)
+    header = next(rest, None)
+    if not isinstance(header, Header):
+        raise BackupSyncError(f"{source}: its trace has no header: name a run that has begun, and all of it")
+    job = BackupSyncJob.model_validate(header.manifest)
+    require_waiting(job, source)
+    watch = StepWatch(job.spec.aggregation, _KEPT)
+    samples: list[tuple[int, NoiseSample]] = []
+    for line in rest:
+        watch.on(line)
+        if isinstance(line, Iteration) and isinstance(line.noise, NoiseSample):
+            samples.append((line.accepted, line.noise))
+    if lack := watch.lack():
+        raise BackupSyncError(f"{source}: {lack}: let it run for longer, with all its workers")
+    return Seen(job, watch.shown(), over_training(samples))
+
+
+def require_waiting(job: BackupSyncJob, source: str) -> None:
+    """Raise BackupSyncError for a job whose updates wait for nobody."""
+    if job.spec.aggregation.mode is Mode.ASYNC:
+        raise BackupSyncError(f"{source}: spec.aggregation.mode Async waits for nobody: run it with another")

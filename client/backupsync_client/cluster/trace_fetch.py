@@ -1,0 +1,35 @@
+"""Fetching a job's trace: the files of all its aggregators, one after the other."""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from backupsync.kube.checkpoints import place_of
+from backupsync_client.cluster.connection import Connection, Object
+from backupsync_client.cluster.exec import CommandOutput
+from backupsync_client.cluster.reader_pod import parsed
+from backupsync_client.cluster.types import job_of
+from backupsync_client.cluster.volume_access import pod_with
+
+_SENDER: Final = """
+import pathlib, sys
+files = sorted(pathlib.Path(sys.argv[1]).glob("trace-epoch-*.jsonl"))
+if not files:
+    sys.exit("there is no trace: the job has not begun, or spec.trace.limitMebibytes is 0")
+for file in files:
+    sys.stdout.buffer.writelines(line for line in file.open("rb") if line.endswith(b"\\n"))
+"""
+
+
+def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
+    """Write the trace into the file `out`; see `Client.get_trace`."""
+    told = job_of(job)
+    place = place_of(parsed(job), told.uid)
+    command = ["python3", "-c", _SENDER, place.traces]
+    with (
+        pod_with(connection, job, place, None) as (pod, container),
+        CommandOutput(connection, told.namespace, pod, container, command) as output,
+        out.open("wb") as file,
+    ):
+        shutil.copyfileobj(output, file)
+        output.finish()

@@ -1,0 +1,52 @@
+"""A short run of a job beside its own state, for its trace alone."""
+
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import Final
+
+from backupsync.errors import BackupSyncError
+from backupsync.spec import BackupSyncJob
+from backupsync.trace import Iteration, Line, read_trace
+from backupsync_client.local.earlier import with_earlier
+from backupsync_client.local.home import JobDirectory, state_root
+from backupsync_client.local.observer import Silent, Snapshot
+from backupsync_client.local.run import RunOptions, prepare, start
+from backupsync_client.local.signals import SecondInterrupt
+
+UPDATES: Final = 100
+
+
+def trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions) -> Iterator[Line]:
+    """Run the job's first updates, with its state in `scratch`; return their trace. Raises BackupSyncError.
+
+    The job keeps its own end and is stopped early, so that its schedule is that of the real run.
+    """
+    job = with_earlier(job, JobDirectory(state_root(None), job.metadata.name), scratch)
+    document = job.model_dump(mode="json", by_alias=True)
+    spec = document["spec"]
+    spec["aggregation"] |= {"mode": "BackupSync", "choose": "Recommend"}  # measures noise in every update
+    spec["training"]["evaluation"]["everyIterations"] = 0
+    spec["checkpoint"] = {"everyIterations": 2**31, "from": spec["checkpoint"]["from"]}
+    spec |= {"stragglers": {}, "trace": {"limitMebibytes": 1024}, "runPolicy": {"backoffLimit": 0}}
+    directory = JobDirectory(scratch, job.metadata.name)
+
+    class Stopping(Silent):
+        def show(self, snapshot: Snapshot) -> None:
+            if snapshot.aggregator and snapshot.aggregator.iteration >= UPDATES and not engine.interrupted:
+                engine.request_stop()
+
+    with directory.lock.held(job.metadata.name):
+        prepared = prepare(BackupSyncJob.model_validate(document), manifest, directory, options)
+        engine = start(prepared, Stopping(), options)
+        try:
+            status = engine.run()
+        except SecondInterrupt:
+            raise KeyboardInterrupt from None
+    for condition in status.conditions:
+        if (condition.type, condition.status) == ("Failed", "True"):
+            raise BackupSyncError(
+                f"{manifest}: the trial has failed: {condition.reason}: {condition.message}"
+            )
+    lines = read_trace(directory.trace_file)
+    return takewhile(lambda line: not isinstance(line, Iteration) or line.iteration < UPDATES, lines)

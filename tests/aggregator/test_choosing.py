@@ -1,0 +1,70 @@
+"""`aggregation.choose`: what is made of a window."""
+
+import pytest
+
+from backupsync.spec import JobSpec
+from backupsync.trace import Gradient, Iteration, Resized
+from backupsync_aggregator.choosing import Chooser
+
+
+class Watched:
+    """A job whose ranks take the same time in every step, and which does what its chooser says."""
+
+    def __init__(self, workers, backups=0, noise=100.0, choose="Adapt", **more):
+        aggregation = {"workers": workers, "backupWorkers": backups, "choose": choose, **more}
+        training = {"iterations": 10, "batchSize": 8, "optimizer": {"lr": 0.1}}
+        spec = {"program": {"entrypoint": "a:B"}, "aggregation": aggregation, "training": training}
+        self.chooser = Chooser(JobSpec.model_validate(spec), lambda: noise)
+        self.workers = workers
+
+    def window(self, *steps):
+        """Return N after it."""
+        n = self.workers
+        for left in reversed(range(60)):
+            for place, (took, rank) in enumerate(sorted((took, rank) for rank, took in enumerate(steps))):
+                fate = {"outcome": "accepted"} if place < n else {"outcome": "dropped", "reason": "late"}
+                times = {"arrival_seconds": took, "busy_seconds": took, "to_the_end": True}
+                self.chooser.on(
+                    Gradient(at=0, iteration=0, rank=rank, attempt=1, ticket=0, **fate, **times), False
+                )
+            its = {"required": n, "accepted": n, "live": len(steps), "seconds": sorted(steps)[n - 1]}
+            self.chooser.on(Iteration(at=0, iteration=0, examples=0, **its), not left)
+        for chosen in self.chooser.due():
+            n = self.workers = chosen.workers
+            self.chooser.on(Resized(at=0, iteration=0, required=n, backups=chosen.machines - n), False)
+        return n
+
+
+def test_n_moves_by_one_a_window_also_where_the_first_step_gains_nothing_and_comes_back():
+    job = Watched(6)
+    assert [job.window(1, 1, 1, 1, 3, 3) for _ in range(3)] == [5, 4, 4]
+    assert job.chooser.choice.reason == "SplitKept"
+    assert [job.window(1, 1, 1, 1, 1, 1) for _ in range(3)] == [5, 6, 6]
+
+
+@pytest.mark.parametrize(("slowest", "workers"), [(1.04, 4), (1.06, 3)])
+def test_it_moves_from_a_gain_of_five_percent(slowest, workers):
+    assert Watched(4, noise=0.0).window(1, 1, 1, slowest) == workers
+
+
+@pytest.mark.parametrize(("minimum", "fewest"), [(1, 3), (4, 4)])
+def test_n_stays_at_half_of_the_workers_and_at_the_minimum_of_the_quorum(minimum, fewest):
+    job = Watched(5, noise=0.0, belowQuorum={"minimum": minimum})
+    assert min(job.window(1, 2, 4, 8, 16) for _ in range(5)) == fewest
+
+
+def test_a_job_that_began_below_half_is_moved_only_for_a_gain():
+    assert Watched(1, 3).window(1, 9, 9, 9) == 1
+    assert Watched(1, 3).window(1, 1, 1, 1) == 2
+
+
+def test_a_recommendation_moves_nothing_and_keeps_its_words_until_there_is_news():
+    job = Watched(4, noise=0.0, choose="Recommend")
+    assert (job.window(1, 1, 1, 3), job.window(1, 1, 1, 4)) == (4, 4)
+    assert job.chooser.choice.message.startswith("N = 3, b = 1 trains 3.00 times as fast as N = 4, b = 0")
+
+
+def test_nothing_is_chosen_while_a_worker_is_missing():
+    job = Watched(3, 1)
+    assert job.window(1, 1, 9) == 3
+    assert job.chooser.choice.reason == "SplitUnknown"

@@ -1,0 +1,46 @@
+"""An N that the aggregator has chosen, beside the one that is desired."""
+
+import pytest
+from round_dsl import Job
+
+from backupsync_aggregator.round import Origin, events
+
+ADAPT = {"choose": "Adapt", "belowQuorum": {"policy": "Fail"}}
+
+
+def update(job, *ranks):
+    """Have these send a gradient each, which makes an update; return N and b after it."""
+    assert [len(job.commit(rank).updates) for rank in ranks] == [0] * (len(ranks) - 1) + [1]
+    for rank in ranks:
+        job.ready(rank)
+    return job.round.required, job.round.backups
+
+
+def test_it_holds_from_the_next_iteration_until_the_job_is_scaled():
+    job = Job(4, aggregation=ADAPT).start()
+    job.on(events.Chosen(3, 4))
+    assert update(job, 0, 1, 2, 3) == (3, 1)
+    job.on(job.desired)
+    assert update(job, 0, 1, 2) == (3, 1)
+    job.on(job.desire(range(4), 2, 2))
+    assert update(job, 0, 1, 2) == (2, 2)
+
+
+def test_it_gives_way_to_a_loss_that_the_manifests_backups_would_bear():
+    job = Job(2, 1, aggregation=ADAPT).start()
+    job.on(events.Chosen(3, 3))
+    assert update(job, 0, 1) == (3, 0)
+    assert job.leave(2).finish is None
+    assert update(job, 0, 1) == (2, 1)
+    job.enter(2)
+    assert update(job, 0, 1) == (3, 0)
+
+
+@pytest.mark.parametrize(
+    ("workers", "choose", "required"), [(4, "Adapt", 3), (5, "Adapt", 5), (4, "Never", 4)]
+)
+def test_a_successor_takes_it_over_unless_the_manifest_has_changed(workers, choose, required):
+    before = Job(4, aggregation=ADAPT).start()
+    before.on(events.Chosen(3, 4))
+    origin = Origin(epoch=2, chosen=before.round.chosen)
+    assert Job(workers, origin=origin, aggregation={"choose": choose}).start().round.required == required
