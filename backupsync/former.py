@@ -17,6 +17,8 @@ from typing import Any, Final
 _OF_THE_CLIENT: Final = ("cli", "cluster", "local", "plotting", "simulate")
 """Packages of `backupsync_client` that are found in `backupsync`, too."""
 _MOVED: Final = {
+    "backupsync.inject.rules": "backupsync.inject.slowness",
+    "backupsync.spec.rules": "backupsync.spec.across_fields",
     "backupsync.stragglers.breaker": "backupsync.stragglers.guards",
     "backupsync.stragglers.causes": "backupsync.stragglers.verdicts",
     "backupsync.stragglers.changes": "backupsync.stragglers.assess",
@@ -25,15 +27,18 @@ _MOVED: Final = {
     "backupsync.stragglers.nodes": "backupsync.stragglers.steps",
     "backupsync.stragglers.readings": "backupsync.stragglers.measures",
     "backupsync.stragglers.series": "backupsync.stragglers.samples",
-    "backupsync_client.cli.log_output": "backupsync_client.cli.jobs",
-    "backupsync_client.local.progress.figures": "backupsync_client.figures",
+    "backupsync_aggregator.network.gradients": "backupsync_aggregator.network.arriving",
     "backupsync_aggregator.network.intake": "backupsync_aggregator.intake",
     "backupsync_aggregator.network.joining": "backupsync_aggregator.joining",
     "backupsync_aggregator.network.refusing": "backupsync_aggregator.refusing",
     "backupsync_aggregator.telemetry.status": "backupsync_aggregator.status",
+    "backupsync_client.cli.log_output": "backupsync_client.cli.jobs",
+    "backupsync_client.local.progress.figures": "backupsync_client.figures",
+    "backupsync_client.plotting.rules": "backupsync_client.plotting.contest",
+    "backupsync_client.simulate.rules": "backupsync_client.simulate.contenders",
 }
 _RENAMED: Final[dict[str, dict[str, str]]] = {
-    "backupsync.inject.rules": {"Step": "StepOfRank"},
+    "backupsync.inject.slowness": {"Step": "StepOfRank"},
     "backupsync.kube.checkpoints": {"Place": "CheckpointPlace"},
     "backupsync.lifecycle.members": {
         "BACKOFF_CAP_SECONDS": "backupsync.lifecycle.backoff:BACKOFF_CAP_SECONDS",
@@ -56,7 +61,7 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
     },
     "backupsync_aggregator.hands": {"Hands": "RoundHands"},
     "backupsync_aggregator.loop": {"Parts": "LoopParts"},
-    "backupsync_aggregator.network.gradients": {"Inbox": "ArrivingGradient"},
+    "backupsync_aggregator.network.arriving": {"Inbox": "ArrivingGradient"},
     "backupsync_aggregator.network.peers": {"Lease": "LentParameters"},
     "backupsync_aggregator.network.transport": {"Link": "RouterLink", "Unreachable": "PeerUnreachable"},
     "backupsync_aggregator.round": {"Member": "MemberId", "MemberView": "MemberFigures"},
@@ -108,7 +113,7 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
     "backupsync_client.local.signals": {"Interrupted": "SecondInterrupt"},
     "backupsync_client.plotting.panels": {"Run": "DrawnReport"},
     "backupsync_client.simulate.pace": {"Pace": "StepTimes"},
-    "backupsync_client.simulate.rules": {"Scene": "RuleScene"},
+    "backupsync_client.simulate.contenders": {"Scene": "RuleScene"},
     "backupsync_client.simulate.windows": {"Tally": "OpenWindow", "Window": "SimulatedWindow"},
     "backupsync_client.simulate.world": {"Row": "JobRow"},
     "backupsync_operator.api": {

@@ -17,7 +17,7 @@ from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.clock import Clock, VirtualClock
 from backupsync_aggregator.growing import tell_layout, with_roles
-from backupsync_aggregator.network.gradients import Gradients
+from backupsync_aggregator.network.arriving import Gradients
 from backupsync_aggregator.network.peers import LentParameters, Peer, Peers
 from backupsync_aggregator.network.post import Post
 from backupsync_aggregator.round import effects

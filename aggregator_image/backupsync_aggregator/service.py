@@ -34,7 +34,7 @@ from backupsync_aggregator.hands import RoundHands
 from backupsync_aggregator.joining import Given, Identity, Joining, Office
 from backupsync_aggregator.loop import Loop, LoopParts, desire_of
 from backupsync_aggregator.network.admission import Rejected
-from backupsync_aggregator.network.gradients import Gradients
+from backupsync_aggregator.network.arriving import Gradients
 from backupsync_aggregator.network.initial import InitialState
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.post import Post

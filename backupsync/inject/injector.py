@@ -3,7 +3,7 @@
 from typing import Any, NamedTuple
 
 from backupsync.inject.profile import Profile, Resource, as_profile
-from backupsync.inject.rules import StepOfRank
+from backupsync.inject.slowness import StepOfRank
 
 
 class InjectedStep(NamedTuple):

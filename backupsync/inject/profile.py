@@ -10,7 +10,7 @@ from pydantic import Field, ValidationError, model_validator
 
 from backupsync.inject import draws
 from backupsync.inject.recorded import read_recorded
-from backupsync.inject.rules import Effect, Rule, StepOfRank
+from backupsync.inject.slowness import Effect, Rule, StepOfRank
 from backupsync.spec.base import SpecModel
 from backupsync.spec.document import DocumentError, Problem, parse, read_text
 

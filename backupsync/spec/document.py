@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
 from backupsync.errors import BackupSyncError
-from backupsync.spec.rules import broken_rules
+from backupsync.spec.across_fields import broken_rules
 from backupsync.spec.text import decode, mistyped_number, odd_characters
 from backupsync.spec.yaml_subset import YamlProblem, load_yaml
 

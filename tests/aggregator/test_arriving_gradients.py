@@ -11,8 +11,8 @@ from backupsync.spec import JobSpec, WireDtype, WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema, chunks
 from backupsync_aggregator.network.admission import Rejected
+from backupsync_aggregator.network.arriving import Gradients, all_finite
 from backupsync_aggregator.network.assembly import Assembly
-from backupsync_aggregator.network.gradients import Gradients, all_finite
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.tensors.model_state import ModelState
 

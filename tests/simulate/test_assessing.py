@@ -6,8 +6,8 @@ import pytest
 from backupsync.spec import StragglerSpec
 from backupsync.stragglers import Assessment, Remedy, StragglerHistory, Verdict
 from backupsync_client.simulate import FIRST_SEED, SCENARIOS, Setting, Shape, assessing, ours, simulate
+from backupsync_client.simulate.contenders import RuleScene
 from backupsync_client.simulate.pace import Who
-from backupsync_client.simulate.rules import RuleScene
 from backupsync_client.simulate.windows import SimulatedWindow
 
 SHAPE = Shape()

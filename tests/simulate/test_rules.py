@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from backupsync_client.simulate.contenders import NEVER, ORACLE, PEERS, RuleScene, patient
 from backupsync_client.simulate.pace import Who
-from backupsync_client.simulate.rules import NEVER, ORACLE, PEERS, RuleScene, patient
 from backupsync_client.simulate.windows import SimulatedWindow
 
 

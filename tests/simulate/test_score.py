@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from backupsync_client.simulate.compare import ALL, compare
-from backupsync_client.simulate.rules import NEVER, ORACLE
+from backupsync_client.simulate.contenders import NEVER, ORACLE
 from backupsync_client.simulate.score import Found, Ledger, Score, total
 from backupsync_client.simulate.sources import of_scenarios
 from backupsync_client.simulate.world import Shape

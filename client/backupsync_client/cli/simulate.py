@@ -145,7 +145,7 @@ def simulate(
 def _compare(order: Order, patience: int, plot: Path | None, output: Output) -> None:
     """Judge by every rule, and say what came of it."""
     from backupsync_client.simulate import FIRST_SEED, NEVER, ORACLE, PEERS, compare, ours, render  # noqa: PLC0415
-    from backupsync_client.simulate.rules import patient  # noqa: PLC0415
+    from backupsync_client.simulate.contenders import patient  # noqa: PLC0415
 
     if plot is not None:
         from backupsync_client.plotting.sheet import check  # noqa: PLC0415
@@ -160,7 +160,7 @@ def _compare(order: Order, patience: int, plot: Path | None, output: Output) -> 
     _answer(output, told, render(told))
     say(f"{told.worker_hours:,.0f} worker-hours in {took:.1f} s: {told.worker_hours / took:,.0f} a second")
     if plot is not None:
-        from backupsync_client.plotting.rules import plot as draw  # noqa: PLC0415
+        from backupsync_client.plotting.contest import plot as draw  # noqa: PLC0415
 
         draw(told, plot)
         say(str(plot))

@@ -10,7 +10,7 @@ from typing import Any
 
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile, load_profile
-from backupsync.inject.rules import Kill
+from backupsync.inject.slowness import Kill
 from backupsync.spec import BackupSyncJob, JobSpec
 
 

@@ -7,7 +7,7 @@ account of whom they struck, found and saved. Needs numpy, as the data plane doe
 
 from backupsync_client.simulate.assessing import ours
 from backupsync_client.simulate.compare import ALL, Asked, Comparison, Line, compare
-from backupsync_client.simulate.rules import NEVER, ORACLE, PEERS, Rule
+from backupsync_client.simulate.contenders import NEVER, ORACLE, PEERS, Rule
 from backupsync_client.simulate.run import FIRST_SEED, TUNING_SEEDS, Setting, simulate
 from backupsync_client.simulate.scenarios import SCENARIOS, Scenario
 from backupsync_client.simulate.score import Found, Score, total

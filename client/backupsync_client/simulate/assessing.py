@@ -6,7 +6,7 @@ import numpy as np
 
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.stragglers import MemberView, Samples, Scene, StragglerHistory, WorkerSample, assess
-from backupsync_client.simulate.rules import Judgement, Rule, RuleScene
+from backupsync_client.simulate.contenders import Judgement, Rule, RuleScene
 from backupsync_client.simulate.windows import SimulatedWindow
 from backupsync_client.simulate.world import Shape
 

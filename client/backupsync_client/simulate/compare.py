@@ -5,7 +5,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from backupsync_client.simulate.rules import Rule
+from backupsync_client.simulate.contenders import Rule
 from backupsync_client.simulate.run import Setting, simulate
 from backupsync_client.simulate.score import Score, total
 from backupsync_client.simulate.world import Shape, Tell, part, silent

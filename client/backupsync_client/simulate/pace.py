@@ -1,6 +1,6 @@
 """A profile's step times by the thousand: what `Injector` answers step by step, drawn as arrays.
 
-Rules, bindings and distributions are the injection profile's own (`backupsync.inject.rules`); constant rules
+Rules, bindings and distributions are the injection profile's own (`backupsync.inject`); constant rules
 give the very numbers that the injector gives, random ones draw from a counter-based generator of their own,
 keyed by (seed, rule, block). So a block of iterations is the same whoever asks for it, in whatever order,
 and a worker's replacement meets the luck that its predecessor would have met: rules are judged on one fate.
@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from backupsync.inject import Profile, draws, local_node
-from backupsync.inject.rules import (
+from backupsync.inject.slowness import (
     BetaBinomialTail,
     DrawnBy,
     Exponential,

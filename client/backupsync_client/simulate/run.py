@@ -7,8 +7,8 @@ import numpy as np
 from msgspec import Struct, structs
 
 from backupsync.inject import Profile, draws
+from backupsync_client.simulate.contenders import NEVER, Judge, Judgement, Rule, RuleScene
 from backupsync_client.simulate.pace import Floats, StepTimes, Who
-from backupsync_client.simulate.rules import NEVER, Judge, Judgement, Rule, RuleScene
 from backupsync_client.simulate.score import REAL, Ledger, Score
 from backupsync_client.simulate.windows import SimulatedWindow
 from backupsync_client.simulate.world import JobRow, Shape, Tell, World, silent
