@@ -9,7 +9,8 @@ from msgspec import structs
 from backupsync.exits import Exit, ExitKind
 from backupsync.lifecycle.backoff import PROOF, Held, after_training, pause_after
 from backupsync.lifecycle.draft import Draft
-from backupsync.lifecycle.restarts import Blame, last_words, permanent_reason
+from backupsync.lifecycle.histories import Blame, after_end, with_aggregators
+from backupsync.lifecycle.restarts import last_words, permanent_reason
 from backupsync.lifecycle.starting import LOST_TIMEOUTS
 from backupsync.lifecycle.types import Replica, Start
 from backupsync.lifecycle.words import name_of
@@ -212,20 +213,12 @@ def _watch_silence(draft: Draft, replica: Replica) -> None:
 def _end(draft: Draft, what: str, words: str, blame: Blame) -> None:
     """Mint the next epoch after the pause its failures earn; fail the job at the limit."""
     status, old = draft.status, draft.aggregator_id
-    limit = draft.spec.run_policy.backoff_limit
-    counted = blame == "crash"
-    crashes, losses = status.aggregator_crashes + counted, status.aggregator_losses + (not counted)
     reached = status.progress.iteration if status.progress else 0
-    draft.update(
-        aggregator_crashes=crashes,
-        aggregator_trained_since=None if counted else status.aggregator_trained_since,
-        aggregator_losses=losses,
-        aggregator_crashes_total=status.aggregator_crashes_total + counted,
-        aggregator_losses_total=status.aggregator_losses_total + (blame == "loss"),
-        aggregator_evictions=status.aggregator_evictions + (blame == "eviction"),
-        aggregator_retry_at=draft.now + pause_after(crashes, losses, pods=draft.observed.pods),
-        aggregator_iteration=max(status.aggregator_iteration, reached),
+    draft.status = with_aggregators(
+        status, lambda its: after_end(its, blame, draft.now, pods=draft.observed.pods)
     )
+    draft.update(aggregator_iteration=max(status.aggregator_iteration, reached))
+    crashes, limit = draft.status.aggregator_crashes, draft.spec.run_policy.backoff_limit
     if crashes > limit:
         message = (
             f"the aggregator failed {crashes} times in a row without "

@@ -5,6 +5,7 @@ Otherwise a pause of a minute that was set while the clock was a day ahead would
 
 from msgspec import structs
 
+from backupsync.lifecycle.histories import with_everyones
 from backupsync.lifecycle.types import JobStatus, RankHistory
 from backupsync.stragglers import set_back
 
@@ -17,10 +18,8 @@ def not_ahead(status: JobStatus, now: float) -> JobStatus:
         return status
     by = status.observed_at - now
     return structs.replace(
-        status,
+        with_everyones(status, lambda history: _rank(history, by)),
         observed_at=now,
-        aggregator_retry_at=max(0.0, status.aggregator_retry_at - by),
-        aggregator_trained_since=_moved(status.aggregator_trained_since, by),
         aggregator_silent_since=_moved(status.aggregator_silent_since, by),
         halting_since=_moved(status.halting_since, by),
         halted_at=_moved(status.halted_at, by),
@@ -29,7 +28,6 @@ def not_ahead(status: JobStatus, now: float) -> JobStatus:
             structs.replace(member, running_since=_moved(member.running_since, by))
             for member in status.members
         ),
-        ranks=tuple(_rank(history, by) for history in status.ranks),
         stragglers=set_back(status.stragglers, by),
     )
 

@@ -13,6 +13,7 @@ from backupsync.lifecycle.aggregator import can_come_back, can_lose, mint_epoch
 from backupsync.lifecycle.desired import desire_halt, tell
 from backupsync.lifecycle.draft import Draft
 from backupsync.lifecycle.ending import remove_exited, wind_up
+from backupsync.lifecycle.histories import afresh, with_everyones
 from backupsync.lifecycle.types import JobStatus
 
 REFUSED: Final = (
@@ -85,29 +86,8 @@ def resume(draft: Draft) -> None:
         return
     if draft.status.aggregator_attempt:
         mint_epoch(draft)
-    fresh = (
-        structs.replace(
-            h,
-            crashes=0,
-            trained_since=None,
-            trained_gradients=0,
-            losses=0,
-            retry_at=0.0,
-            lost_since=None,
-            left_since=None,
-        )
-        for h in draft.status.ranks
-    )
-    draft.update(
-        phase="Pending",
-        halt="",
-        halted_at=None,
-        ranks=tuple(fresh),
-        aggregator_crashes=0,
-        aggregator_trained_since=None,
-        aggregator_losses=0,
-        aggregator_retry_at=0.0,
-    )
+    draft.status = with_everyones(draft.status, afresh)
+    draft.update(phase="Pending", halt="", halted_at=None)
     if draft.status.start_time is not None:
         draft.announce("Normal", "Resumed", said)
 

@@ -4,14 +4,13 @@ A crash is held against `backoffLimit` until the rank has trained for a while wi
 What is not the worker's fault (deletion, an aggregator out of reach) slows its next start down, no more.
 """
 
-from typing import Literal
-
 from msgspec import structs
 
 from backupsync.exits import Exit, ExitKind, killed_by
-from backupsync.lifecycle.backoff import PROOF, pause_after
+from backupsync.lifecycle.backoff import PROOF
 from backupsync.lifecycle.broken import is_broken
 from backupsync.lifecycle.draft import Draft
+from backupsync.lifecycle.histories import Blame, after_end, with_rank
 from backupsync.lifecycle.members import id_of, succeed
 from backupsync.lifecycle.starting import late, patience_with, patience_with_late, starts_again
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
@@ -19,8 +18,6 @@ from backupsync.lifecycle.words import name_of, place_first
 
 LEAVING_SECONDS = 2.0
 """How long a worker that ended with 0 may precede the news that the job is at its end."""
-Blame = Literal["crash", "loss", "eviction"]
-"""Whose fault an end was: only crashes are held against `backoffLimit`."""
 LAST_WORDS = 2000
 """Characters kept of an exited replica's message: the end of a traceback says most."""
 
@@ -260,20 +257,9 @@ def _end(draft: Draft, member: MemberIntent, what: str, words: str, blame: Blame
 
 def _count(draft: Draft, member: MemberIntent, what: str, words: str, blame: Blame) -> bool:
     """Count a failure and set the pause before the next start; False when the job failed by it."""
-    history, limit = draft.history(member.rank), draft.spec.run_policy.backoff_limit
-    counted = blame == "crash"
-    crashes, losses = history.crashes + counted, history.losses + (not counted)
-    draft.remember(
-        member.rank,
-        crashes=crashes,
-        trained_since=None if counted else history.trained_since,
-        trained_gradients=0 if counted else history.trained_gradients,
-        crashes_total=history.crashes_total + counted,
-        losses=losses,
-        losses_total=history.losses_total + (blame == "loss"),
-        evictions=history.evictions + (blame == "eviction"),
-        retry_at=draft.now + pause_after(crashes, losses, pods=draft.observed.pods),
-    )
+    history = after_end(draft.history(member.rank), blame, draft.now, pods=draft.observed.pods)
+    draft.status = with_rank(draft.status, history)
+    crashes, limit = history.crashes, draft.spec.run_policy.backoff_limit
     if crashes <= limit:
         return True
     message = (
