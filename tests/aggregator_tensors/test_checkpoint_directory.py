@@ -144,6 +144,14 @@ def test_the_newest_are_kept_and_older_ones_deleted(toys, tmp_path):
     assert directory.load_newest(toys.spec()).iteration == 30
 
 
+def test_a_job_that_goes_on_with_a_lower_keep_deletes_all_beyond_it(toys, tmp_path):
+    directory, state = claimed(tmp_path, keep=5), fresh(toys, toys.spec())
+    for iteration in (0, 10, 20, 30):
+        directory.save(iteration, state, {})
+    claimed(tmp_path, epoch=2, keep=1).save(40, state, {})
+    assert [folder.name[:19] for folder in tmp_path.glob("checkpoint-*")] == ["checkpoint-00000040"]
+
+
 def test_the_same_iteration_can_be_saved_again_and_the_later_one_counts(toys, tmp_path):
     directory, state = claimed(tmp_path, keep=2), fresh(toys, toys.spec())
     for number in range(12):

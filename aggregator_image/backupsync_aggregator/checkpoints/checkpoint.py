@@ -176,7 +176,7 @@ class CheckpointDirectory:
         kept: set[tuple[int, int]] = set()
         for key, folder in self._checkpoints():
             identity = (key.epoch, key.iteration)
-            if identity in kept or len(kept) == self._keep:
+            if identity in kept or len(kept) >= self._keep:
                 shutil.rmtree(folder, ignore_errors=True)
             kept.add(identity)
 
