@@ -87,6 +87,8 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     """Straggler injection profile (see backupsync.inject), filled in."""
     threads: int = 1
     """Intra-op threads of torch."""
+    virtual: bool = False
+    """It computes for any of the workers of a job in virtual time, so no share of the data is its own."""
 
 
 class AggregatorLaunch(_Launch, frozen=True, kw_only=True):

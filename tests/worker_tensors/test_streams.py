@@ -172,8 +172,20 @@ def test_of_its_own_share_a_worker_reads_again_what_was_dropped():
 
 
 def test_a_worker_that_starts_again_goes_on_about_where_its_share_was():
-    batches = Batches(Shares(400), 2, seed=1, rank=1, total=4)
+    told = []
+    batches = Batches(Shares(400), 2, seed=1, rank=1, total=4, notice=lambda reason, *_: told.append(reason))
     assert read(batches, 41) == [1 + 4 * 16, 1 + 4 * 17]
+    assert told == ["ShareTakenOver"]
+
+
+def test_a_backup_worker_that_joins_late_skips_nothing_of_its_share():
+    assert read(Batches(Shares(400), 2, seed=1, rank=1, total=4, reading="first"), 41) == [1, 5]
+
+
+def test_in_virtual_time_a_ticket_names_the_same_examples_in_every_process():
+    for rank in (0, 1):
+        batches = Batches(Shares(400), 2, seed=1, rank=rank, total=4, reading="all")
+        assert [read(batches, 41), read(batches, 3)] == [[82, 83], [6, 7]]
 
 
 # ---- Hugging Face ----------------------------------------------------------------------------------------

@@ -66,7 +66,8 @@ class Turns:
         if dataset is self._dataset:
             return
         self.close()
-        training, rank = self._spec.training, self._launch.rank
+        training, launch, rank = self._spec.training, self._launch, self._launch.rank
+        first = (launch.attempt, launch.start) == (1, 0)
         self._batches = Batches(
             dataset,
             training.batch_size,
@@ -80,6 +81,7 @@ class Turns:
             passes=training.epochs or 1,
             progress=lambda: self._member.enter("data"),
             notice=self._member.notice,
+            reading="all" if launch.virtual else "first" if first else "again",
         )
         self._dataset = dataset
 

@@ -15,7 +15,6 @@ from backupsync.spec import BackupSyncJob, JobSpec, Transport
 from backupsync_client.local.gpus import Gpus, gpus_for
 from backupsync_client.local.home import JobDirectory, RunFacts
 from backupsync_client.local.processes import Spawn
-from backupsync_client.local.virtual import of_processes
 
 
 def endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
@@ -66,11 +65,11 @@ class Launches:
     def worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> Spawn:
         """Return the spawn of a worker."""
         start = self._free_start(replica, starts)
-        virtual = self._facts.virtual_processes
+        virtual = self._facts.virtual_processes > 0
         launch = WorkerLaunch(
             job=job.metadata.name,
             uid=self._facts.uid,
-            manifest=of_processes(job, virtual).model_dump(mode="json", by_alias=True),
+            manifest=job.model_dump(mode="json", by_alias=True),
             key_file=str(self._directory.key_file),
             endpoint=self._endpoint(job),
             log_format=self._log_format,
@@ -83,6 +82,7 @@ class Launches:
             metrics_file=str(self._directory.metrics_file(replica.rank, replica.attempt)),
             injection=None if virtual else self._facts.injection,
             threads=self._facts.threads,
+            virtual=virtual,
         )
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
         return Spawn(launch, log, self._gpu_first(job.spec, replica.rank))

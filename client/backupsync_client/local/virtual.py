@@ -53,7 +53,7 @@ def processes_for(spec: JobSpec, asked: int | None) -> int:
 
 
 def of_processes(job: BackupSyncJob, processes: int) -> BackupSyncJob:
-    """Return the job as planner and workers see it where so many processes compute; 0: in real time."""
+    """Return the job as the planner sees it where so many processes compute; 0: in real time."""
     if not processes:
         return job
     size = job.spec.aggregation

@@ -26,7 +26,7 @@ from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collating import Collate, Collated, Collator
 from backupsync_worker.data.loader import LoaderDied, LoaderPool, Unsendable
 from backupsync_worker.data.readers import BLOCK, MapReader, Task, length_of
-from backupsync_worker.data.streams import Share, StreamReader, own_share
+from backupsync_worker.data.streams import Reading, Share, StreamReader, own_share
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.seeding import preserved, stream_seed
 
@@ -34,6 +34,11 @@ _GRAVE: Final = (ProgramError, MemoryError, torch.OutOfMemoryError, LoaderDied)
 """What another mini-batch would raise, too."""
 _MOST_UNREADABLE: Final = 4
 """Different mini-batches in a row: more of them are no accident."""
+_ABOUT_WHERE: Final = (
+    "ShareTakenOver",
+    "a successor guesses where its share of the stream stood: some examples repeat or are skipped",
+    "where every example counts, take the stream's method shard() away",
+)
 
 _log = logging.getLogger(__name__)
 
@@ -55,8 +60,8 @@ class MicroBatch:
 class Batches:
     """Reads mini-batches of `batch_size` examples, each split into `micro_batches` as evenly as can be.
 
-    `collate` joins a list of examples into a batch (torch's `default_collate` by default). `passes`, `rank`
-    and `total` matter for streams alone; `progress` is called now and then while one is read up to a ticket,
+    `collate` joins a list of examples into a batch (torch's `default_collate` by default). `passes`, `rank`,
+    `total` and `reading` matter for streams alone; `progress` is called while one is read up to a ticket,
     `notice` once with each reason, fact and remedy that people should know. Raises ProgramError for data of
     no known kind, or without examples.
     """
@@ -75,6 +80,7 @@ class Batches:
         passes: int = 1,
         progress: Callable[[], None] = lambda: None,
         notice: Callable[[str, str, str], None] = lambda *_: None,
+        reading: Reading = "again",
     ) -> None:
         self._batch_size, self._seed, self._progress, self._notice = batch_size, seed, progress, notice
         self._told: set[str] = set()
@@ -86,15 +92,18 @@ class Batches:
         self._share: Share | None = None
         self._read: Callable[[Any], list[Any] | None]
         if self._length is None:
-            own = own_share(dataset, rank, total)
-            self._share = None if own is None else Share(total)
+            own = own_share(dataset, *((0, 1) if reading == "all" else (rank, total)))
+            if own is not None and reading != "all":
+                self._share = Share(total, unread=reading == "first")
+            if own is not None and reading == "again":
+                notice(*_ABOUT_WHERE)
             self._read = StreamReader(
                 dataset if own is None else own,
                 seed,
                 batch_size,
                 passes=passes,
                 drop_last=self._loader.drop_last,
-                rank=None if own is None else rank,
+                rank=None if self._share is None else rank,
             )
         elif not self.batches_per_epoch:
             raise ProgramError(

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from backupsync_worker.tensors.seeding import seed_everything
 
@@ -38,19 +38,24 @@ def own_share(dataset: Any, rank: int, total: int) -> Any:
     return shard(rank, total)
 
 
+Reading = Literal["first", "again", "all"]
+"""Of a stream that divides itself: the first to read its share, a successor, or a reader of all shares."""
+
+
 class Share:
     """Which mini-batch of its own share a worker reads next: a ticket names none of them."""
 
-    def __init__(self, total: int) -> None:
+    def __init__(self, total: int, *, unread: bool = False) -> None:
+        """`unread`: nobody had this share before, so it is read from its beginning however late that is."""
         self._total = total
-        self._next: int | None = None
+        self._next: int | None = 0 if unread else None
         self._again: list[int] = []
         self._given: dict[int, int] = {}
 
     def take(self, ticket: int) -> tuple[int, int]:
         """Return the number of the mini-batch for `ticket`, and the one that will come next."""
         if self._next is None:
-            # Whoever starts late, or again, goes on about where it would be; the first tickets run ahead.
+            # A successor goes on about where its predecessor was; the first tickets run ahead.
             self._next = max(0, ticket // self._total - 2)
         if self._again:
             number = self._again.pop(0)
