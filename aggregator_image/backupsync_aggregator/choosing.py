@@ -5,6 +5,7 @@ from typing import Final
 
 from backupsync.control import SplitChoice
 from backupsync.dividing import WORTH, advise
+from backupsync.noise import ENDLESS
 from backupsync.report.shown import StepWatch
 from backupsync.spec import Choose, JobSpec
 from backupsync.trace import Line
@@ -42,9 +43,9 @@ class Chooser:
         if lack := watch.lack():
             self._say(SplitChoice("SplitUnknown", lack))
             return
-        advice = advise(
-            watch.shown(), watch.machines, self._noise_scale(), spec.training, spec.reference_workers
-        )
+        # Of two workers one may be left, and one gradient tells nothing of its noise: take the worst.
+        noise = self._noise_scale() if min(watch.workers, watch.machines - 1) > 1 else ENDLESS
+        advice = advise(watch.shown(), watch.machines, noise, spec.training, spec.reference_workers)
         advice = advice.from_(spec.aggregation.below_quorum.minimum)
         now, best = advice.of(watch.workers), advice.best
         assert now is not None
@@ -55,7 +56,8 @@ class Chooser:
         else:
             step = now.workers + (1 if best.workers > now.workers else -1)
             self._due.append(Chosen(step, watch.machines))
-            said = f"now N = {step}, b = {watch.machines - step}, as {advice.against(now)}"
+            way = "" if step == best.workers else f", one step towards N = {best.workers}"
+            said = f"now N = {step}, b = {watch.machines - step}{way}. {advice.against(now)}"
             self._say(SplitChoice("SplitChanged", said), step)
 
     def _say(self, choice: SplitChoice, towards: int = 0) -> None:

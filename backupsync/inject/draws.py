@@ -46,8 +46,8 @@ def exponential(u: float, mean: float) -> float:
 
 
 def pareto(u: float, alpha: float) -> float:
-    """Quantile at u of the Pareto distribution with minimum 1."""
-    return float((1.0 - u) ** (-1.0 / alpha))
+    """Quantile at u of the Pareto distribution with minimum 1; 1e100 at most."""
+    return float(max(1.0 - u, 1e-100**alpha) ** (-1.0 / alpha))
 
 
 def beta(alpha: float, beta_: float, seed: int, *what: int | str) -> float:

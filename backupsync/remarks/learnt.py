@@ -83,7 +83,7 @@ def never_accepted(account: Account, standing: Standing) -> Iterator[Remark]:
         yield Remark(
             "WorkersNeverAccepted",
             f"no gradient of {_named(idle)} was applied, {dropped:,} came too late",
-            "slower than the others throughout: look at the machine, or do with fewer backupWorkers",
+            "slower than the others throughout: repair or replace their machines, or run without them",
         )
 
 

@@ -20,7 +20,7 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     iterations: int
     wall_seconds: float
     metrics: dict[str, float]
-    """The newest evaluation, and the last of what the program logged."""
+    """The newest evaluation, the last of what the program logged, and the recent training loss."""
 
     @classmethod
     def of_report(cls, report: Report) -> Self:
@@ -29,7 +29,7 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
             outcome=report.outcome,
             iterations=report.iterations,
             wall_seconds=report.wall_seconds,
-            metrics=report.final,
+            metrics=report.steady,
         )
 
 

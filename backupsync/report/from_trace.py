@@ -40,11 +40,13 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
     ideal = [asked[n - 1] for n, asked in statistics]
     examples, wall = (sums.last.examples, sums.last.at - sums.start) if sums.last else (0, 0.0)
     decided, handed_out = sum(sums.fates.values()), sums.highest + 1 - sums.unfinished
+    size = int(told.get("workers", 1)), int(told.get("backupWorkers", 0))
     return Report(
         name=name or header.job,
         mode=mode,
-        required=int(told.get("workers", 1)),
-        backup_workers=int(told.get("backupWorkers", 0)),
+        required=size[0],
+        backup_workers=size[1],
+        resized_to=sums.sizes[-1][1:] if sums.sizes and sums.sizes[-1][1:] != size else None,
         iterations=sums.updates,
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),

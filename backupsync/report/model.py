@@ -14,7 +14,9 @@ from backupsync.noise import NoiseScale
 from backupsync.remarks import Remark
 
 REPORT_VERSION = 1
-LOWER_IS_BETTER = frozenset({"loss", "error", "perplexity", "nll", "mse", "mae", "bits_per_character"})
+LOWER_IS_BETTER = frozenset(
+    {"loss", "error", "perplexity", "nll", "mse", "mae", "bits_per_character", "bits_per_dimension"}
+)
 
 
 def lower_is_better(metric: str) -> bool:
@@ -170,6 +172,8 @@ class Report(Struct, frozen=True, kw_only=True):
     dropped is not a fair sample."""
     noise_scale: NoiseScale | None = None
     """Mini-batches up to which averaging more of them brings training further; None while unknown."""
+    resized_to: tuple[int, int] | None = None
+    """N and b at the end, where the job was scaled or has chosen others."""
     virtual: bool = False
     """Its times are those of a virtual clock."""
     resumes: int = 0
@@ -182,6 +186,14 @@ class Report(Struct, frozen=True, kw_only=True):
     """The outcome in words."""
     remarks: list[Remark] = []
     """What deserves a word though the run went on; nothing of a healthy one."""
+
+    @property
+    def steady(self) -> dict[str, float]:
+        """`final`, with the training loss over the last twentieth of the run: that of one update is luck."""
+        last = [p.loss for p in self.curve[-max(1, len(self.curve) // 20) :] if p.loss is not None]
+        if not last or (self.evaluations and "loss" in self.evaluations[-1].metrics):
+            return self.final
+        return self.final | {"loss": sum(last) / len(last)}
 
     def time_to(self, metric: str, threshold: float) -> float | None:
         """Return the wall seconds at which `metric` first reached `threshold`, None if it never did.

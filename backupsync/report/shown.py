@@ -13,6 +13,8 @@ from backupsync.spec import AggregationSpec, BackupSyncJob, Mode
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed, Summary
 
+_PATIENCE: Final = 30
+"""Iterations after which a live worker that has finished nothing is taken to need as long as all of them."""
 _KEPT: Final = 1000
 """Step times of a rank that are taken from a trace."""
 
@@ -71,13 +73,18 @@ class StepWatch:
         """Say what is still to be seen; nothing once `shown` can be asked."""
         if not self._iterations:
             return f"no iteration with N = {self.workers} has been timed yet"
+        if self._iterations >= _PATIENCE:
+            return ""
         unseen = next((rank for rank in range(self.machines) if rank not in self._times), None)
         return "" if unseen is None else f"worker {unseen} has computed no mini-batch to its end yet"
 
     def shown(self) -> Shown:
         """Return what was seen."""
         return Shown(
-            times={rank: list(self._times[rank][1]) for rank in range(self.machines)},
+            times={
+                rank: list(self._times[rank][1]) if rank in self._times else [self._seconds]
+                for rank in range(self.machines)
+            },
             iteration_seconds=self._seconds / self._iterations,
             arrivals=[seconds / self._iterations for seconds in self._arrivals],
             finishing=1 / FULL_BATCH_SHARE if self._abandons else 1.0,
@@ -107,14 +114,16 @@ class Seen(NamedTuple):
     """All that a trace says about a division."""
 
     job: BackupSyncJob
-    """As it began."""
     shown: Shown
     noise_scale: float | None
     """Over all its updates; None where none of them was looked at."""
 
 
-def seen_in(lines: Iterable[Line], source: str) -> Seen:
-    """Read a trace; `source` names it in errors. Raises BackupSyncError."""
+def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> Seen:
+    """Read a trace; `source` names it in errors. Raises BackupSyncError.
+
+    `newest`: the manifest, where it is not the one in the header.
+    """
     rest = iter(lines)
     header = next(rest, None)
     if not isinstance(header, Header):
@@ -129,6 +138,10 @@ def seen_in(lines: Iterable[Line], source: str) -> Seen:
             samples.append((line.accepted, line.noise))
     if lack := watch.lack():
         raise BackupSyncError(f"{source}: {lack}: let it run for longer, with all its workers")
+    if newest is not None:  # its rate is still that for the N it began with
+        tuned_for = newest.spec.training.reference_workers or job.spec.reference_workers
+        training = newest.spec.training.model_copy(update={"reference_workers": tuned_for})
+        job = newest.model_copy(update={"spec": newest.spec.model_copy(update={"training": training})})
     return Seen(job, watch.shown(), over_training(samples))
 
 

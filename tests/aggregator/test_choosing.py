@@ -68,3 +68,8 @@ def test_nothing_is_chosen_while_a_worker_is_missing():
     job = Watched(3, 1)
     assert job.window(1, 1, 9) == 3
     assert job.chooser.choice.reason == "SplitUnknown"
+
+
+def test_one_of_two_is_dropped_only_where_that_pays_at_any_noise():
+    job = Watched(2, noise=0.0)
+    assert [job.window(1, 1.9), job.window(1, 2.2), job.window(1, 1.8)] == [2, 1, 2]

@@ -28,10 +28,11 @@ MANIFEST = {
 def trace(tmp_path):
     """A run in which rank 2 is slow for good; `change` is made to its lines."""
 
-    def write(change=lambda line: line):
+    def write(change=lambda line: line, **training):
+        spec = MANIFEST["spec"] | {"training": MANIFEST["spec"]["training"] | training}
         path = tmp_path / "trace.jsonl"
         with TraceWriter(path) as writer:
-            writer.write(structs.replace(header("BackupSync"), manifest=MANIFEST))
+            writer.write(structs.replace(header("BackupSync"), manifest=MANIFEST | {"spec": spec}))
             for line in long_trace(1, 200)[1:]:
                 if isinstance(line, Gradient):
                     busy = line.compute_seconds * (10 if line.rank == 2 else 1)
@@ -67,6 +68,21 @@ def test_another_number_of_machines_and_another_noise_are_taken_as_said(trace):
     assert "--set aggregation.workers=3 --set aggregation.backupWorkers=3" in answer.stdout
     assert "--set training.scaling=None" in answer.stdout, "the rate that is said has it in it"
     assert answer.stderr == ""
+
+
+def test_rates_that_a_schedule_names_itself_are_moved_by_scaling(trace):
+    answer = call("--trace", trace(schedule={"name": "OneCycleLR", "max_lr": 1}), "--machines", 6)
+    assert "--set training.referenceWorkers=2 --set training.scaling=Adaptive" in answer.stdout
+    assert "optimizer.lr" not in answer.stdout
+
+
+def test_a_worker_that_never_finishes_is_not_waited_for(trace):
+    def never(line):
+        return (
+            structs.replace(line, to_the_end=False) if isinstance(line, Gradient) and line.rank == 2 else line
+        )
+
+    assert "N = 2, b = 1 trains" in call("--trace", trace(never), "--noise-scale", 1e308).stdout
 
 
 def test_an_unknown_noise_is_said(trace):

@@ -33,8 +33,11 @@ def test_its_clock_goes_on_where_it_stood(job):
     assert job.write().run(*profile(job, "stepSeconds: 60")) == 0, job.explain()
     refused = job.call("run", str(job.manifest), "--resume", "--inject", "none")
     assert f"--inject: job {job.name} has run in virtual time" in refused.stderr
-    assert job.write(training={"iterations": 30}).run("--resume") == 0, job.explain()
+    assert job.write(training={"iterations": 30, "optimizer": {"lr": 0.007}}).run("--resume") == 0, (
+        job.explain()
+    )
     assert [line.at for line in job.trace if isinstance(line, Iteration)] == [60.0 * n for n in range(1, 31)]
+    assert " 0.007 " in job.call("plan", job.name).stdout, "by the manifest that it went on with"
 
 
 @pytest.mark.parametrize(
@@ -67,12 +70,13 @@ def test_a_job_that_adapts_says_so_keeps_its_choice_and_is_recomputed(job):
         )
 
     assert write(20).run(*profile(job, ONE_SLOW)) == 0, job.explain()
-    assert job.output.count("SplitChanged: now N = 3, b = 1, as N = 3, b = 1 trains") == 1
+    assert job.output.count("SplitChanged: now N = 3, b = 1. N = 3, b = 1 trains") == 1
     assert write(50).run("--resume") == 0, job.explain()
     updates = [line for line in job.trace if isinstance(line, Iteration)]
     assert [(line.required, line.seconds) for line in updates] == [(4, 30.0)] * 13 + [(3, 10.0)] * 37
     assert {line.learning_rate for line in updates[:13]} == {0.05}
     assert all(0.05 * 3 / 4 < line.learning_rate < 0.05 for line in updates[13:])
+    assert job.report["resized_to"] == [3, 1]
     assert "WellSplit=True (SplitKept)" in job.call("explain", job.name, "--local").stdout
     assert "The job's own N = 3, b = 1 is within 5 %" in job.call("plan", job.name).stdout
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
@@ -81,12 +85,13 @@ def test_a_job_that_adapts_says_so_keeps_its_choice_and_is_recomputed(job):
 def test_plan_tries_a_manifest_that_has_never_run_and_leaves_nothing(job):
     job.write(
         aggregation={"workers": 4, "mode": "Sync"},
-        training={"iterations": 10**6},
+        training={"iterations": 10**6, "schedule": {"name": "StepLR", "step_size": 50}},
         checkpoint={"path": "kept"},
     )
     answer = job.call("plan", str(job.manifest), *profile(job, ONE_SLOW))
     assert "--set aggregation.backupWorkers=1 --set aggregation.mode=BackupSync" in answer.stdout, (
         answer.stderr
     )
+    assert "--set training.referenceWorkers=4" in answer.stdout, "else the schedule would go faster"
     assert not job.state.exists()
     assert not (job.directory / "kept").exists()

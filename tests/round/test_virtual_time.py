@@ -89,6 +89,10 @@ def test_a_late_worker_gives_up_at_the_update_unless_its_ticket_runs_to_the_end(
     assert not bench.held
 
 
+def test_the_end_of_a_stream_costs_no_time():
+    assert Bench(spec_of(workers=32, training={"epochs": 1}), end=120).round.now == 4.0
+
+
 def test_equal_asynchronous_workers_are_stale_by_all_the_others():
     bench = Bench(spec_of("Async", workers=10, training={"iterations": 50}))
     applied = [line for line in bench.of(Gradient) if line.outcome == "accepted"]

@@ -59,6 +59,8 @@ class VirtualRound(Round):
         self._flights: dict[MemberId, _Flight] = {}
         self._due: list[tuple[float, int, _Flight]] = []
         self._order = count()
+        self._new: list[_Flight] = []
+        """Begun at this moment. None in Async, where the clock goes on before their answers are known."""
         self._made_by: dict[MemberId, MemberId] = {}
         """The process that holds each accepted gradient of the running iteration."""
         self._out: list[Effect] = []
@@ -113,6 +115,9 @@ class VirtualRound(Round):
         # Any answer may bring an update. In Async the processes compute on through it, as workers do.
         if not self._due or self.processes.waiting or (self.processes.busy and not self._state.is_async):
             return False
+        while self._new:  # to find the data at its end takes no step
+            if isinstance((flight := self._new.pop()).errand.answer, events.DataExhausted):
+                self._expect(flight, self.now)
         at, _, flight = self._due[0]
         asked, answer = flight.errand.asked, flight.errand.answer
         over = self.phase == "Evaluating" and isinstance(asked, AssignTicket)
@@ -164,12 +169,17 @@ class VirtualRound(Round):
     def _start(self, asked: AssignTicket | HaveEvaluated, seconds: float) -> None:
         flight = self._flights[asked.member] = _Flight(Errand(asked), self.now, seconds)
         self.processes.give(flight.errand)
-        heapq.heappush(self._due, (self.now + seconds, next(self._order), flight))
+        self._expect(flight, self.now + seconds)
+        if not self._state.is_async:
+            self._new.append(flight)
+
+    def _expect(self, flight: _Flight, at: float) -> None:
+        heapq.heappush(self._due, (at, next(self._order), flight))
 
     def _cut_short(self, flight: _Flight) -> None:
         if isinstance(flight.errand.asked, AssignTicket) and not flight.errand.asked.to_the_end:
             flight.given_up = True
-            heapq.heappush(self._due, (self.now, next(self._order), flight))
+            self._expect(flight, self.now)
 
     def _tell(self, flight: _Flight, outcome: TellOutcome) -> None:
         answer = flight.errand.answer

@@ -1,5 +1,6 @@
 """The jobs on a cluster, as the commands see them."""
 
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -8,6 +9,8 @@ from msgspec import Struct
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from backupsync.report.shown import Seen, seen_in
+from backupsync.trace import read_trace
 from backupsync_client.cli.answers import print_line
 from backupsync_client.cli.cluster_view import event_line, render_job, render_jobs
 from backupsync_client.cli.follow import ENDED, follow_job
@@ -81,11 +84,11 @@ class Cluster(Struct, frozen=True):
         with self.client() as client:
             return targets(metrics_targets(client, job))
 
-    def trace(self, job: str, scratch: Path) -> Path:
-        """Fetch it from the job's volume."""
-        with self.client() as client:
-            client.get_trace(job, scratch / "trace.jsonl")
-        return scratch / "trace.jsonl"
+    def seen(self, job: str) -> Seen:
+        """Fetch its trace from its volume."""
+        with self.client() as client, tempfile.NamedTemporaryFile(prefix="backupsync-") as file:
+            client.get_trace(job, Path(file.name))
+            return seen_in(read_trace(Path(file.name)), job)
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the job's manifest."""

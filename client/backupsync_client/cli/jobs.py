@@ -1,12 +1,12 @@
 """What the commands need of the jobs in one place: `Jobs`. Local processes have theirs, a cluster its own."""
 
-from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 from rich.console import RenderableType
 
 from backupsync.errors import BackupSyncError
+from backupsync.report.shown import Seen
 from backupsync_client.cli.options import Output
 
 
@@ -75,8 +75,8 @@ class Jobs(Protocol):
         """Where its metrics are served."""
         ...
 
-    def trace(self, job: str, scratch: Path) -> Path:
-        """A file with its trace so far, in `scratch` where it has to be fetched."""
+    def seen(self, job: str) -> Seen:
+        """What its trace so far shows of its machines and gradients."""
         ...
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:

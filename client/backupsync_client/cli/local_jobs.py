@@ -12,8 +12,10 @@ from rich.table import Table
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.report.shown import Seen, seen_in
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.document import remedy_of
+from backupsync.trace import read_trace
 from backupsync_client.cli import local_logs
 from backupsync_client.cli.answers import local_event
 from backupsync_client.cli.jobs import CommandResult, LogChoice, deleted, reasons, targets
@@ -93,14 +95,14 @@ class Local(Struct, frozen=True):
         """Say on which ports its processes serve them."""
         return targets(metrics_targets(self.job(job)))
 
-    def trace(self, job: str, scratch: Path) -> Path:  # noqa: ARG002
-        """Name the file in its state."""
+    def seen(self, job: str) -> Seen:
+        """Read its trace, and the manifest that it has gone on with."""
         path = self.job(job).trace_file
         if not path.exists():
             raise BackupSyncError(
                 f"job {job}: has left no trace; run it with spec.trace.limitMebibytes above 0"
             )
-        return path
+        return seen_in(read_trace(path), job, self.job(job).read_job())
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the manifest as it runs."""

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from backupsync.errors import BackupSyncError
+from backupsync.noise import ENDLESS
 from backupsync.report.shown import Seen, require_waiting, seen_in
 from backupsync.spec.settings import SaidBeside
 from backupsync.trace import read_trace
@@ -29,7 +30,7 @@ def plan(
     job: Annotated[
         str | None,
         typer.Argument(
-            metavar="[JOB]",
+            metavar="JOB",
             help="The name of a job that runs or has run; or a manifest, which is tried here.",
         ),
     ] = None,
@@ -62,27 +63,27 @@ def plan(
         raise BackupSyncError("name a job or its manifest, or a trace with --trace")
     if noise_scale is not None and not math.isfinite(noise_scale):
         raise BackupSyncError(f"--noise-scale {noise_scale}: must be a finite number")
-    with tempfile.TemporaryDirectory(prefix="backupsync-plan-") as scratch:
-        if job is not None and any(mark in job for mark in "./"):  # no job is called so
-            seen = _try(Path(job), SaidBeside.parse(settings, None), virtual, Path(scratch))
-        elif virtual is not None or settings:
-            raise BackupSyncError(
-                f"{job or trace}: has run as it has: --virtual and --set are for a manifest"
-            )
-        else:
-            seen = seen_in(read_trace(trace or jobs.trace(str(job), Path(scratch))), str(job or trace))
+    if job is not None and any(mark in job for mark in "./"):  # no job is called so
+        seen = _try(Path(job), SaidBeside.parse(settings, None), virtual)
+    elif virtual is not None or settings:
+        raise BackupSyncError(f"{job or trace}: has run as it has: --virtual and --set are for a manifest")
+    else:
+        seen = jobs.seen(str(job)) if trace is None else seen_in(read_trace(trace), str(trace))
     _answer(seen, machines or len(seen.shown.times), noise_scale, plot, output)
 
 
-def _try(manifest: Path, changes: SaidBeside, virtual: Path | None, scratch: Path) -> Seen:
+def _try(manifest: Path, changes: SaidBeside, virtual: Path | None) -> Seen:
     job = read_job(manifest, changes)
     require_waiting(job, str(manifest))
     profile = None if virtual is None else virtual_profile(virtual, job.spec)
     refuse(manifest, torch_problems_in_fork(job))
     where = "on this machine, whose processors the workers share" if virtual is None else "in virtual time"
     say(f"{manifest}: trying up to {UPDATES} updates {where}")
-    lines = trial(job, manifest, scratch, RunOptions(injection=profile, virtual=virtual is not None))
-    return seen_in(lines, str(manifest))._replace(job=job)
+    with tempfile.TemporaryDirectory(prefix="backupsync-plan-") as scratch:
+        lines = trial(
+            job, manifest, Path(scratch), RunOptions(injection=profile, virtual=virtual is not None)
+        )
+        return seen_in(lines, str(manifest), job)
 
 
 def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | None, output: Output) -> None:
@@ -92,7 +93,7 @@ def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | N
 
     if machines < 2:
         raise BackupSyncError("a single worker cannot be divided: say --machines, for how many you ask")
-    noise = seen.noise_scale if noise_scale is None else noise_scale
+    noise = seen.noise_scale if noise_scale is None else min(noise_scale, ENDLESS)
     if noise is None:
         noise = float(machines)
         say(

@@ -6,7 +6,7 @@ from typing import Final
 from backupsync.dividing import WORTH, Advice, Division
 from backupsync.noise import ENDLESS
 from backupsync.report.shown import Seen
-from backupsync.spec import JobSpec, Mode, Scaling
+from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
 from backupsync_client.figures import seconds
 
 _ROWS: Final = 12
@@ -20,11 +20,15 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
     yield f"{advice.machines} machines, noise scale {noise}\n"
     yield f"{'N':>5} {'b':>5} {'iteration':>10} {'progress/s':>11} {'speed':>6}  learning rate"
     near = sorted(advice.divisions, key=lambda division: abs(division.workers - best.workers))[1:_ROWS]
-    for each in (best, *(d for d in advice.divisions if d is not best and d in (*near, everyone, now))):
+    rows = (best, *(d for d in advice.divisions if d is not best and d in (*near, everyone, now)))
+    for each in rows:
+        marks = [word for word, its in (("recommended", best), ("the job's", now)) if its is each]
         yield (
             f"{each.workers:>5} {each.backup_workers:>5} {seconds(each.iteration_seconds):>10} "
-            f"{each.progress:>11.3g} {each.speed:>6.2f}  {each.learning_rate:.3g}"
-        )
+            f"{each.progress:>11.3g} {each.speed:>6.2f}  {each.learning_rate:<13.3g}  {', '.join(marks)}"
+        ).rstrip()
+    if left := len(advice.divisions) - len(rows):
+        yield f"    … and {left} more, with -o json"
     if best is everyone:
         yield "\nWait for all: what a backup worker would save costs more in gradients."
     else:
@@ -42,10 +46,19 @@ def _changes(best: Division, spec: JobSpec) -> str:
     }
     if best.backup_workers and spec.aggregation.mode is Mode.SYNC:
         fields["aggregation.mode"] = Mode.BACKUP_SYNC.value
-    if spec.training.scaling is Scaling.ADAPTIVE:  # the rate follows by itself
+    follows = spec.training.scaling is Scaling.ADAPTIVE or _has_further_rates(spec.training)
+    if follows or spec.training.schedule is not None:  # a step of the schedule stays as many examples
         fields["training.referenceWorkers"] = spec.reference_workers
+    if follows:
+        fields["training.scaling"] = Scaling.ADAPTIVE.value
     else:
         fields["training.optimizer.lr"] = f"{best.learning_rate:.3g}"
         if spec.training.scaling is not Scaling.NONE:
             fields["training.scaling"] = "None"
     return " ".join(f"--set {name}={value}" for name, value in fields.items())
+
+
+def _has_further_rates(training: TrainingSpec) -> bool:
+    """Whether a group or a schedule names a rate of its own, which another `optimizer.lr` would not move."""
+    cycles = training.schedule is not None and "max_lr" in training.schedule.model_dump_json()
+    return cycles or any("lr" in group.overrides for group in training.optimizer.groups)

@@ -48,5 +48,7 @@ def trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions
             raise BackupSyncError(
                 f"{manifest}: the trial has failed: {condition.reason}: {condition.message}"
             )
+    if engine.interrupted and (status.progress is None or status.progress.iteration < UPDATES):
+        raise KeyboardInterrupt
     lines = read_trace(directory.trace_file)
     return takewhile(lambda line: not isinstance(line, Iteration) or line.iteration < UPDATES, lines)

@@ -29,16 +29,25 @@ def draw(advice: "Advice") -> Figure:
     updates = [1 + advice.noise_scale / n for n in required]
     time.plot(required, waits, "o-", color=COLOURS[1])
     time.set(title="An iteration takes", xlabel="N: gradients waited for", ylabel=unit.name, ylim=(0, None))
-    speed.plot(required, [updates[0] / each for each in updates], "o--", color="0.5", label="by update")
     speed.plot(
-        required, [division.speed for division in advice.divisions], "o-", color=COLOURS[0], label="by time"
+        required, [updates[0] / each for each in updates], "o--", color="0.5", label="what an update is worth"
+    )
+    speed.plot(
+        required,
+        [division.speed for division in advice.divisions],
+        "o-",
+        color=COLOURS[0],
+        label="speed of training",
     )
     best = advice.best
     speed.plot(best.workers, best.speed, "o", color=COLOURS[0], markersize=13)
     speed.annotate(f"N = {best.workers}, b = {best.backup_workers}", (best.workers, best.speed),
                    xytext=(0, 12), textcoords="offset points", ha="center")  # fmt: skip
     speed.set(
-        title="Progress, over that with b = 0", xlabel="N: gradients waited for", ylim=(0, 1.2 * best.speed)
+        title="What dropping costs, and what is left of its gain",
+        ylabel="relative to b = 0",
+        xlabel="N: gradients waited for",
+        ylim=(0, 1.2 * best.speed),
     )
     speed.legend(frameon=False, loc="lower right")
     for axes in (time, speed):

@@ -39,6 +39,8 @@ class DrawnReport(NamedTuple):
             if r.mode != "Async"
             else f"{r.required} workers, 1 gradient per update"
         )
+        if r.resized_to is not None:
+            size += " → N={}, b={}".format(*r.resized_to)
         return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''})"
 
 
@@ -98,12 +100,15 @@ def arrivals(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         _nothing(axes, "no synchronous run")
         return
     most = max(len(run.report.arrivals) for run in shown)
-    axes.set_xticks(range(1, most + 1) if most <= 24 else [])
+    if most <= 24:
+        axes.set_xticks(range(1, most + 1))
     axes.set_ylim(0, axes.get_ylim()[1] * 1.2)  # room for the legend
     grey: dict[str, Any] = {"color": "0.3", "marker": "o", "linestyle": ""}
     marks = [Line2D([], [], **grey, label="median, bar from p10 to p90")]
     if any(arrival.k > run.report.required for run in shown for arrival in run.report.arrivals):
-        marks.append(Line2D([], [], **grey, markerfacecolor="white", label="beyond N, unless abandoned"))
+        marks.append(
+            Line2D([], [], **grey, markerfacecolor="white", label="beyond N: k counts no abandoned ones")
+        )
     if any(arrival.ideal_mean is not None for run in shown for arrival in run.report.arrivals):
         ideal: dict[str, Any] = {"color": "0.15", "marker": "_", "linestyle": "", "markersize": 11}
         marks.append(Line2D([], [], **ideal, label="mean of the ideal"))
@@ -119,7 +124,7 @@ def losses(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         at, values = zip(*points, strict=True)
         axes.plot(at, values, color=run.colour, alpha=0.25, linewidth=0.8)
         axes.plot(at, _running_mean(values), color=run.colour, linewidth=1.8)
-    axes.set(title="Training loss against wall time", xlabel="seconds", ylabel="training loss")
+    axes.set(title=f"Training loss against {_time(runs)}", xlabel="seconds", ylabel="training loss")
     axes.set_xlim(left=0)
     if all(p.loss is None or p.loss >= 0 for run in runs for p in run.report.curve):
         axes.set_ylim(bottom=0)
@@ -144,10 +149,10 @@ def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
             marker = "o" if len(values) <= _MARKED else ""
             axes.plot(at, values, color=run.colour, linewidth=1.6, marker=marker, markersize=3.5)
         title = "Evaluation" if word == "evaluated" else "What the program logged"
-        axes.set(title=f"{title} against wall time", xlabel="seconds", ylabel=f"{word} {metric}")
+        axes.set(title=f"{title} against {_time(runs)}", xlabel="seconds", ylabel=f"{word} {metric}")
         axes.set_xlim(left=0)
         return
-    axes.set_title("Evaluation against wall time")
+    axes.set_title(f"Evaluation against {_time(runs)}")
     _nothing(axes, "no metric that every run evaluated")
 
 
@@ -187,7 +192,7 @@ def figures(axes: Axes, runs: Sequence[DrawnReport]) -> None:
     cells = [_figures_of(run.report) for run in runs]
     table = axes.table(
         cellText=[list(row) for row in zip(*cells, strict=True)],
-        rowLabels=FIGURES,
+        rowLabels=[name.replace("wall time", _time(runs)) for name in FIGURES],
         colLabels=[_short(run.report.name, _NAME // len(runs)) for run in runs],
         loc="center",
         cellLoc="right",
@@ -213,7 +218,7 @@ def _figures_of(r: Report) -> tuple[str, ...]:
         f"{r.dropped_ratio:.0%}",
         f"{sum(worker.refused for worker in r.workers):,}",
         f"{r.coverage:.0%}",
-        f"{r.final['loss']:.3g}" if "loss" in r.final else "-",
+        f"{r.steady['loss']:.3g}" if "loss" in r.final else "-",
     )
 
 
@@ -234,6 +239,10 @@ def _series(points: Sequence[EvaluationPoint | LoggedPoint]) -> dict[str, list[t
         for name, value in point.metrics.items():
             found.setdefault(name, []).append((point.wall_seconds, value))
     return found
+
+
+def _time(runs: Sequence[DrawnReport]) -> str:
+    return "virtual time" if all(run.report.virtual for run in runs) else "wall time"
 
 
 def _short(name: str, room: int) -> str:

@@ -64,6 +64,7 @@ def progress_line(snapshot: Snapshot) -> str:
         f"lr {number(status.learning_rate)}" if status.learning_rate is not None else "",
         figures(status.metrics),
         figures(status.evaluation),
+        f"N={status.required} b={status.backups}" if snapshot.job.spec.aggregation.chooses else "",
         f"live {live} of {sum(snapshot.job.spec.aggregation.in_force(status.required, status.backups))}",
         f"dropped {count(sum(member.dropped for member in status.members))}",
         f"refused {count(refused)}" if refused else "",

@@ -25,6 +25,9 @@ def told_by(directory: JobDirectory, events: Iterable[Event]) -> Iterator[str]:
 
 def of_stragglers(job: BackupSyncJob, status: JobStatus, verdicts: Sequence[Verdict]) -> Iterator[str]:
     """Yield how the stragglers of a job are judged, how soon they are named, and what was found."""
+    if status.progress is not None and status.progress.virtual is not None:
+        yield "stragglers: nobody is judged in virtual time"
+        return
     if not verdicts:
         return
     rate = status.progress.rate if status.progress is not None else 0.0
