@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-stragglers test explore parity chart-test test-all lint format images cluster cluster-down e2e e2e-full bench bench-full bench-cluster docs clean
+.PHONY: help setup demo demo-stragglers test explore parity chart-test test-all lint format images cluster cluster-down e2e e2e-full bench bench-full bench-cluster paper paper-quick docs clean
 
 help: ## List the commands
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -72,6 +72,12 @@ bench-full: setup ## The same, and growth, slower networks and what each option 
 
 bench-cluster: setup ## Measure jobs and operator on a Kubernetes of its own (needs what make cluster needs, and make images)
 	$(BIN)/python bench/cluster/bench.py $(ARGS)
+
+paper: setup ## Try the paper's claims and its reviewers' questions in virtual time: out/paper (FIGURES=, SEEDS=5)
+	PYTHONPATH=bench $(BIN)/python -m paper $(if $(FIGURES),--figures $(FIGURES)) $(if $(SEEDS),--seeds=$(SEEDS)) $(ARGS)
+
+paper-quick: ## The same with fewer points, shorter runs and no tuning: ten minutes
+	@$(MAKE) --no-print-directory paper ARGS='--quick $(ARGS)'
 
 docs: setup ## Write again what is generated: the CRD, reference pages, dashboards, the programs in the examples' manifests
 	$(BIN)/python -m backupsync.spec.reference

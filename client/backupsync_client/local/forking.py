@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.context import ForkServerProcess
@@ -29,11 +29,11 @@ _beginning: Final = threading.Lock()
 """What is changed for the beginning alone, this process has only once."""
 
 
-def begin_to_import_torch(seed: str | None = None) -> None:
+def begin_to_import_torch(seed: str | None = None, also: Sequence[str] = ()) -> None:
     """Start the forkserver, where none runs: while it imports torch, the caller has other things to do.
 
     `seed` is that of a job's hashes. A forkserver that has begun with another gives way to a new one: name a
-    seed only while no process is running.
+    seed only while no process is running. `also`: modules that many jobs in a row would each import.
     """
     with _beginning:
         if _runs() and seed in (None, _begun.get("seed", seed)):  # or begun by somebody else
@@ -45,7 +45,7 @@ def begin_to_import_torch(seed: str | None = None) -> None:
             if _runs():
                 forkserver._forkserver._stop()  # type: ignore[attr-defined]
             _begun["seed"] = seed or _begun.get("seed") or hash_seed()
-            multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])
+            multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED, *also])
             with settings(_begun["seed"]):
                 forkserver.ensure_running()
 

@@ -1,0 +1,37 @@
+"""Error against staleness (the paper's figure 2): S + 1 equal asynchronous workers are stale by S."""
+
+from typing import Final
+
+from backupsync.inject import Profile
+from backupsync_client.plotting.sheet import COLOURS
+from paper.evidence import Finding, Mean, bars, sheet, table, verdict
+from paper.lab import Lab, Setup, final, side_by_side
+
+PAPER: Final = {0: 0.36, 20: 0.47, 50: 0.79}
+"""Test error on MNIST, in percent."""
+RATES: Final = {0: 0.8, 5: 0.2, 10: 0.1, 20: 0.05, 50: 0.025}
+"""By staleness: where tuning begins."""
+TRAINING: Final = {"epochs": 25, "batchSize": 32, "schedule": {"name": "PolynomialLR"}}
+
+
+def find(lab: Lab) -> Finding:
+    def tuned(stale: int) -> Setup:
+        training = TRAINING | {"optimizer": {"lr": RATES[stale]}}
+        setup = Setup("digits", {"mode": "Async", "workers": stale + 1}, training, Profile(step_seconds=1))
+        return lab.tuned("test_loss", setup)
+
+    tried = list(PAPER if lab.quick else RATES)
+    setups = side_by_side(tuned, tried)
+    errors = [[100 - 100 * final(run, "accuracy") for run in runs] for runs in side_by_side(lab.runs, setups)]
+    means = [Mean.of(each) for each in errors]
+    rows = [(s, f"{its.rate:g}", e, PAPER.get(s, "")) for s, its, e in zip(tried, setups, means, strict=True)]
+    lines = table(("staleness", "learning rate", "test error, % (digits)", "the paper's, % (MNIST)"), rows)
+    lines.append(f"Staleness 20 ends with a higher error than none: {verdict(errors[0], errors[-2])}.")
+    figure, (axes,) = sheet(1)
+    bars(axes, tried, means, color=COLOURS[0], label="here: digits")
+    axes.plot(list(PAPER), list(PAPER.values()), "s--", color="0.4", label="the paper: MNIST")
+    axes.set(
+        title="Error after 25 epochs", xlabel="staleness, in updates", ylabel="test error, %", ylim=(0, None)
+    )
+    axes.legend(frameon=False)
+    return Finding(lines, figure)
