@@ -76,7 +76,7 @@ bench-cluster: setup ## Measure jobs and operator on a Kubernetes of its own (ne
 paper: setup ## Try the paper's claims and its reviewers' questions in virtual time: out/paper (FIGURES=, SEEDS=5)
 	PYTHONPATH=bench $(BIN)/python -m paper $(if $(FIGURES),--figures $(FIGURES)) $(if $(SEEDS),--seeds=$(SEEDS)) $(ARGS)
 
-paper-quick: ## The same with fewer points, shorter runs and no tuning: ten minutes
+paper-quick: ## The same with fewer points, shorter runs and no tuning
 	@$(MAKE) --no-print-directory paper ARGS='--quick $(ARGS)'
 
 docs: setup ## Write again what is generated: the CRD, reference pages, dashboards, the programs in the examples' manifests
