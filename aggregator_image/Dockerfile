@@ -16,7 +16,7 @@ RUN python3 -m venv --system-site-packages --without-pip /opt/backupsync/venv \
  && echo /opt/backupsync/code > "$(echo /opt/backupsync/venv/lib/python3.*/site-packages)/backupsync.pth"
 COPY constraints.txt ./
 RUN python3 -m pip install --quiet --constraint constraints.txt --target /opt/backend hatchling
-ARG EXTRAS=aggregator
+ARG EXTRAS=aggregator,s3
 COPY pyproject.toml e2e/images/dependencies.py ./
 # Whether the packages of the base fit each other is its own affair: --no-warn-conflicts.
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \

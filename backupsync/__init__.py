@@ -4,7 +4,7 @@ N+b workers each send one gradient per iteration; the aggregator averages the fi
 (Chen et al., "Revisiting Distributed Synchronous SGD", algorithms 3 and 4).
 
 What a program calls is here too (`from backupsync import Program, join`): it is `backupsync_worker`'s, and
-loaded when it is first used, so that operator and command line need no torch.
+loaded when it is first used, so that operator and command line need no torch. So is the client's `run`.
 """
 
 from importlib import import_module
@@ -14,19 +14,23 @@ from typing import TYPE_CHECKING, Any, Final
 from backupsync.former import remember
 
 if TYPE_CHECKING:
+    from backupsync_client.calling import JobFailed as JobFailed
+    from backupsync_client.calling import run as run
     from backupsync_worker import Iteration, Program, ProgramError, Session, finish, join, log
 
 __all__ = ["Iteration", "Program", "ProgramError", "Session", "finish", "join", "log"]
 
 __version__ = version("backupsync")
 
-_FOR_PROGRAMS: Final = frozenset(__all__)
+_HOMES: Final = dict.fromkeys(__all__, "backupsync_worker") | dict.fromkeys(
+    ("JobFailed", "run"), "backupsync_client.calling"
+)
 
 remember()
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _FOR_PROGRAMS:
+    if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(import_module("backupsync_worker"), name)
+    value = globals()[name] = getattr(import_module(_HOMES[name]), name)
     return value

@@ -2,9 +2,12 @@
 
 checkpoint-00000050-epoch-00000003/         state.safetensors, checkpoint.json, SHA256SUMS
 model.safetensors, model-ema.safetensors    at success
+model-best.safetensors                      after the best evaluation so far
+claims/epoch-00000003.json                  who may write
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 PATTERN: Final = r"checkpoint-(\d{8,})-epoch-(\d{8,})(?:-(\d+))?"
@@ -14,6 +17,13 @@ DOCUMENT: Final = "checkpoint.json"
 SUMS: Final = "SHA256SUMS"
 MODEL: Final = "model.safetensors"
 AVERAGED: Final = "model-ema.safetensors"
+BEST: Final = "model-best.safetensors"
+MODELS: Final = (MODEL, AVERAGED, BEST)
+PARTS: Final = (STATE, DOCUMENT, SUMS)
+"""The files of a checkpoint, in the order in which they are written."""
+CLAIMS: Final = "claims"
+SCRATCH: Final = ".writing-"
+"""Beginning of the name of what is not published yet."""
 
 
 class CheckpointKey(NamedTuple):
@@ -37,3 +47,29 @@ class CheckpointKey(NamedTuple):
         """The name of its directory."""
         name = f"checkpoint-{self.iteration:08d}-epoch-{self.epoch:08d}"
         return f"{name}-{self.again}" if self.again else name
+
+    def free_among(self, taken: Iterable["CheckpointKey"]) -> Self:
+        """Return it with a name that never was: none is replaced, so there is no moment without it."""
+        return self._replace(again=max((key.again + 1 for key in taken if key[:2] == self[:2]), default=0))
+
+
+def whole_among(files: Iterable[str]) -> list[CheckpointKey]:
+    """Return the checkpoints whose last file is among these paths, the newest first."""
+    folders = (file.removesuffix(f"/{SUMS}") for file in files if file.endswith(f"/{SUMS}"))
+    return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
+
+
+def claim_file(epoch: int) -> str:
+    """Return the name of an epoch's file among the claims."""
+    return f"epoch-{epoch:08d}.json"
+
+
+def highest_claim(names: Iterable[str]) -> int:
+    """Return the highest epoch that these files claim, 0 for none."""
+    found = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
+    return max((int(one[1]) for one in found if one), default=0)
+
+
+def kept_as(role: str) -> str:
+    """Return what the name of a tensor with this role begins with in a checkpoint's state."""
+    return {"trained-and-written": "trainable", "written": "buffer"}.get(role, role)

@@ -8,6 +8,7 @@ from typing import Final, Literal, Self
 
 from msgspec import Struct, field, structs
 
+from backupsync.best import Best
 from backupsync.noise import NoiseScale
 from backupsync.remarks import Remark
 
@@ -136,6 +137,10 @@ class AggregatorStatus(Struct, frozen=True, kw_only=True):
     loss: float | None = None
     """Mean training loss of the last iteration's accepted gradients."""
     learning_rate: float | None = None
+    gradient_norm: float | None = None
+    """Mean norm of the last iteration's accepted gradients, before clipping."""
+    best: Best | None = None
+    """The evaluation whose parameters are in model-best.safetensors."""
     noise_scale: NoiseScale | None = None
     """Mini-batches up to which averaging more of them brings the training further; None while unknown."""
     evaluation: dict[str, float] = field(default_factory=dict)

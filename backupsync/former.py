@@ -108,6 +108,7 @@ _RENAMED: Final[dict[str, dict[str, str]]] = {
         "print_log": "backupsync_client.cli.local_logs:_print_one",
         "print_logs": "backupsync_client.cli.local_logs:_print_all",
     },
+    "backupsync_client.cli.submit": {"get_model": "backupsync_client.cli.model:get_model"},
     "backupsync_client.cli.target": {"Target": "backupsync_client.cli.former:Target"},
     "backupsync_client.local.forking": {"AT_START": "backupsync_client.local.beginnings:AT_START"},
     "backupsync_client.local.signals": {"Interrupted": "SecondInterrupt"},

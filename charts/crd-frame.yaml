@@ -263,6 +263,14 @@ spec:
                   maxLength: 253
             spec:
               x-kubernetes-validations:
+                - rule: >-
+                    !(has(self.training.stopWhen) || has(self.checkpoint.best)) ||
+                    self.training.evaluation.everyIterations > 0 || has(self.training.evaluation.everyEpochs)
+                  message: >-
+                    training.stopWhen and checkpoint.best need evaluations: set
+                    training.evaluation.everyIterations or everyEpochs
+                - rule: "!(has(self.training.initFrom) && has(self.checkpoint.from))"
+                  message: "training.initFrom and checkpoint.from each say what to begin with: set one"
                 # Here, not in `stragglers`: a rule beside a default would be held to the default as it stands.
                 - rule: self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
                   message: >-
@@ -394,6 +402,12 @@ spec:
                       messageExpression: >-
                         'accumulate %d must divide batchSize %d'.format([self.accumulate, self.batchSize])
                   properties:
+                    stopWhen:
+                      x-kubernetes-validations:
+                        - rule: has(self.below) || has(self.above) || has(self.noBetterFor)
+                          message: set at least one of below, above, noBetterFor
+                        - rule: "!has(self.noBetterFor) || has(self.direction)"
+                          message: "noBetterFor needs a direction: Minimize a loss, Maximize an accuracy"
                     optimizer:
                       properties:
                         groups:
@@ -690,6 +704,28 @@ spec:
                     loss:
                       description: Mean loss of the gradients of the newest iteration.
                       type: number
+                    gradientNorm:
+                      description: Mean norm of the gradients of the newest iteration, before clipping.
+                      type: number
+                    best:
+                      description: The evaluation whose parameters are in model-best.safetensors.
+                      type: object
+                      properties:
+                        metric:
+                          description: What it is the best by.
+                          type: string
+                          maxLength: 512
+                        direction:
+                          description: Minimize or Maximize.
+                          type: string
+                          maxLength: 64
+                        value:
+                          description: Of the metric.
+                          type: number
+                        iteration:
+                          description: Updates that the parameters had behind them.
+                          type: integer
+                          format: int64
                     noiseScale:
                       description: >-
                         Mini-batches up to which averaging more of them brings the training further; absent

@@ -64,6 +64,30 @@ CROSS_FIELD = {
         {"aggregation": {"mode": "Sync", "backupWorkers": 0, "choose": "Adapt"}},
         {"aggregation": {"mode": "Sync", "backupWorkers": 0, "choose": "Never"}},
     ),
+    "a best model without evaluations": Twins(
+        {"checkpoint": {"best": {"metric": "m", "direction": "Minimize"}}},
+        {
+            "checkpoint": {"best": {"metric": "m", "direction": "Minimize"}},
+            "training": {"evaluation": {"everyEpochs": 1}},
+        },
+    ),
+    "a stop without a condition": Twins(
+        {"training": {"evaluation": {"everyEpochs": 1}, "stopWhen": {"metric": "m"}}},
+        {"training": {"evaluation": {"everyEpochs": 1}, "stopWhen": {"metric": "m", "below": 0}}},
+    ),
+    "patience without a direction": Twins(
+        {"training": {"evaluation": {"everyEpochs": 1}, "stopWhen": {"metric": "m", "noBetterFor": 2}}},
+        {
+            "training": {
+                "evaluation": {"everyEpochs": 1},
+                "stopWhen": {"metric": "m", "noBetterFor": 2, "direction": "Maximize"},
+            }
+        },
+    ),
+    "two beginnings": Twins(
+        {"training": {"initFrom": "s3://a/b"}, "checkpoint": {"from": {"job": "a"}}},
+        {"training": {"initFrom": "s3://a/b"}},
+    ),
     "minimum above N": Twins(
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 5}}},
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 4}}},

@@ -16,6 +16,7 @@ settings.load_profile("fixed")
 # The lowest versions of the dependencies are tried without the Kubernetes client, which wants newer ones.
 EXTRAS = {
     "operator": "kopf",
+    "stores": "moto",
     "fakes": "aiohttp",
     "cluster": "kubernetes",
     "dashboards": "grafana_foundation_sdk",

@@ -1,6 +1,7 @@
 """The hands of the round: they do what its effects say, in order, and nothing else."""
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +12,7 @@ from msgspec import UNSET, UnsetType
 
 from backupsync.control import TERMINATED
 from backupsync.noise import NoiseMeter
-from backupsync.trace import Ended, Gradient, Iteration
+from backupsync.trace import Ended, Evaluation, Gradient, Iteration
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.saver import Saver
@@ -32,6 +33,8 @@ _MAY_OVERTAKE: Final = frozenset(
 )
 """What may be done while verdicts and lines from before it wait."""
 
+_MOST_LOGGED: Final = 64
+
 _log = logging.getLogger(__name__)
 
 Why = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
@@ -51,8 +54,9 @@ class RoundHands:
         self.dismissed: list[MemberId] = []
         """Members sent home since the loop last looked."""
         self.learning_rate: float | None = None
+        self.gradient_norm: float | None = None
         self.logged: dict[str, float] = {}
-        """What the program logged, mean over the last iteration's accepted."""
+        """The newest value of each name that the program logged, mean over an iteration's accepted."""
         self._peers = peers
         self._post = post
         self._recorder = recorder
@@ -131,10 +135,12 @@ class RoundHands:
                 message=finish.message,
                 parameter_digest=self.model.digest() if self.model else None,
                 wall_seconds=now - self._began,
+                best=self._saver.best.written or UNSET,
             )
         )
         _log.info("%s: %s %s", finish.outcome, finish.reason, finish.message)
         self._recorder.flush()
+        self._saver.save_trace()
         for peer in self._peers:
             self.bid_farewell(peer.member)
 
@@ -155,6 +161,7 @@ class RoundHands:
         if model is None or finish is None:
             return
         saved = self._saver.save(iteration, model)
+        saved = self._saver.save_best() and saved
         if finish.outcome == "Succeeded":
             saved = self._saver.save_model(model) and saved
         if saved:
@@ -234,13 +241,23 @@ class RoundHands:
             for part, box in zip(ordered, inboxes, strict=True)
         ]
         applied = model.apply(weighted, effect.examples_before)
-        self.logged = mean_of([self.numbers(box.metrics, effect.iteration, "logged") for box in inboxes])
+        logged = mean_of([self.numbers(box.metrics, effect.iteration, "logged") for box in inboxes])
+        older = [pair for pair in self.logged.items() if pair[0] not in logged]
+        self.logged = dict([*older, *logged.items()][-_MOST_LOGGED:])
         self.learning_rate = applied.learning_rate
+        norm = sum(box.norm or 0.0 for box in inboxes) / len(inboxes)
+        self.gradient_norm = norm if math.isfinite(norm) else None
         for part in ordered:
             gradients.release(part.member, part.ticket)
         took = self.clock.now() - begin
         self._updates.applied(
-            effect.iteration, took, applied.learning_rate, self.logged, applied.scale, applied.noise
+            effect.iteration,
+            took,
+            applied.learning_rate,
+            logged,
+            applied.scale,
+            applied.noise,
+            self.gradient_norm,
         )
 
     def numbers(self, metrics: dict[str, float], iteration: int, how: str) -> dict[str, float]:
@@ -278,7 +295,9 @@ class RoundHands:
         model, _ = self._tensors()
         self._tell_layout(peer, model)
         self._send_frozen(peer, model)
-        self._post.send_section(peer, "ema", effect.iteration, model.evaluation_section())
+        section = model.evaluation_section()
+        self._saver.best.hold(model, section)
+        self._post.send_section(peer, "ema", effect.iteration, section)
         self._post.forget_version("ema")
         self._post.send(peer, wire.Evaluate(effect.iteration, model.averaged))
         self._recorder.evaluates(effect.member)
@@ -293,6 +312,9 @@ class RoundHands:
             return
         if isinstance(line, Iteration):
             line = self._updates.update(line)
+        elif isinstance(line, Evaluation):
+            self._saver.best.judge(line)
+            self._saver.save_best()
         elif isinstance(line, Gradient) and not isinstance(self.clock, VirtualClock):
             line = self.busy.completed(self._updates.gradient(line))
         self._recorder.write(line)

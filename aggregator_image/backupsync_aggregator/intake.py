@@ -154,7 +154,8 @@ class Intake:
         elif message.metrics and error is None:
             error = f"not finite: {', '.join(message.metrics)}"[:4096]
         seconds = message.seconds if math.isfinite(message.seconds) else 0.0
-        self._feed(events.EvaluationDone(peer.member, message.iteration, metrics, seconds, error))
+        odd = tuple(name for name in message.metrics if name not in metrics)
+        self._feed(events.EvaluationDone(peer.member, message.iteration, metrics, seconds, error, odd))
 
     def _on_finished(self, peer: Peer, message: wire.Finished, _: Buffer | None) -> None:
         if peer.in_round:  # else it says so again

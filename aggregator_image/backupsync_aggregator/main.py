@@ -16,9 +16,12 @@ from backupsync.errors import BackupSyncError, CheckpointError, Fenced
 from backupsync.exits import Exit
 from backupsync.launch import AggregatorLaunch
 from backupsync.spec import BackupSyncJob
+from backupsync.stores import StoreError, is_address
 from backupsync.termination import write_last_words
 from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory, Loaded
-from backupsync_aggregator.checkpoints.earlier import Earlier, read_earlier
+from backupsync_aggregator.checkpoints.earlier import read_beginning
+from backupsync_aggregator.checkpoints.saver import Checkpoints
+from backupsync_aggregator.checkpoints.stored import CheckpointStore
 from backupsync_aggregator.network.transport import CannotBind
 from backupsync_aggregator.service import CannotWrite, Service
 
@@ -38,6 +41,8 @@ def main(launch: AggregatorLaunch) -> int:
         return _give_up(Exit.CONFIGURATION, error)
     except CannotWrite as error:
         return _give_up(Exit.CANNOT_WRITE, error)
+    except StoreError as error:  # a store that has served this job is tried again
+        return _give_up(Exit.CRASHED if launch.begun else Exit.CANNOT_WRITE, error)
     except BackupSyncError as error:
         return _give_up(Exit.BAD_INPUT, error)
     except MemoryError as error:
@@ -62,7 +67,8 @@ def _serve(launch: AggregatorLaunch) -> int:
     job = _job_of(launch)
     torch.set_num_threads(1)  # an update takes launch.threads
     directory, loaded = _take_over(launch, job)
-    service = Service(launch, job, directory, loaded, None if loaded else _earlier(launch, job))
+    earlier = None if loaded else read_beginning(job.spec, launch.checkpoint_directory)
+    service = Service(launch, job, directory, loaded, earlier)
     try:
         return service.run()
     finally:
@@ -76,9 +82,7 @@ def _job_of(launch: AggregatorLaunch) -> BackupSyncJob:
         raise BackupSyncError(f"the manifest given to the aggregator is not valid: {error}") from error
 
 
-def _take_over(
-    launch: AggregatorLaunch, job: BackupSyncJob
-) -> tuple[CheckpointDirectory | None, Loaded | None]:
+def _take_over(launch: AggregatorLaunch, job: BackupSyncJob) -> tuple[Checkpoints | None, Loaded | None]:
     """Claim the checkpoint directory and read the newest checkpoint. Never restarts from 0 in silence."""
     if launch.checkpoint_directory is None:
         if _must_go_on(launch, followed=False):
@@ -87,12 +91,14 @@ def _take_over(
                 "it had trained is lost; set one, or start the job anew"
             )
         return None, None
-    path = Path(launch.checkpoint_directory)
+    path, keep = launch.checkpoint_directory, job.spec.checkpoint.keep
     try:
-        directory = CheckpointDirectory(path, job.spec.checkpoint.keep)
+        directory = CheckpointStore(path, keep) if is_address(path) else CheckpointDirectory(Path(path), keep)
         followed = directory.highest_claim()
         _refuse_another_jobs(directory, launch)
         directory.claim(launch.epoch, f"{launch.uid} on {socket.gethostname()}")
+    except StoreError:
+        raise
     except CheckpointError as error:
         raise CannotWrite(str(error)) from error
     loaded = directory.load_newest(job.spec)
@@ -108,16 +114,7 @@ def _take_over(
     return directory, loaded
 
 
-def _earlier(launch: AggregatorLaunch, job: BackupSyncJob) -> Earlier | None:
-    """Read what a new job is to begin with; an engine has made a path of it. Raises CheckpointError."""
-    wanted = job.spec.checkpoint.from_
-    if wanted is None or wanted.path is None:
-        return None
-    own = launch.checkpoint_directory
-    return read_earlier(Path(wanted.path), None if own is None else Path(own))
-
-
-def _refuse_another_jobs(directory: CheckpointDirectory, launch: AggregatorLaunch) -> None:
+def _refuse_another_jobs(directory: Checkpoints, launch: AggregatorLaunch) -> None:
     """Never train on from what another job left behind, nor over it. Raises CannotWrite."""
     owner = directory.owner()
     if owner is not None and owner.split(" ")[0] != launch.uid:

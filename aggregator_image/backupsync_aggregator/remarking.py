@@ -36,6 +36,9 @@ class Remarks:
         if problem := self._recorder.problem:
             lacks = "reports, plots and replays lack what came after; make room"
             remarks = (*remarks, Remark("TraceIncomplete", problem, lacks))
+        if self._saver.slow:
+            fewer = "raise checkpoint.everyIterations, or name a faster place"
+            remarks = (*remarks, Remark("CheckpointsSlow", self._saver.slow, fewer))
         for remark in remarks:
             if remark.reason not in self._said:
                 self._said.add(remark.reason)

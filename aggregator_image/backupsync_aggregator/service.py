@@ -23,10 +23,10 @@ from backupsync.wire.auth import derive_key
 from backupsync.wire.memory import AVAILABLE
 from backupsync.wire.messages import RefusalCode
 from backupsync_aggregator.checkpoints.beginning import begin_with, digest_of
-from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory, Loaded
+from backupsync_aggregator.checkpoints.checkpoint import Loaded
 from backupsync_aggregator.checkpoints.earlier import Earlier
 from backupsync_aggregator.checkpoints.renaming import begun_anew, renamed
-from backupsync_aggregator.checkpoints.saver import Beside, Saver
+from backupsync_aggregator.checkpoints.saver import Beside, Checkpoints, Saver
 from backupsync_aggregator.choosing import Chooser
 from backupsync_aggregator.clock import Clock, VirtualClock
 from backupsync_aggregator.control_server import ControlServer, Desk
@@ -43,6 +43,7 @@ from backupsync_aggregator.pacing import Pacing
 from backupsync_aggregator.refusing import Refusals, Refuser
 from backupsync_aggregator.round import AnyRound, Origin, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.events import DataLength, Event
+from backupsync_aggregator.round.state import Plateau
 from backupsync_aggregator.status import JobIdentity, Publisher, Sources
 from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -68,7 +69,7 @@ class Service:
         self,
         launch: AggregatorLaunch,
         job: BackupSyncJob,
-        directory: CheckpointDirectory | None,
+        directory: Checkpoints | None,
         loaded: Loaded | None,
         earlier: Earlier | None = None,
     ) -> None:
@@ -127,7 +128,7 @@ class Service:
         """Close the trace and the sockets, once what is queued has left."""
         self._closing.close()
 
-    def _put_together(self, key: bytes, directory: CheckpointDirectory | None) -> Loop:
+    def _put_together(self, key: bytes, directory: Checkpoints | None) -> Loop:
         launch, wire = self._launch, self._spec.aggregation.wire
         closing, peers = self._closing, Peers()
         closing.callback(self._recorder.close)
@@ -136,8 +137,10 @@ class Service:
         secret = derive_key(key, "curve") if self._spec.security.encryption == "Curve" else None
         link = closing.enter_context(closing_(RouterLink(launch.endpoint, wire, secret)))
         desk = Desk(self._desired, wake.ring)
-        beside = Beside(self._progress, self._recorder.flush, desk.writing)
-        self._saver = Saver(directory, self._spec.checkpoint.every_iterations, self._metrics, beside)
+        trace = Path(launch.trace_file) if launch.trace_file else None
+        beside = Beside(self._progress, self._recorder.flush, desk.writing, trace)
+        kept = self._spec.checkpoint
+        self._saver = Saver(directory, kept.every_iterations, self._metrics, beside, kept.best)
         self._serve_http(desk, key)
         post = Post(link, launch.epoch, wire.chunk_bytes)
         refusals = Refusals()
@@ -269,6 +272,7 @@ class Service:
             "next_ticket": self._round.next_ticket,
             "returned": list(self._round.returned),
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
+            "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
             "epoch": self._launch.epoch,
             "started": self._real.started,
             "at": self._clock.now(),
@@ -342,6 +346,7 @@ def origin_of(progress: dict[str, Any], epoch: int) -> Origin:
         returned=tuple(progress.get("returned", ())),
         epoch=epoch,
         chosen=tuple(progress.get("chosen", ())),
+        plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
     )
 
 

@@ -89,6 +89,7 @@ class Publisher:
         metrics.required.set(status.required)
         metrics.backups.set(status.backups)
         metrics.show_phase(status.phase)
+        metrics.show_figures(status)
         metrics.show_noise(status.noise_scale)
         metrics.show_workers(Counter(member.state for member in status.members))
         self._count(metrics)
@@ -147,6 +148,8 @@ class Publisher:
             eta_seconds=_eta(round_, rate),
             loss=recorder.loss,
             learning_rate=hands.learning_rate,
+            gradient_norm=hands.gradient_norm,
+            best=self._from.saver.best.written,
             noise_scale=hands.noise.scale,
             evaluation=recorder.evaluation,
             evaluation_problem=recorder.evaluation_problem,
@@ -193,4 +196,6 @@ class Publisher:
 
 def _eta(round_: AnyRound, rate: float) -> float | None:
     total = round_.iterations_total
+    if round_.phase in ("Succeeded", "Failed"):  # maybe before its last iteration
+        return None
     return None if total is None or rate <= 0 else max(0, total - round_.iteration) / rate

@@ -1,7 +1,7 @@
 """Where a job's checkpoints lie on a cluster, and whether they outlive the aggregator's pod. Pure.
 
-Three places: a claim of the job's own (`checkpoint.volumeClaimTemplate`), a volume that the user's aggregator
-template mounts, or, where neither is given, an emptyDir that ends with the pod.
+Four places: a claim of the job's own (`checkpoint.volumeClaimTemplate`), a volume that the user's aggregator
+template mounts, an object store, or, where none is given, an emptyDir that ends with the pod.
 """
 
 import posixpath
@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, EARLIER_DIRECTORY, SCRATCH_DIRECTORY, claim_name
 from backupsync.spec import BackupSyncJob
+from backupsync.stores import address_problem, is_address
 
 _EPHEMERAL = ("emptyDir", "ephemeral")
 """Volumes that end with their pod."""
@@ -18,7 +19,7 @@ _EPHEMERAL = ("emptyDir", "ephemeral")
 class CheckpointPlace(NamedTuple):
     """Where checkpoints are written, as the aggregator's container sees it."""
 
-    kind: Literal["Claim", "Template", "Scratch"]
+    kind: Literal["Claim", "Template", "Store", "Scratch"]
     directory: str
     durable: bool
     message: str
@@ -27,7 +28,7 @@ class CheckpointPlace(NamedTuple):
     @property
     def traces(self) -> str:
         """The directory of the job's traces."""
-        return self.directory if self.durable else SCRATCH_DIRECTORY
+        return self.directory if self.durable and self.kind != "Store" else SCRATCH_DIRECTORY
 
 
 def place_of(job: BackupSyncJob, uid: str) -> CheckpointPlace:
@@ -37,6 +38,8 @@ def place_of(job: BackupSyncJob, uid: str) -> CheckpointPlace:
     neither overwrites the retained model nor goes on from it in silence.
     """
     path, claim = job.spec.checkpoint.path, job.spec.checkpoint.volume_claim_template
+    if is_address(path):
+        return CheckpointPlace("Store", path, True, f"checkpoints go to {path}")
     below = "" if path is None or path.startswith("/") else path
     mount = _mount_of(job, path if path and path.startswith("/") else CHECKPOINT_DIRECTORY)
     if mount is not None:
@@ -83,9 +86,15 @@ def beginning_of(job: BackupSyncJob) -> Beginning | None:
 
 
 def beginning_problem(job: BackupSyncJob) -> str | None:
-    """Return what is wrong with `spec.checkpoint.from` on a cluster, and its remedy; None for nothing."""
-    earlier = job.spec.checkpoint.from_
-    if earlier is None or earlier.path is None:
+    """Return what is wrong on a cluster with what the job begins with, and the remedy; None for nothing."""
+    earlier, weights = job.spec.checkpoint.from_, job.spec.training.init_from
+    if weights is not None and not is_address(weights) and _mount_of(job, weights) is None:
+        return (
+            f"spec.training.initFrom = {weights!r}: lies under no volumeMount of the container `aggregator` "
+            "in spec.aggregator.template; mount a volume there, or put the file into a store and name its "
+            "address"
+        )
+    if earlier is None or earlier.path is None or (is_address(earlier.path) and earlier.claim is None):
         return None
     said = f"spec.checkpoint.from.path = {earlier.path!r}:"
     if ".." in earlier.path.split("/") or earlier.path.startswith("~"):
@@ -100,10 +109,18 @@ def beginning_problem(job: BackupSyncJob) -> str | None:
 
 def path_problem(job: BackupSyncJob) -> str | None:
     """Return what is wrong with `spec.checkpoint.path` on a cluster, and its remedy; None for nothing."""
+    for field, address in job.spec.addresses.items():
+        if problem := address_problem(address):
+            return f"spec.{field} {problem}"
     path = job.spec.checkpoint.path
     if path is None:
         return None
     said = f"spec.checkpoint.path = {path!r}:"
+    if is_address(path) and job.spec.checkpoint.retention == "Delete":
+        return (
+            f"{said} the operator cannot delete in a store: set retention to Retain, and let the bucket "
+            f"expire them"
+        )
     if ".." in path.split("/") or path.startswith("~"):
         return f"{said} on a cluster it must be a plain path, relative to the checkpoint volume or absolute"
     if path.startswith("/") and _mount_of(job, path) is None:

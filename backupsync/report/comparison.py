@@ -6,6 +6,7 @@ from typing import Any, Final, Self
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from backupsync.best import Best
 from backupsync.report.model import Report, lower_is_better
 
 _OWN: Final = ("spec.checkpoint.path",)
@@ -21,6 +22,7 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     wall_seconds: float
     metrics: dict[str, float]
     """The newest evaluation, the last of what the program logged, and the recent training loss."""
+    best: Best | None = None
 
     @classmethod
     def of_report(cls, report: Report) -> Self:
@@ -30,6 +32,7 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
             iterations=report.iterations,
             wall_seconds=report.wall_seconds,
             metrics=report.steady,
+            best=report.best,
         )
 
 
@@ -63,7 +66,8 @@ def compare(runs: Sequence[tuple[Mapping[str, Any], Result]]) -> list[Compared]:
 def best(runs: Sequence[Compared], metric: str) -> float | None:
     """Return the best value of a metric: the lowest of a loss or an error, the highest of all else."""
     values = [run.metrics[metric] for run in runs if metric in run.metrics]
-    return (min if lower_is_better(metric) else max)(values) if len(values) > 1 else None
+    said = [run.best.direction == "Minimize" for run in runs if run.best and run.best.metric == metric]
+    return (min if [*said, lower_is_better(metric)][0] else max)(values) if len(values) > 1 else None
 
 
 def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:

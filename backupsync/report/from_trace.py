@@ -16,7 +16,7 @@ from backupsync.report.model import (
     Staleness,
     WorkerReport,
 )
-from backupsync.report.series import averaged, newest, thinned
+from backupsync.report.series import Curve, averaged, newest, thinned
 from backupsync.report.spread import Spread
 from backupsync.report.summing import Summing
 from backupsync.report.sums import BatchSums, RankSums, Sums
@@ -39,6 +39,7 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
     statistics = [] if mode == "Async" else ideal_of(header, sums)
     ideal = [asked[n - 1] for n, asked in statistics]
     examples, wall = (sums.last.examples, sums.last.at - sums.start) if sums.last else (0, 0.0)
+    trained = (sums.seconds.mean() or 0.0) * sums.updates if sums.resumes else wall
     decided, handed_out = sum(sums.fates.values()), sums.highest + 1 - sums.unfinished
     size = int(told.get("workers", 1)), int(told.get("backupWorkers", 0))
     return Report(
@@ -53,7 +54,7 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         ideal_seconds=figures.summary(ideal),
         ideal_quantiles=figures.percentiles(ideal),
         examples=examples,
-        examples_per_second=examples / wall if wall > 0 else 0.0,
+        examples_per_second=examples / trained if trained > 0 else 0.0,
         wall_seconds=wall,
         final=sums.said | ({} if sums.loss is None else {"loss": sums.loss}) | sums.evaluated,
         workers=[_worker(rank, known) for rank, known in sorted(sums.ranks.items())],
@@ -66,7 +67,9 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [asked for _, asked in statistics]),
         curve=_curve(sums),
         evaluations=_evaluations(sums),
-        logged=_logged(sums),
+        logged=_logged(sums.logged, sums),
+        training=_logged(sums.curve, sums),
+        best=ended.best if ended and ended.best else None,
         batches={outcome: _batches(sums.batches.get(outcome)) for outcome in ("accepted", "dropped")},
         loss_difference=sums.difference.mean(),
         noise_scale=sums.noise.scale,
@@ -132,7 +135,7 @@ def _evaluations(sums: Sums) -> list[EvaluationPoint]:
     ]
 
 
-def _logged(sums: Sums) -> list[LoggedPoint]:
+def _logged(curve: Curve, sums: Sums) -> list[LoggedPoint]:
     return [
         LoggedPoint(
             wall_seconds=point.at - sums.start,
@@ -140,7 +143,7 @@ def _logged(sums: Sums) -> list[LoggedPoint]:
             examples=point.examples,
             metrics=point.means(),
         )
-        for point in thinned(sums.logged.points, MAX_POINTS, averaged)
+        for point in thinned(curve.points, MAX_POINTS, averaged)
     ]
 
 

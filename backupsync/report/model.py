@@ -3,12 +3,14 @@
 Times are seconds. `wall_seconds` counts from the beginning of the first iteration, across resumes.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
+from backupsync.best import Best
 from backupsync.errors import BackupSyncError
 from backupsync.noise import NoiseScale
 from backupsync.remarks import Remark
@@ -138,7 +140,7 @@ class Report(Struct, frozen=True, kw_only=True):
     examples: int
     """Applied examples."""
     examples_per_second: float
-    """Applied examples over wall seconds."""
+    """Applied examples over wall seconds, without the pauses before resumes."""
     wall_seconds: float
     """From the beginning of the first iteration to the last update, downtime included."""
     final: dict[str, float]
@@ -165,11 +167,15 @@ class Report(Struct, frozen=True, kw_only=True):
     """At most 500, the last among them."""
     logged: list[LoggedPoint] = []
     """At most 500 points; a name may be missing in some."""
+    training: list[LoggedPoint] = []
+    """At most 500 points of `loss`, `learning_rate` and `gradient_norm`."""
     batches: dict[str, BatchStatistics]
     """Under `accepted` and `dropped`."""
     loss_difference: float | None
     """Mean loss of dropped minus accepted gradients of the same iterations; far from 0 means that what is
     dropped is not a fair sample."""
+    best: Best | None = None
+    """The evaluation whose parameters are in model-best.safetensors."""
     noise_scale: NoiseScale | None = None
     """Mini-batches up to which averaging more of them brings training further; None while unknown."""
     resized_to: tuple[int, int] | None = None
@@ -194,6 +200,20 @@ class Report(Struct, frozen=True, kw_only=True):
         if not last or (self.evaluations and "loss" in self.evaluations[-1].metrics):
             return self.final
         return self.final | {"loss": sum(last) / len(last)}
+
+    def series(self) -> dict[str, list[tuple[int, float]]]:
+        """Return every figure as (iteration, value) pairs: `train/…`, `logged/…` and `evaluation/…`."""
+        found: dict[str, list[tuple[int, float]]] = {}
+        kinds: dict[str, Sequence[LoggedPoint | EvaluationPoint]] = {
+            "train": self.training,
+            "evaluation": self.evaluations,
+            "logged": self.logged,
+        }
+        for kind, points in kinds.items():
+            for point in points:
+                for name, value in point.metrics.items():
+                    found.setdefault(f"{kind}/{name}", []).append((point.iteration, value))
+        return found
 
     def time_to(self, metric: str, threshold: float) -> float | None:
         """Return the wall seconds at which `metric` first reached `threshold`, None if it never did.

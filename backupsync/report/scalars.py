@@ -41,9 +41,7 @@ def moments(lines: Iterable[Line]) -> Iterator[Moment]:
         match line:
             case Iteration():
                 made = line.iteration + 1
-                told = {"loss": line.loss, "learning_rate": line.learning_rate}
-                train = {name: value for name, value in told.items() if value is not None}
-                yield Moment("train", made, line.at, line.examples, train)
+                yield Moment("train", made, line.at, line.examples, line.figures)
                 if line.logged:
                     yield Moment("logged", made, line.at, line.examples, line.logged)
             case Evaluation(error=None):

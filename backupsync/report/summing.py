@@ -151,8 +151,11 @@ class Summing:
         grain = sums.curve.grain
         for begin in range(0, len(updates), grain):
             group = updates[begin : begin + grain]
-            losses = [line.loss for line in group if line.loss is not None]
-            values = {"loss": (sum(losses), len(losses))} if losses else {}
+            values: dict[str, tuple[float, int]] = {}
+            for line in group:
+                for name, value in line.figures.items():
+                    total, count = values.get(name, (0.0, 0))
+                    values[name] = (total + value, count + 1)
             sums.curve.add(_point(group[-1], len(group), values), averaged)
         for line in updates:
             if line.noise:

@@ -5,10 +5,12 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import Field, StringConstraints, field_validator, model_validator
 
+from backupsync.best import Direction
 from backupsync.spec.aggregation import AggregationSpec
 from backupsync.spec.base import SpecModel
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.spec.training import TrainingSpec
+from backupsync.stores import address_problem, is_address
 
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
@@ -58,7 +60,7 @@ class EarlierSpec(SpecModel):
     """On a cluster: a PersistentVolumeClaim of this namespace that holds checkpoints, or a model."""
     path: str | None = Field(default=None, min_length=1, max_length=4096)
     """A directory of checkpoints, or a model.safetensors; within `claim` where one is named. On a cluster
-    without one: absolute, on a volume of the aggregator's template."""
+    without one: absolute, on a volume of the aggregator's template. Or an address in an object store."""
 
     @model_validator(mode="after")
     def _one_place(self) -> Self:
@@ -68,13 +70,22 @@ class EarlierSpec(SpecModel):
         return self
 
 
+class BestSpec(SpecModel):
+    """Which evaluation's parameters are kept as model-best.safetensors."""
+
+    metric: str = Field(min_length=1, max_length=512)
+    """A name that the program's `evaluate` returns."""
+    direction: Direction
+    """Minimize a loss, Maximize an accuracy."""
+
+
 class CheckpointSpec(SpecModel):
     """Where and how often the job's state is written."""
 
     path: str | None = Field(default=None, min_length=1, max_length=4096)
     """Directory of checkpoints and models, relative to the working directory of `backupsync run`; by default
     within the job's state. On a cluster: relative to the checkpoint volume, or absolute, on a volume of the
-    aggregator's template."""
+    aggregator's template. Or an address in an object store, such as `s3://bucket/run`."""
     from_: EarlierSpec | None = Field(default=None, alias="from")
     """An earlier job's parameters, and its optimizer's state where that fits, to begin with instead of the
     program's own. Iterations and schedule begin at 0."""
@@ -82,6 +93,8 @@ class CheckpointSpec(SpecModel):
     """Iterations between checkpoints: at most this many are lost with the aggregator."""
     keep: int = Field(default=3, ge=1)
     """Newest checkpoints kept."""
+    best: BestSpec | None = None
+    """Keeps the parameters of the best evaluation so far."""
     retention: Literal["Retain", "Delete"] = "Retain"
     """Retain the checkpoints when the job is deleted, or Delete them with it."""
     volume_claim_template: dict[str, Any] | None = None
@@ -182,6 +195,38 @@ class JobSpec(SpecModel):
         """The N that the learning rate was tuned for."""
         return self.training.reference_workers or self.aggregation.workers
 
+    @property
+    def watched(self) -> dict[str, str]:
+        """The metrics that evaluations must return, by the field that asks for each."""
+        rules = {"training.stopWhen": self.training.stop_when, "checkpoint.best": self.checkpoint.best}
+        return {field: rule.metric for field, rule in rules.items() if rule is not None}
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The places in object stores, by field."""
+        places = {
+            "checkpoint.path": self.checkpoint.path,
+            "checkpoint.from.path": self.checkpoint.from_.path if self.checkpoint.from_ else None,
+            "training.initFrom": self.training.init_from,
+        }
+        return {field: place for field, place in places.items() if is_address(place)}
+
+    @model_validator(mode="after")
+    def _evaluates(self) -> Self:
+        evaluation = self.training.evaluation
+        if self.watched and not (evaluation.every_iterations or evaluation.every_epochs):
+            raise ValueError(
+                "training.stopWhen and checkpoint.best need evaluations: set "
+                "training.evaluation.everyIterations or everyEpochs"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _one_beginning(self) -> Self:
+        if self.training.init_from is not None and self.checkpoint.from_ is not None:
+            raise ValueError("training.initFrom and checkpoint.from each say what to begin with: set one")
+        return self
+
 
 class Metadata(SpecModel):
     """Kubernetes object metadata, as far as the job looks at it; what an API server adds is left aside."""
@@ -234,14 +279,10 @@ class NewJobSpec(JobSpec):
         return self
 
     @model_validator(mode="after")
-    def _directories(self) -> Self:
-        from_ = self.checkpoint.from_
-        for field, path in (("path", self.checkpoint.path), ("from.path", from_.path if from_ else None)):
-            if path is not None and "://" in path:
-                raise ValueError(
-                    f"checkpoint.{field} {path} is an address, and must be a directory: mount the store as a "
-                    "file system, and name where it is"
-                )
+    def _plain_addresses(self) -> Self:
+        for field, address in self.addresses.items():
+            if problem := address_problem(address):
+                raise ValueError(f"{field} {problem}")
         return self
 
 

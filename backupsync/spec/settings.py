@@ -44,6 +44,11 @@ class FieldValue(NamedTuple):
             raise BackupSyncError(f"--set {said}: the value is no YAML: {error}") from error
         return cls(tuple(path) if path[0] in _TOP else ("spec", *path), value, said)
 
+    @classmethod
+    def of(cls, field: str, value: Any) -> Self:
+        """Return a field with a value that needs no reading. Raises BackupSyncError."""
+        return cls(cls.parse(f"{field}=null").path, value, f"{field}={value}")
+
     def put(self, document: dict[str, Any]) -> None:
         """Write the value into the document; null takes the field away. Raises BackupSyncError."""
         place: Any = document
@@ -113,4 +118,6 @@ class SaidBeside(NamedTuple):
         metadata["name"] = name
         checkpoint = spec.get("checkpoint") if isinstance(spec, dict) else None
         if isinstance(checkpoint, dict) and isinstance(checkpoint.get("path"), str):
-            checkpoint["path"] = f"{checkpoint['path'].rstrip('/')}-{name}"
+            path = checkpoint["path"].rstrip("/")
+            bucket = "://" in path and path.count("/") == 2
+            checkpoint["path"] = f"{path}{'/' if bucket else '-'}{name}"

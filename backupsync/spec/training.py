@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
+from backupsync.best import Direction
 from backupsync.spec.base import SpecModel
 
 
@@ -94,8 +95,39 @@ class EvaluationSpec(SpecModel):
 
     every_iterations: int = Field(default=0, ge=0)
     """Iterations between evaluations; 0 evaluates only at the end."""
+    every_epochs: int | None = Field(default=None, ge=1)
+    """Passes over the data set between evaluations. The data set must have a length."""
     deadline_seconds: float = Field(default=300.0, gt=0)
     """An evaluation longer than this is aborted."""
+
+
+class StopSpec(SpecModel):
+    """Ends the job early, as Succeeded, once an evaluation meets one of these conditions."""
+
+    metric: str = Field(min_length=1, max_length=512)
+    """A name that the program's `evaluate` returns."""
+    below: float | None = None
+    """The metric is below this."""
+    above: float | None = None
+    """The metric is above this."""
+    no_better_for: int | None = Field(default=None, ge=1)
+    """So many evaluations in a row were no better than the best before them."""
+    direction: Direction | None = None
+    """With noBetterFor: Minimize a loss, Maximize an accuracy."""
+    by: float | None = Field(default=None, ge=0)
+    """With noBetterFor: a gain of this much or less does not count."""
+
+    @model_validator(mode="after")
+    def _one_condition(self) -> Self:
+        if (self.below, self.above, self.no_better_for) == (None, None, None):
+            raise ValueError("set at least one of below, above, noBetterFor")
+        return self
+
+    @model_validator(mode="after")
+    def _directed(self) -> Self:
+        if self.no_better_for is not None and self.direction is None:
+            raise ValueError("noBetterFor needs a direction: Minimize a loss, Maximize an accuracy")
+        return self
 
 
 class LoaderSpec(SpecModel):
@@ -120,6 +152,12 @@ class TrainingSpec(SpecModel):
     epochs: int | None = Field(default=None, ge=1)
     """Passes over the data set, or the stream, after which the job ends. Each applies every example, unless
     `droppedBatches` is Discard."""
+    stop_when: StopSpec | None = None
+    """Ends the job before that, by what its evaluations say."""
+    init_from: str | None = Field(default=None, min_length=1, max_length=4096)
+    """Weights to begin with instead of the program's own: a safetensors file, a `state_dict` saved by torch,
+    or a checkpoint directory; on a disk or in a store (`s3://…`). The optimizer begins anew. On a cluster a
+    path is absolute, on a volume of the aggregator's template."""
     batch_size: int = Field(ge=1)
     """Examples in the mini-batch of one gradient."""
     accumulate: int = Field(default=1, ge=1)

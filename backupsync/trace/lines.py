@@ -4,6 +4,7 @@ from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType
 
+from backupsync.best import Best
 from backupsync.noise import NoiseSample
 
 TRACE_VERSION = 2
@@ -137,6 +138,14 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     """What the program logged, mean over the accepted; left out where it logged nothing."""
     noise: NoiseSample | UnsetType = UNSET
     """What its gradients say of their noise: looked at in some of the updates."""
+    gradient_norm: float | UnsetType = UNSET
+    """Mean norm of its gradients, before clipping."""
+
+    @property
+    def figures(self) -> dict[str, float]:
+        """Loss, learning rate and gradient norm, as far as they are known."""
+        told = {"loss": self.loss, "learning_rate": self.learning_rate, "gradient_norm": self.gradient_norm}
+        return {name: value for name, value in told.items() if isinstance(value, int | float)}
 
 
 class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
@@ -257,6 +266,8 @@ class Ended(_Line, tag="ended", frozen=True, kw_only=True):
     """SHA-256 (hex) of the final moving section."""
     wall_seconds: float = 0.0
     """Since this epoch's training began."""
+    best: Best | UnsetType = UNSET
+    """The evaluation whose parameters are in model-best.safetensors; left out where none is kept."""
 
 
 Line = (

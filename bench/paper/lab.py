@@ -139,7 +139,8 @@ class Lab:
         job, options = setup.job(seed)
         program = setup.manifest.with_suffix(".py").read_text()
         said = json.dumps(
-            [job.model_dump(mode="json"), options.injection, program, versions()], sort_keys=True
+            [job.model_dump(mode="json", exclude_none=True), options.injection, program, versions()],
+            sort_keys=True,
         )
         file = (
             self._kept
@@ -168,7 +169,9 @@ def _train(setup: Setup, seed: int) -> Report:
         directory = JobDirectory(Path(scratch), job.metadata.name)
         with directory.lock.held(job.metadata.name):
             status = start(prepare(job, setup.manifest, directory, options), Silent(), options).run()
-        if not any(condition.reason in ("Completed", "Diverged") for condition in status.conditions):
+        if not any(
+            condition.reason in ("Completed", "StoppedEarly", "Diverged") for condition in status.conditions
+        ):
             raise RuntimeError(f"{setup}, seed {seed}: {status.conditions}")
         return from_trace(read_trace(directory.trace_file))
 

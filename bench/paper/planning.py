@@ -1,6 +1,7 @@
 """Whether `backupsync plan` chooses well: every split of 8 machines, with seeds that it has not seen."""
 
 import math
+from functools import partial
 from operator import truediv
 from typing import Any, Final, NamedTuple
 
@@ -8,6 +9,7 @@ from matplotlib.axes import Axes
 
 from backupsync.dividing import Advice
 from backupsync.inject import Profile
+from backupsync.report.model import lower_is_better
 from backupsync_client.plotting.sheet import COLOURS
 from paper.evidence import Finding, Mean, bars, quality_at, reached, sheet, table
 from paper.lab import Lab, Setup, side_by_side
@@ -72,15 +74,26 @@ def _try(lab: Lab, case: Case) -> tuple[Advice, dict[int, list[float]]]:
     profile = Profile.model_validate({"stepSeconds": 1, "rules": case.rules})
     setup = lab.tuned(model.metric, Setup(model.example, {"workers": MACHINES}, training, profile))
     advice = lab.plan(setup)
-    targets = [quality_at(run, model.metric, 0.75) for run in lab.runs(setup)]
+    targets = {
+        seed: quality_at(run, model.metric, 0.75)
+        for seed, run in zip(lab.seeds, lab.runs(setup), strict=True)
+    }
     times = {}
     for each in advice.divisions:
-        longer = math.ceil(1.25 * training["iterations"] * MACHINES / each.workers)
+        longer = math.ceil(4 * training["iterations"] * MACHINES / each.workers)
         split = setup.split(each.workers, each.backup_workers).stepped(lr=each.learning_rate)
-        runs = lab.runs(split.trained(iterations=longer) if each.backup_workers else setup)
-        pairs = zip(runs, targets, strict=True)
-        times[each.backup_workers] = [reached(run, model.metric, target).seconds for run, target in pairs]
+        tried = split.trained(iterations=longer) if each.backup_workers else setup
+        seconds = partial(_seconds, lab, tried, model.metric, targets)
+        times[each.backup_workers] = side_by_side(seconds, lab.seeds)
     return advice, times
+
+
+def _seconds(lab: Lab, setup: Setup, metric: str, targets: dict[int, float], seed: int) -> float:
+    if setup.aggregation.get("backupWorkers"):  # it need not go beyond the target
+        setup = setup.trained(
+            stopWhen={"metric": metric, "below" if lower_is_better(metric) else "above": targets[seed]}
+        )
+    return reached(lab.run(setup, seed), metric, targets[seed]).seconds
 
 
 def _draw(axes: Axes, title: str, advice: Advice, speeds: dict[int, Mean]) -> None:

@@ -25,6 +25,11 @@ class Machine:
         return Disk(self._cluster.settings.shared, Path(SHARED_DIRECTORY))
 
     @property
+    def address(self) -> str:
+        """Where pods reach a server of this process."""
+        return self._cluster.settings.addresses.host
+
+    @property
     def safe(self) -> str:
         """The node that the operator in office runs on."""
         return str(self._operator.wait_until_ready()["spec"]["nodeName"])

@@ -238,6 +238,8 @@ def _progress(answer: AggregatorStatus | None, now: float) -> dict[str, Any] | N
         "iterationsPerSecond": answer.rate,
         "etaSeconds": answer.eta_seconds,
         "loss": answer.loss,
+        "gradientNorm": answer.gradient_norm,
+        "best": answer.best and to_builtins(answer.best),
         "noiseScale": answer.noise_scale and to_builtins(answer.noise_scale),
         "examples": answer.examples,
         "checkpointIteration": answer.checkpoint_iteration,

@@ -64,6 +64,5 @@ def test_a_run_reaches_tensorboard_and_spreadsheets(call, tmp_path):
 
 def test_what_cannot_be_exported_is_refused_with_the_remedy(call):
     assert "say where to: --tensorboard DIRECTORY or --csv FILE" in call().stderr
-    assert "--follow goes with --tensorboard" in call("--csv", "run.csv", "--follow").stderr
     assert "--csv missing/run.csv: cannot be written" in call("--csv", "missing/run.csv").stderr
     assert "cannot be written" in call("--tensorboard", "tiny.yaml").stderr

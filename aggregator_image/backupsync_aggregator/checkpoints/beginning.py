@@ -2,12 +2,13 @@
 
 import hashlib
 import logging
+from dataclasses import replace
 
 import torch
 
 from backupsync.errors import CheckpointError
 from backupsync.trace import Noticed
-from backupsync_aggregator.checkpoints.earlier import FIELD, ROLES, Earlier
+from backupsync_aggregator.checkpoints.earlier import ROLES, Earlier
 from backupsync_aggregator.checkpoints.snapshot import describe, restore, tensors_of
 from backupsync_aggregator.tensors.model_state import ModelState
 
@@ -35,6 +36,9 @@ def begun_with(model: ModelState, earlier: Earlier) -> tuple[ModelState, str]:
 
     Raises CheckpointError, as `load_state_dict` would, for the tensors of another model.
     """
+    given = earlier.tensors  # a file may hold tied weights under any one of their names
+    tied = {e.name: given[alias] for e in model.schema.entries for alias in e.aliases if alias in given}
+    earlier = replace(earlier, tensors={**tied, **given})
     _require_same(model, earlier)
     tensors = {
         key: _value(key, kept, earlier)
@@ -76,8 +80,8 @@ def _require_same(model: ModelState, earlier: Earlier) -> None:
     if problems := others + told:
         more = f", and {len(problems) - 3} more" if len(problems) > 3 else ""
         raise CheckpointError(
-            f"{FIELD}: {earlier.path} is of another model: {'; '.join(problems[:3])}{more}; begin with a job "
-            "that trained the same model, or load what fits in the program's `model`"
+            f"{earlier.field}: {earlier.path} is of another model: {'; '.join(problems[:3])}{more}; begin "
+            "with a job that trained the same model, or load what fits in the program's `model`"
         )
 
 

@@ -8,9 +8,10 @@ whatever was killed, cut off or full.
 import json
 import shutil
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -79,19 +80,11 @@ class CheckpointDirectory:
         rest is left behind) and Fenced when a newer aggregator has taken over.
         """
         with self._publishing(f"checkpoint {iteration}") as scratch:
-            state = write_tensors(scratch / STATE, tensors_of(model_state), {"format": "pt"})
-            said = describe(model_state) | {
-                "iteration": iteration,
-                "epoch": self._claims.epoch,
-                "progress": progress,
-            }
-            text = json.dumps(said, indent=1).encode()
-            document = write_pieces(scratch / DOCUMENT, [text], {})
-            sums = f"{state}  {STATE}\n{document}  {DOCUMENT}\n".encode()
-            write_pieces(scratch / SUMS, [sums], {})
+            key = CheckpointKey(self._claims.epoch, iteration)
+            write_checkpoint(scratch, key, model_state, progress)
             sync_folder(scratch)
             self.verify_claim()
-            target = self._free_name(iteration)
+            target = self.path / key.free_among(taken for taken, _ in self._checkpoints()).name
             scratch.rename(target)
             sync_folder(self.path)
         self._prune()
@@ -113,10 +106,7 @@ class CheckpointDirectory:
             state = restore(spec, document, tensors)
             return Loaded(state, document["progress"], key.iteration, folder, tuple(skipped))
         if skipped:
-            raise CheckpointError(
-                f"spec.checkpoint.path {self.path}: every checkpoint is damaged ({'; '.join(skipped)}); "
-                "remove them to start from the beginning"
-            )
+            raise all_damaged(self.path, skipped)
         return None
 
     def save_model(self, model_state: ModelState) -> list[Path]:
@@ -124,8 +114,18 @@ class CheckpointDirectory:
 
         Returns their paths. Raises CheckpointError and Fenced, as `save` does.
         """
+        return self.save_files(partial(write_models, model_state))
+
+    def head(self, name: str, size: int) -> bytes:
+        """Return the first bytes of a file; nothing where there is none."""
+        with suppress(OSError), (self.path / name).open("rb") as file:
+            return file.read(size)
+        return b""
+
+    def save_files(self, write: Callable[[Path], list[str]]) -> list[Path]:
+        """Publish each file that `write` puts into a folder, at once. Raises as `save` does."""
         with self._publishing("the model") as scratch:
-            names = write_models(model_state, scratch)
+            names = write(scratch)
             self.verify_claim()
             for name in names:
                 (scratch / name).replace(self.path / name)
@@ -166,12 +166,6 @@ class CheckpointDirectory:
             ) from error
         return sorted(found, reverse=True)
 
-    def _free_name(self, iteration: int) -> Path:
-        """Return a name that never was: a checkpoint is not replaced, so there is no moment without it."""
-        epoch = self._claims.epoch
-        same = [key.again for key, _ in self._checkpoints() if key[:2] == (epoch, iteration)]
-        return self.path / CheckpointKey(epoch, iteration, max(same) + 1 if same else 0).name
-
     def _prune(self) -> None:
         kept: set[tuple[int, int]] = set()
         for key, folder in self._checkpoints():
@@ -179,6 +173,22 @@ class CheckpointDirectory:
             if identity in kept or len(kept) >= self._keep:
                 shutil.rmtree(folder, ignore_errors=True)
             kept.add(identity)
+
+
+def write_checkpoint(folder: Path, key: CheckpointKey, model: ModelState, progress: dict[str, Any]) -> None:
+    """Write the files of a checkpoint into an empty folder. Raises OSError."""
+    state = write_tensors(folder / STATE, tensors_of(model), {"format": "pt"})
+    said = describe(model) | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
+    document = write_pieces(folder / DOCUMENT, [json.dumps(said, indent=1).encode()], {})
+    write_pieces(folder / SUMS, [f"{state}  {STATE}\n{document}  {DOCUMENT}\n".encode()], {})
+
+
+def all_damaged(place: Path | str, skipped: list[str]) -> CheckpointError:
+    """Return what to raise where there are checkpoints, and none can be read."""
+    return CheckpointError(
+        f"spec.checkpoint.path {place}: every checkpoint is damaged ({'; '.join(skipped)}); "
+        "remove them to start from the beginning"
+    )
 
 
 def verified(folder: Path) -> dict[str, Any]:

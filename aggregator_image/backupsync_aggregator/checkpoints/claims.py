@@ -7,16 +7,12 @@ directory. An older aggregator sees that at its next publish and is fenced: it c
 import errno
 import json
 import os
-import re
 import shutil
 import uuid
 from pathlib import Path
-from typing import Final
 
+from backupsync.checkpoint_names import CLAIMS, SCRATCH, claim_file, highest_claim
 from backupsync.errors import CheckpointError, Fenced
-
-_CLAIM: Final = re.compile(r"epoch-(\d{8,})\.json")
-_SCRATCH: Final = ".writing-"
 
 
 class Claims:
@@ -24,7 +20,7 @@ class Claims:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._folder = path / "claims"
+        self._folder = path / CLAIMS
         self._epoch: int | None = None
         self._owner = ""
 
@@ -41,12 +37,12 @@ class Claims:
             names = [file.name for file in self._folder.iterdir()] if self._folder.exists() else []
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be read: {error.strerror}") from error
-        return max((int(found[1]) for name in names if (found := _CLAIM.fullmatch(name))), default=0)
+        return highest_claim(names)
 
     def owner(self) -> str | None:
         """Return who holds the highest claim, as it was told to `claim`; None where nobody can say."""
         try:
-            file = self._folder / f"epoch-{self.highest():08d}.json"
+            file = self._folder / claim_file(self.highest())
             owner = json.loads(file.read_bytes()).get("owner")
         except (OSError, ValueError, AttributeError):
             return None
@@ -87,21 +83,21 @@ class Claims:
 
     def scratch(self) -> Path:
         """Create and return a folder to prepare files in. Raises OSError."""
-        folder = self._path / f"{_SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
+        folder = self._path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
         folder.mkdir()
         return folder
 
     def _create(self, epoch: int, owner: str) -> None:
         text = json.dumps({"epoch": epoch, "owner": owner})
-        with (self._folder / f"epoch-{epoch:08d}.json").open("x", encoding="utf-8") as file:
+        with (self._folder / claim_file(epoch)).open("x", encoding="utf-8") as file:
             file.write(text + "\n")
             file.flush()
             os.fsync(file.fileno())
         sync_folder(self._folder)
 
     def _clear_scratch(self) -> None:
-        for folder in self._path.glob(f"{_SCRATCH}*"):
-            aside = folder.with_name(f"{_SCRATCH}removed-{uuid.uuid4().hex}")
+        for folder in self._path.glob(f"{SCRATCH}*"):
+            aside = folder.with_name(f"{SCRATCH}removed-{uuid.uuid4().hex}")
             try:
                 folder.rename(aside)  # at once and whole: a rename by its writer fails from here on
             except OSError:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import msgspec
 import torch
 
+from backupsync.checkpoint_names import kept_as
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.snapshot import describe, restore, tensors_of
@@ -42,8 +43,7 @@ def _moved(old: Schema, new: Schema) -> dict[str, str]:
 
 
 def _key(entry: TensorEntry) -> str:
-    role = {"trained-and-written": "trainable", "written": "buffer"}.get(entry.role, entry.role)
-    return f"{role}.{entry.name}"
+    return f"{kept_as(entry.role)}.{entry.name}"
 
 
 def _value_of(name: str, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:

@@ -22,7 +22,11 @@ _METADATA: Final = {"format": "pt"}
 
 def state_dict(state: ModelState, *, averaged: bool) -> dict[str, torch.Tensor]:
     """Return the model's `state_dict` in its own dtypes, from the average or from the current parameters."""
-    moving = state.evaluation_section() if averaged else state.published()
+    return named_tensors(state, state.evaluation_section() if averaged else state.published())
+
+
+def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
+    """Return the model's `state_dict` with the values of this `moving` section."""
     pairs = (*_tensors(state.schema.moving, moving), *_tensors(state.schema.frozen, state.frozen_section()))
     return {name: tensor for slot, tensor in pairs for name in (slot.entry.name, *slot.entry.aliases)}
 

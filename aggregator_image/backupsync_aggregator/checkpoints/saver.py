@@ -4,16 +4,26 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+from backupsync.checkpoint_names import BEST
 from backupsync.errors import CheckpointError
+from backupsync.spec.job import BestSpec
+from backupsync_aggregator.checkpoints.best import HEAD_BYTES, BestKeeper
 from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
+from backupsync_aggregator.checkpoints.model_files import write_models
+from backupsync_aggregator.checkpoints.stored import CheckpointStore
 from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
 from backupsync_aggregator.tensors.model_state import ModelState
 
 _log = logging.getLogger(__name__)
 
 Progress = dict[str, Any]
+Checkpoints = CheckpointDirectory | CheckpointStore
+_SLOW_SECONDS: Final = 10.0
+"""Spent writing, before anybody is told that it takes more than a quarter of the time."""
 
 
 class Beside(NamedTuple):
@@ -25,6 +35,7 @@ class Beside(NamedTuple):
     """Hands the trace to the operating system: it must never be shorter than the newest checkpoint."""
     writing: Callable[[], AbstractContextManager[None]] = nullcontext
     """Entered while a checkpoint or the model is written, which may take minutes."""
+    trace: Path | None = None
 
 
 class Saver:
@@ -32,11 +43,17 @@ class Saver:
 
     def __init__(
         self,
-        directory: CheckpointDirectory | None,
+        directory: Checkpoints | None,
         every: int,
         metrics: AggregatorMetrics,
         beside: Beside = Beside(),  # noqa: B008 -- it never changes
+        best: BestSpec | None = None,
     ) -> None:
+        self.best = BestKeeper(best, directory.head(BEST, HEAD_BYTES) if directory and best else b"")
+        self.slow = ""
+        """How much time checkpoints take from training; empty while that is little."""
+        self._since: float | None = None
+        self._spent = 0.0
         self.newest: int | None = None
         """Iteration of the newest checkpoint."""
         self.problem = ""
@@ -65,8 +82,22 @@ class Saver:
     def save_when_due(self, iteration: int, model: ModelState) -> None:
         """Write a checkpoint if `iteration` has passed the next mark; a failure is kept, training goes on."""
         if self._directory is not None and iteration // self._every > self._saved_at // self._every:
-            self._saved_at = iteration
-            self.save(iteration, model)
+            self._saved_at, begin = iteration, time.perf_counter()
+            if self.save(iteration, model):
+                self.save_best()
+            self._count(begin, time.perf_counter())
+
+    def _count(self, begin: float, end: float) -> None:
+        if self._since is None or self._directory is None:
+            self._since = end
+            return
+        self._spent += end - begin
+        share = self._spent / (end - self._since)
+        if self._spent > _SLOW_SECONDS and share > 1 / 4:
+            self.slow = (
+                f"spec.checkpoint.path {self._directory.path}: a checkpoint takes {end - begin:.2g} s, and "
+                f"training waits for them {share:.0%} of the time"
+            )
 
     def save(self, iteration: int, model: ModelState) -> bool:
         """Write a checkpoint now; False, with `problem` set, when that fails. Raises Fenced."""
@@ -93,11 +124,31 @@ class Saver:
 
     def save_model(self, model: ModelState) -> bool:
         """Write the model files; False, with `problem` set, when that fails. Raises Fenced."""
+        return self._save_files(partial(write_models, model))
+
+    def save_best(self) -> bool:
+        """Write the best model, if there is a new one; where that fails it waits for the next call."""
+        waiting = self.best.unwritten
+        if waiting is not None and self._save_files(waiting.write):
+            self.best.written, self.best.unwritten = waiting.best, None
+        return self.best.unwritten is None
+
+    def save_trace(self) -> None:
+        """Copy the trace to a store: on a cluster the place where it is written ends with the pod."""
+        trace = self._beside.trace
+        if isinstance(self._directory, CheckpointStore) and trace is not None and trace.exists():
+            try:
+                with self._beside.writing():
+                    self._directory.store.upload(trace, trace.name)
+            except CheckpointError as error:
+                _log.error("%s", error)
+
+    def _save_files(self, write: Callable[[Path], list[str]]) -> bool:
         if self._directory is None:
             return True
         try:
             with self._beside.writing():
-                self._directory.save_model(model)
+                self._directory.save_files(write)
         except CheckpointError as error:
             self.problem = f"the model could not be written: {error}"
             _log.error("%s", self.problem)

@@ -11,6 +11,12 @@ from backupsync_aggregator.round.state import State
 def known(state: State, event: events.DataLength) -> None:
     """The job's first worker has said how long its data is; or the checkpoint does."""
     epochs, length = state.spec.training.epochs, event.batches_per_epoch
+    if length is None and (every := state.spec.training.evaluation.every_epochs):
+        message = (
+            f"spec.training.evaluation.everyEpochs = {every}: the data has no length; set everyIterations "
+            "instead, or pass a data set with a length to attach()"
+        )
+        end(state, "Failed", "EpochsUnknown", message)
     if length is None and state.spec.program.entrypoint is not None:
         # A stream is read in order: what is discarded of it is lost. A script may have no data at all.
         state.tickets.requeues = state.spec.aggregation.requeues(every_example=True)

@@ -15,10 +15,22 @@ def has_slack(state: State) -> bool:
 def mark(state: State) -> None:
     """Between iterations: note that an evaluation is due, and whether everyone must pause for it."""
     evaluations = state.evaluations
-    if not evaluations.falls_on(state.iteration) or evaluations.running is not None:
+    if evaluations.running is not None or not (_ends_epoch(state) or evaluations.falls_on(state.iteration)):
         return
     never_slack = state.roster.live < 2 if state.is_async else state.quorum.backups == 0
     evaluations.ask(state.iteration, state.now, pausing=never_slack and not has_slack(state))
+
+
+def _ends_epoch(state: State) -> bool:
+    """Whether `everyEpochs` passes over the data are complete that were not at the last call."""
+    every = (state.spec.training.evaluation.every_epochs or 0) * (state.batches_per_epoch or 0)
+    if not every or state.evaluations.useless:
+        return False
+    done = state.tickets.next - len(state.unfinished_tickets())
+    if done // every <= state.evaluated_tickets // every:
+        return False
+    state.evaluated_tickets = done
+    return True
 
 
 def may_begin(state: State) -> bool:

@@ -106,6 +106,8 @@ class EvaluationDone:
     metrics: dict[str, float]
     seconds: float
     error: str | None
+    not_finite: tuple[str, ...] = ()
+    """Names that it returned beside `metrics`, with NaN or infinity."""
 
 
 @dataclass(frozen=True, slots=True)

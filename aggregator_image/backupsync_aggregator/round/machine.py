@@ -18,16 +18,16 @@ from backupsync_aggregator.round import (
     assigning,
     data_length,
     ending,
-    evaluating,
     events,
     gradients,
     iterating,
     membership,
+    stopping,
 )
 from backupsync_aggregator.round.effects import Dismiss, Effect
 from backupsync_aggregator.round.lines import noticed_line
 from backupsync_aggregator.round.members import MemberFigures
-from backupsync_aggregator.round.state import Origin, State
+from backupsync_aggregator.round.state import Origin, Plateau, State
 from backupsync_aggregator.round.totals import examples_total, iterations_total
 
 _DISMISSAL = {"Succeeded": "succeeded", "Failed": "failed", "Suspended": "suspended"}
@@ -88,6 +88,11 @@ class Round:
         """What a successor has to know of an N that was chosen: see `Origin`."""
         state = self._state
         return (state.chosen, state.desire.workers, state.desire.backup_workers) if state.chosen else ()
+
+    @property
+    def plateau(self) -> Plateau:
+        """What a successor has to know of the evaluations so far."""
+        return self._state.plateau
 
     @property
     def live(self) -> int:
@@ -210,7 +215,7 @@ _HANDLERS: dict[type, Callable[[State, Any], None]] = {
     events.Committed: gradients.committed,
     events.BatchAbandoned: gradients.abandoned,
     events.DataExhausted: gradients.exhausted,
-    events.EvaluationDone: evaluating.evaluated,
+    events.EvaluationDone: stopping.evaluated,
     events.ProgramFinished: ending.finished,
     events.DataLength: data_length.known,
     events.ProgramNoticed: _noticed,

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
+from backupsync.best import Best
 from backupsync.spec import Choose, JobSpec, Mode
 from backupsync.trace import Line, Membership
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, WriteDown
@@ -12,6 +13,15 @@ from backupsync_aggregator.round.events import Desire, MemberId
 from backupsync_aggregator.round.members import Roster, Seat
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.tickets import Tickets
+
+
+@dataclass(frozen=True, slots=True)
+class Plateau:
+    """What `training.stopWhen.noBetterFor` counts."""
+
+    best: Best | None = None
+    evaluations: int = 0
+    """Since the best."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +39,7 @@ class Origin:
     """Epoch of this aggregator, minted by the planner."""
     chosen: tuple[int, ...] = ()
     """The N that was chosen, then the N and b that were desired meanwhile."""
+    plateau: Plateau = Plateau()
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +68,11 @@ class State:
         )
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = Evaluations(spec.training.evaluation)
+        self.plateau = origin.plateau
+        self.metrics_seen: set[str] = set()
+        """Those of `JobSpec.watched` that an evaluation has returned."""
+        self.evaluated_tickets = origin.next_ticket - len(origin.returned)
+        """Tickets that were done with when an epoch's evaluation was last asked for."""
         self.desire = desire
         same = origin.chosen[1:] == (desire.workers, desire.backup_workers)
         self.chosen = origin.chosen[0] if same and spec.aggregation.choose is Choose.ADAPT else None

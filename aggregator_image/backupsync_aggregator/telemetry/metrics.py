@@ -5,6 +5,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
+from backupsync.control import AggregatorStatus
 from backupsync.noise import NoiseScale
 from backupsync_aggregator.telemetry.window_metrics import WindowMetrics
 
@@ -20,6 +21,7 @@ class AggregatorMetrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         self._define_progress()
+        self._define_figures()
         self._define_workers()
         self._define_service()
 
@@ -61,6 +63,25 @@ class AggregatorMetrics:
         )
         self.phase = Gauge("backupsync_aggregator_phase", "1 for the current phase.", ["phase"], registry=at)
 
+    def _define_figures(self) -> None:
+        at = self.registry
+        self.gradient_norm = Gauge(
+            "backupsync_gradient_norm",
+            "Mean norm of the newest update's gradients, before clipping.",
+            registry=at,
+        )
+        self.logged = Gauge(
+            "backupsync_logged",
+            "What the program logged last, mean over an update's gradients.",
+            ["name"],
+            registry=at,
+        )
+        self.evaluation = Gauge(
+            "backupsync_evaluation", "What the newest evaluation returned.", ["name"], registry=at
+        )
+        self.best = Gauge("backupsync_best", "Value of the best model's metric.", ["name"], registry=at)
+        self._named: dict[Gauge, set[str]] = {}
+
     def _define_workers(self) -> None:
         at = self.registry
         self.gradients = Counter(
@@ -96,6 +117,21 @@ class AggregatorMetrics:
         """Set the phase gauge: 1 for the current one, 0 for the others."""
         for phase in _PHASES:
             self.phase.labels(phase).set(phase == current)
+
+    def show_figures(self, status: AggregatorStatus) -> None:
+        """Set the gradient norm and the program's own figures; a name that is gone loses its series."""
+        self.gradient_norm.set(math.nan if status.gradient_norm is None else status.gradient_norm)
+        best = {status.best.metric: status.best.value} if status.best else {}
+        for gauge, values in (
+            (self.logged, status.metrics),
+            (self.evaluation, status.evaluation),
+            (self.best, best),
+        ):
+            for name in self._named.get(gauge, set()) - values.keys():
+                gauge.remove(name)
+            for name, value in values.items():
+                gauge.labels(name).set(value)
+            self._named[gauge] = set(values)
 
     def show_noise(self, scale: NoiseScale | None) -> None:
         """Set the noise scale."""

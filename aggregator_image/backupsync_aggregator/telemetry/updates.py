@@ -24,6 +24,7 @@ class _Update(NamedTuple):
     logged: dict[str, float]
     scale: float
     noise: NoiseSample | None
+    norm: float | None
 
 
 class UpdateClock:
@@ -40,9 +41,10 @@ class UpdateClock:
         logged: dict[str, float] | None = None,
         scale: float = 1.0,
         noise: NoiseSample | None = None,
+        norm: float | None = None,
     ) -> None:
         """An update was made; `logged` came with its gradients, `scale` is that of their mean."""
-        self._made[iteration] = _Update(seconds, learning_rate, logged or {}, scale, noise)
+        self._made[iteration] = _Update(seconds, learning_rate, logged or {}, scale, noise, norm)
         self._made.pop(iteration - _LOOK_BACK, None)
 
     def update(self, line: Iteration) -> Iteration:
@@ -59,6 +61,7 @@ class UpdateClock:
             scale=made.scale if made.scale < 1.0 else UNSET,
             logged=made.logged or UNSET,
             noise=made.noise or UNSET,
+            gradient_norm=UNSET if made.norm is None else made.norm,
         )
 
     def gradient(self, line: Gradient) -> Gradient:

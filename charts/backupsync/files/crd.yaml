@@ -250,6 +250,15 @@ spec:
             - training
             x-kubernetes-validations:
             - rule: >-
+                !(has(self.training.stopWhen) || has(self.checkpoint.best)) || self.training.evaluation.everyIterations
+                > 0 || has(self.training.evaluation.everyEpochs)
+              message: >-
+                training.stopWhen and checkpoint.best need evaluations: set training.evaluation.everyIterations
+                or everyEpochs
+            - rule: '!(has(self.training.initFrom) && has(self.checkpoint.from))'
+              message: >-
+                training.initFrom and checkpoint.from each say what to begin with: set one
+            - rule: >-
                 self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
               message: >-
                 samples can hardly be reached in a window of so few iterations: one mini-batch in 4 runs
@@ -583,6 +592,53 @@ spec:
                     type: integer
                     minimum: 1
                     format: int64
+                  stopWhen:
+                    description: Ends the job before that, by what its evaluations say.
+                    type: object
+                    required:
+                    - metric
+                    x-kubernetes-validations:
+                    - rule: has(self.below) || has(self.above) || has(self.noBetterFor)
+                      message: set at least one of below, above, noBetterFor
+                    - rule: '!has(self.noBetterFor) || has(self.direction)'
+                      message: 'noBetterFor needs a direction: Minimize a loss, Maximize an accuracy'
+                    properties:
+                      metric:
+                        description: A name that the program's `evaluate` returns.
+                        type: string
+                        minLength: 1
+                        maxLength: 512
+                      below:
+                        description: The metric is below this.
+                        type: number
+                      above:
+                        description: The metric is above this.
+                        type: number
+                      noBetterFor:
+                        description: So many evaluations in a row were no better than the best before
+                          them.
+                        type: integer
+                        minimum: 1
+                        format: int64
+                      direction:
+                        description: 'With noBetterFor: Minimize a loss, Maximize an accuracy.'
+                        type: string
+                        enum:
+                        - Minimize
+                        - Maximize
+                      by:
+                        description: 'With noBetterFor: a gain of this much or less does not count.'
+                        type: number
+                        minimum: 0
+                  initFrom:
+                    description: >-
+                      Weights to begin with instead of the program's own: a safetensors file, a `state_dict`
+                      saved by torch, or a checkpoint directory; on a disk or in a store (`s3://…`). The
+                      optimizer begins anew. On a cluster a path is absolute, on a volume of the aggregator's
+                      template.
+                    type: string
+                    minLength: 1
+                    maxLength: 4096
                   batchSize:
                     description: Examples in the mini-batch of one gradient.
                     type: integer
@@ -739,6 +795,12 @@ spec:
                         minimum: 0
                         format: int64
                         default: 0
+                      everyEpochs:
+                        description: >-
+                          Passes over the data set between evaluations. The data set must have a length.
+                        type: integer
+                        minimum: 1
+                        format: int64
                       deadlineSeconds:
                         description: An evaluation longer than this is aborted.
                         type: number
@@ -795,7 +857,8 @@ spec:
                     description: >-
                       Directory of checkpoints and models, relative to the working directory of `backupsync
                       run`; by default within the job's state. On a cluster: relative to the checkpoint
-                      volume, or absolute, on a volume of the aggregator's template.
+                      volume, or absolute, on a volume of the aggregator's template. Or an address in
+                      an object store, such as `s3://bucket/run`.
                     type: string
                     minLength: 1
                     maxLength: 4096
@@ -827,7 +890,7 @@ spec:
                         description: >-
                           A directory of checkpoints, or a model.safetensors; within `claim` where one
                           is named. On a cluster without one: absolute, on a volume of the aggregator's
-                          template.
+                          template. Or an address in an object store.
                         type: string
                         minLength: 1
                         maxLength: 4096
@@ -844,6 +907,24 @@ spec:
                     minimum: 1
                     format: int64
                     default: 3
+                  best:
+                    description: Keeps the parameters of the best evaluation so far.
+                    type: object
+                    required:
+                    - metric
+                    - direction
+                    properties:
+                      metric:
+                        description: A name that the program's `evaluate` returns.
+                        type: string
+                        minLength: 1
+                        maxLength: 512
+                      direction:
+                        description: Minimize a loss, Maximize an accuracy.
+                        type: string
+                        enum:
+                        - Minimize
+                        - Maximize
                   retention:
                     description: >-
                       Retain the checkpoints when the job is deleted, or Delete them with it.
@@ -1535,6 +1616,28 @@ spec:
                   loss:
                     description: Mean loss of the gradients of the newest iteration.
                     type: number
+                  gradientNorm:
+                    description: Mean norm of the gradients of the newest iteration, before clipping.
+                    type: number
+                  best:
+                    description: The evaluation whose parameters are in model-best.safetensors.
+                    type: object
+                    properties:
+                      metric:
+                        description: What it is the best by.
+                        type: string
+                        maxLength: 512
+                      direction:
+                        description: Minimize or Maximize.
+                        type: string
+                        maxLength: 64
+                      value:
+                        description: Of the metric.
+                        type: number
+                      iteration:
+                        description: Updates that the parameters had behind them.
+                        type: integer
+                        format: int64
                   noiseScale:
                     description: >-
                       Mini-batches up to which averaging more of them brings the training further; absent

@@ -11,6 +11,7 @@ from backupsync_client.cli import (
     compare,
     export,
     inspect,
+    model,
     plan,
     plot,
     run,
@@ -60,7 +61,7 @@ app.command("events", rich_help_panel="Look")(inspect.events)
 app.command("explain", rich_help_panel="Look")(inspect.explain)
 app.command("logs", rich_help_panel="Look")(inspect.logs)
 app.command("metrics", rich_help_panel="Look")(inspect.metrics)
-app.command("get-model", rich_help_panel="Look")(submit.get_model)
+app.command("get-model", rich_help_panel="Look")(model.get_model)
 app.command("checkpoints", rich_help_panel="Look")(checkpoints.checkpoints)
 app.command("scale", rich_help_panel="Change")(change.scale)
 app.command("suspend", rich_help_panel="Change")(change.suspend)

@@ -1,6 +1,8 @@
 """The jobs on a cluster, as the commands see them."""
 
 import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -85,10 +87,29 @@ class Cluster(Struct, frozen=True):
             return targets(metrics_targets(client, job))
 
     def seen(self, job: str) -> Seen:
-        """Fetch its trace from its volume."""
+        """Read its trace."""
+        with self.trace(job) as (path, _):
+            return seen_in(read_trace(path), job)
+
+    @contextmanager
+    def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
+        """Fetch it from its volume, or its store."""
         with self.client() as client, tempfile.NamedTemporaryFile(prefix="backupsync-") as file:
+            runs = not client.get(job).finished
             client.get_trace(job, Path(file.name))
-            return seen_in(read_trace(Path(file.name)), job)
+            yield Path(file.name), runs
+
+    def begins(self, job: str) -> bool:
+        """Ask for its state."""
+        with self.client() as client:
+            return client.get(job).state in ("Pending", "Queued")
+
+    def get_model(
+        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+    ) -> Sequence[Path]:
+        """Fetch it from its volume, or its store."""
+        with self.client() as client:
+            return client.get_model(job, out, averaged=averaged, best=best, image=image)
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the job's manifest."""

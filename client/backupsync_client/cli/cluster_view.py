@@ -138,6 +138,8 @@ def _as_told(job: Job) -> AggregatorStatus:
         rate=done.iterations_per_second if job.state == "Running" else 0.0,
         eta_seconds=done.eta_seconds if job.state == "Running" else None,
         loss=done.loss,
+        gradient_norm=done.gradient_norm,
+        best=done.best,
         noise_scale=done.noise_scale,
         evaluation=done.evaluation,
         metrics=done.metrics,

@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from backupsync.best import Best
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import Compared, Result, best, compare
@@ -59,7 +60,7 @@ def _result(directory: JobDirectory) -> Result:
         else:
             return seen
         # A job may fail though its aggregator was only stopped.
-        return structs.replace(told, outcome=seen.outcome)
+        return structs.replace(told, outcome=seen.outcome, best=seen.best or told.best)
     return seen
 
 
@@ -72,14 +73,16 @@ def _as_last_seen(status: JobStatus) -> Result:
         iterations=seen.iteration if seen else 0,
         wall_seconds=seen.virtual.seconds if seen and seen.virtual else status.active_seconds,
         metrics={**loss, **seen.metrics, **seen.evaluation} if seen else {},
+        best=seen.best if seen else None,
     )
 
 
 def _table(runs: list[Compared]) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
+    bests = [run.best for run in runs if run.best]
     settings = list(runs[0].settings)
-    for heading in ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics):
+    for heading in ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics, *(["BEST"] if bests else [])):
         right = heading in metrics or heading in ("ITERATIONS", "WALL")
         table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
     highest = {name: best(runs, name) for name in metrics}
@@ -91,8 +94,14 @@ def _table(runs: list[Compared]) -> Table:
             f"{run.iterations:,}",
             clock(run.wall_seconds),
             *(_metric(run.metrics.get(name), highest[name]) for name in metrics),
+            *([_best(run.best, bests)] if bests else []),
         )
     return table
+
+
+def _best(own: Best | None, everyone: list[Best]) -> Text:
+    wins = len(everyone) > 1 and not any(other.beats(own) for other in everyone)
+    return Text(str(own or "–"), style="bold green" if wins else "")
 
 
 def _metric(value: float | None, highest: float | None) -> Text:

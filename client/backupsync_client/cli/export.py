@@ -1,8 +1,9 @@
-"""`backupsync export`: the figures of a local run for other tools, also while it trains."""
+"""`backupsync export`: the figures of a run for other tools, also while it trains."""
 
 import csv
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -12,9 +13,9 @@ from backupsync.errors import BackupSyncError
 from backupsync.report.scalars import Moment, moments
 from backupsync.trace import Header, read_trace
 from backupsync_client.cli.boundary import say
-from backupsync_client.cli.local_jobs import Local
-from backupsync_client.cli.options import JobName, StateDir
-from backupsync_client.local.home import JobDirectory, state_root
+from backupsync_client.cli.jobs import Jobs
+from backupsync_client.cli.options import JobName
+from backupsync_client.cli.target import here_unless_said
 
 if TYPE_CHECKING:
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -24,7 +25,9 @@ _SUFFIX: Final = ".backupsync"
 _EVERY_SECONDS: Final = 5.0
 
 
+@here_unless_said
 def export(
+    jobs: Jobs,
     job: JobName,
     tensorboard: Annotated[
         Path | None,
@@ -37,43 +40,54 @@ def export(
     table: Annotated[
         Path | None, typer.Option("--csv", metavar="FILE", help="Write a table, a column for each figure.")
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on until the job ends; with --tensorboard.")
-    ] = False,
-    state_dir: StateDir = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the job ends.")] = False,
 ) -> None:
-    """Write loss, learning rate, what the program logged, and its evaluations, for other tools."""
+    """Write loss, learning rate, gradient norm, and what the program logged and evaluated."""
     if (tensorboard is None) == (table is None):
         raise BackupSyncError("export: say where to: --tensorboard DIRECTORY or --csv FILE")
-    if follow and tensorboard is None:
-        raise BackupSyncError("export: --follow goes with --tensorboard; a table is written once")
-    directory = Local(state_root(state_dir)).job(job)
-    if not directory.trace_file.exists():
-        raise BackupSyncError(f"job {job}: has no trace; spec.trace.limitMebibytes = 0 leaves it out")
+    traces = _traces(jobs, job, follow)
+    traces = chain([next(traces)], traces)  # nothing is written of a job that has none
     if table is not None:
-        _write_table(directory, table)
+        for trace in traces:
+            _write_table(trace, table)
         typer.echo(str(table))
     elif tensorboard is not None:
-        _write_events(directory, tensorboard / job, follow)
+        _write_events(traces, tensorboard / job)
         typer.echo(str(tensorboard / job))
 
 
-def _write_table(directory: JobDirectory, path: Path) -> None:
+def _traces(jobs: Jobs, job: str, follow: bool) -> Iterator[Path]:
+    """Yield the job's trace; with `follow` again and again, and last when the job has ended."""
+    while follow and jobs.begins(job):
+        time.sleep(1.0)
+    if follow:
+        say(f"job {job}: its figures are written until it ends")
+    while True:
+        began = time.monotonic()
+        with jobs.trace(job) as (trace, runs):
+            yield trace
+        if not (follow and runs):
+            return
+        time.sleep(max(_EVERY_SECONDS, 4 * (time.monotonic() - began)))  # a long trace is read less often
+
+
+def _write_table(trace: Path, path: Path) -> None:
     """Write a line for each update and each evaluation, as they happened."""
-    names = dict.fromkeys(name for moment in _moments(directory) for name, _ in moment.named())
+    told = list(moments(read_trace(trace)))
+    names = dict.fromkeys(name for moment in told for name, _ in moment.named())
     try:
         with path.open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, ["iteration", "examples", "seconds", *names])
             writer.writeheader()
-            for moment in _moments(directory):
+            for moment in told:
                 place = {"iteration": moment.iteration, "examples": moment.examples}
                 writer.writerow(place | {"seconds": f"{moment.seconds:.3f}"} | dict(moment.named()))
     except OSError as error:
         raise BackupSyncError(f"--csv {path}: cannot be written: {error.strerror}") from error
 
 
-def _write_events(directory: JobDirectory, place: Path, follow: bool) -> None:
-    """Write what there is, and with `follow` what comes, as TensorBoard reads it."""
+def _write_events(traces: Iterable[Path], place: Path) -> None:
+    """Write what is new in each of the traces, as TensorBoard reads it."""
     try:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter  # noqa: PLC0415
     except ImportError as error:
@@ -88,16 +102,10 @@ def _write_events(directory: JobDirectory, place: Path, follow: bool) -> None:
     except OSError as error:
         raise BackupSyncError(f"--tensorboard {place}: cannot be written: {error.strerror}") from error
     told: dict[str, int] = {}
-    if follow:
-        say(f"job {directory.name}: figures are written to {place} until it ends")
     try:
-        while True:
-            runs = directory.lock.holder() is not None
-            _add(writer, _started(directory), _moments(directory), told)
+        for trace in traces:
+            _add(writer, _started(trace), moments(read_trace(trace)), told)
             writer.flush()
-            if not (follow and runs):
-                return
-            time.sleep(_EVERY_SECONDS)
     finally:
         writer.close()
 
@@ -116,11 +124,7 @@ def _add(writer: "EventFileWriter", started: float, told: Iterable[Moment], unti
         writer.add_event(Event(wall_time=at, step=moment.iteration, summary=Summary(value=values)))
 
 
-def _moments(directory: JobDirectory) -> Iterable[Moment]:
-    return moments(read_trace(directory.trace_file))
-
-
-def _started(directory: JobDirectory) -> float:
+def _started(trace: Path) -> float:
     """Return when the job began, in Unix time."""
-    header = next(iter(read_trace(directory.trace_file)), None)
+    header = next(iter(read_trace(trace)), None)
     return header.started if isinstance(header, Header) else 0.0

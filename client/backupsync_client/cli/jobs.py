@@ -1,5 +1,8 @@
 """What the commands need of the jobs in one place: `Jobs`. Local processes have theirs, a cluster its own."""
 
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
@@ -77,6 +80,20 @@ class Jobs(Protocol):
 
     def seen(self, job: str) -> Seen:
         """What its trace so far shows of its machines and gradients."""
+        ...
+
+    def trace(self, job: str) -> AbstractContextManager[tuple[Path, bool]]:
+        """Lend its trace so far as a file of this machine, and say whether more is to come."""
+        ...
+
+    def begins(self, job: str) -> bool:
+        """Whether it has yet to train, and may still."""
+        ...
+
+    def get_model(
+        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+    ) -> Sequence[Path]:
+        """Put its model into a directory, and return the files."""
         ...
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:

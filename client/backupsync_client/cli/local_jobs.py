@@ -1,6 +1,7 @@
 """The jobs that run as processes of this machine, as the commands see them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,13 @@ from backupsync.lifecycle.types import ReplicaId
 from backupsync.report.shown import Seen, seen_in
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.document import remedy_of
+from backupsync.stores import is_address
 from backupsync.trace import read_trace
 from backupsync_client.cli import local_logs
 from backupsync_client.cli.answers import local_event
 from backupsync_client.cli.jobs import CommandResult, LogChoice, deleted, reasons, targets
 from backupsync_client.cli.options import Output
-from backupsync_client.local import ownership
+from backupsync_client.local import ownership, stored
 from backupsync_client.local.client import read_port
 from backupsync_client.local.events import read_events
 from backupsync_client.local.home import FINISHED, JobDirectory
@@ -97,12 +99,36 @@ class Local(Struct, frozen=True):
 
     def seen(self, job: str) -> Seen:
         """Read its trace, and the manifest that it has gone on with."""
-        path = self.job(job).trace_file
-        if not path.exists():
+        with self.trace(job) as (path, _):
+            return seen_in(read_trace(path), job, self.job(job).read_job())
+
+    @contextmanager
+    def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
+        """Lend the file in its state."""
+        directory = self.job(job)
+        runs = directory.lock.holder() is not None
+        if not directory.trace_file.exists():
             raise BackupSyncError(
-                f"job {job}: has left no trace; run it with spec.trace.limitMebibytes above 0"
+                f"job {job}: has left no trace; it has not begun, or needs spec.trace.limitMebibytes above 0"
             )
-        return seen_in(read_trace(path), job, self.job(job).read_job())
+        yield directory.trace_file, runs
+
+    def begins(self, job: str) -> bool:
+        """Ask its lock and its status."""
+        directory = self.job(job)
+        return directory.lock.holder() is not None and not directory.read_status().begun
+
+    def get_model(
+        self, job: str, out: Path, *, averaged: bool, best: bool, image: str | None
+    ) -> Sequence[Path]:
+        """Copy it from its checkpoint directory, or its store."""
+        from backupsync_client.cluster.stored import fetch_stored  # noqa: PLC0415
+
+        if image is not None:
+            raise BackupSyncError(f"--image {image}: is for a cluster; leave it out with --local")
+        directory = self.job(job)
+        kind = "best" if best else "finished" if directory.read_status().phase == "Succeeded" else "newest"
+        return fetch_stored(directory.read_facts().checkpoint_directory, out, kind, averaged)
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Write it into the manifest as it runs."""
@@ -160,16 +186,21 @@ def edit(directory: JobDirectory, section: str, values: dict[str, Any]) -> Backu
     return job
 
 
-def delete(directory: JobDirectory, checkpoints: bool) -> Path | None:
+def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
     """Delete the state of a job that is not running; return where its checkpoints stay, if they do."""
     name, pid = directory.name, directory.lock.holder()
     if pid is not None:
         raise BackupSyncError(f"job {name}: is running (pid {pid}); stop it first: kill -TERM {pid}")
     with directory.lock.held(name):
-        path = Path(directory.read_facts().checkpoint_directory)
+        facts = directory.read_facts()
+        path = Path(facts.checkpoint_directory)
         told = checkpoints or directory.read_job().spec.checkpoint.retention == "Delete"
         if directory.original() is not None and path != directory.checkpoints:
             told = False  # this state is a copy, and they are the other's
+        if is_address(address := facts.checkpoint_directory):
+            gone = told and stored.delete(address, name, facts.uid)
+            directory.remove()
+            return None if gone else address
         gone = told and ownership.delete(path, name)
         # Resolved: either path may lead through a link, or up and down again.
         if path.resolve().is_relative_to(directory.path.resolve()) and any(path.glob("*")):

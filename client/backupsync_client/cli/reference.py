@@ -13,6 +13,7 @@ from typing import Any, Final
 import typer.main
 
 from backupsync.spec.reference import struct_sections
+from backupsync_client.calling import caller
 from backupsync_client.cli import described
 from backupsync_client.cli.app import app
 from backupsync_client.cli.options import PANEL
@@ -107,9 +108,16 @@ def pages() -> dict[str, str]:
     python = "\n".join([_CLIENT, "## `Client`\n", *methods, *_errors(), *struct_sections(types)])
     return {
         "cli.md": _MADE + "\n".join([_CLI, *_commands()]),
-        "program.md": _MADE + "\n".join([_PROGRAM, *_program()]),
+        "program.md": _MADE + "\n".join([_PROGRAM, *_program(), *_running()]),
         "python-client.md": _MADE + python,
     }
+
+
+def _running() -> Iterator[str]:
+    source = inspect.getsource(caller)
+    yield "## Running a job\n"
+    yield described.function(source, "run")
+    yield f"### `JobFailed`\n\n{described.about(source, 'JobFailed')}\n"
 
 
 def _commands() -> Iterator[str]:

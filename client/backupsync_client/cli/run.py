@@ -10,22 +10,26 @@ import typer
 from rich.console import Console
 
 from backupsync.errors import BackupSyncError
-from backupsync.folders import require_text
 from backupsync.inject import Profile, load_profile
 from backupsync.spec.manifest import manifest_remarks
 from backupsync.spec.settings import SaidBeside
 from backupsync_client.cli.boundary import INTERRUPTED, say
 from backupsync_client.cli.checks import judge, read_job, refuse
 from backupsync_client.cli.options import Manifest, NameOption, SetOption, StateDir
-from backupsync_client.local import ownership
 from backupsync_client.local.home import JobDirectory, state_root
 from backupsync_client.local.observer import Observer, Silent
 from backupsync_client.local.outputs import Following, Outputs
-from backupsync_client.local.preflight import torch_problems_in_fork, torch_remarks
+from backupsync_client.local.preflight import torch_remarks
 from backupsync_client.local.progress.live import LiveProgress
 from backupsync_client.local.progress.plain import PlainProgress
-from backupsync_client.local.progress.summary import Ending, render_summary
-from backupsync_client.local.run import Prepared, RunOptions, checkpoint_path, examine, prepare, start
+from backupsync_client.local.progress.summary import render_summary
+from backupsync_client.local.run import (
+    Prepared,
+    RunOptions,
+    admitted,
+    checkpoint_path,
+    start,
+)
 from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.virtual import virtual_profile
 
@@ -86,8 +90,6 @@ def run(
 
     Ctrl-C writes a checkpoint and stops; run without --replace to go on. A second Ctrl-C ends at once.
     """
-    if replace and resume:
-        raise BackupSyncError("--replace deletes the checkpoints that --resume goes on from: give one")
     if context is not None:
         raise BackupSyncError(
             f"--context {context}: `run` works here; for a cluster: "
@@ -112,16 +114,10 @@ def run(
         said=f"{manifest}{changes.said}",
     )
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
-    require_text(manifest, directory.path, checkpoint_path(job, directory))
     outputs = Outputs(directory, trace, report, traced=job.spec.trace.limit_mebibytes > 0)
     outputs.check()
-    with directory.lock.held(job.metadata.name):
-        examine(job, directory, options)
-        with _patience(quiet):
-            refuse(manifest, torch_problems_in_fork(job))
-        with ownership.held(checkpoint_path(job, directory)):
-            prepared = prepare(job, manifest, directory, options)
-            raise typer.Exit(_run(prepared, outputs, options, quiet))
+    with admitted(job, manifest, directory, options, _patience(quiet)) as prepared:
+        raise typer.Exit(_run(prepared, outputs, options, quiet))
 
 
 def validate(manifest: Manifest, settings: SetOption = None) -> None:
@@ -167,16 +163,7 @@ def _run(prepared: Prepared, outputs: Outputs, options: RunOptions, quiet: bool)
     finally:
         observer.close()
         outputs.finish()
-    ending = Ending(
-        job=engine.job,
-        status=status,
-        report=outputs.report,
-        checkpoints=prepared.facts.checkpoint_directory,
-        trace=str(outputs.trace_path),
-        report_path=outputs.report_path,
-        logs=str(prepared.directory.logs),
-        go_on=_how_to_go_on(prepared),
-    )
+    ending = outputs.ending(engine.job, status, _how_to_go_on(prepared))
     # Where nobody looks at a terminal, lines are not broken: they are searched, not read.
     console = Console(stderr=True, highlight=False, width=None if sys.stderr.isatty() else 1000)
     console.print(render_summary(ending))

@@ -1,6 +1,5 @@
-"""`backupsync submit`, `wait` and `get-model`: jobs on a cluster, from their manifest to their model."""
+"""`backupsync submit` and `wait`: jobs on a cluster, from their manifest to their end."""
 
-import signal
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -9,7 +8,7 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync.folders import folder_of
 from backupsync.spec.settings import SaidBeside
-from backupsync_client.cli.answers import print_json, print_structures
+from backupsync_client.cli.answers import print_structures
 from backupsync_client.cli.boundary import say
 from backupsync_client.cli.checks import refuse
 from backupsync_client.cli.cluster_view import job_line
@@ -21,7 +20,6 @@ from backupsync_client.cli.options import (
     NameOption,
     Output,
     OutputOption,
-    ReaderImage,
     SetOption,
 )
 from backupsync_client.cli.target import Cluster, on_cluster
@@ -126,34 +124,6 @@ def wait(
         print_structures(found)
     else:
         typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(found))
-
-
-@on_cluster
-def get_model(
-    target: Cluster,
-    job: JobName,
-    out: Annotated[
-        Path, typer.Option("--out", metavar="DIRECTORY", help="Where the files are written.")
-    ] = Path(),
-    ema: Annotated[
-        bool, typer.Option("--ema", help="The moving average of the parameters (model-ema.safetensors) too.")
-    ] = False,
-    image: ReaderImage = None,
-    output: OutputOption = Output.TEXT,
-) -> None:
-    """Fetch the job's model (model.safetensors): the finished one, or that of its newest checkpoint.
-
-    It is read in the aggregator's pod while that runs, else from the checkpoint volume by a short-lived pod.
-    """
-    # What ends it politely must not leave its pod behind, either.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with target.client() as client:
-        files = client.get_model(job, out, averaged=ema, image=image)
-    if output is Output.JSON:
-        print_json({"job": job, "files": [str(file) for file in files]})
-        return
-    for file in files:
-        typer.echo(f"{file}  ({file.stat().st_size:,} bytes)")
 
 
 def _follow(client: Client, job: Job, target: Cluster) -> Job:

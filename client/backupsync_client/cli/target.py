@@ -6,6 +6,7 @@
 import inspect
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Concatenate, Final, ParamSpec
 
@@ -84,12 +85,19 @@ def targeted(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., Non
 
 def here_unless_said(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., None]:
     """The same for a command that changes nothing, and looks at this machine where nothing is said."""
+    return _with_options(
+        command, _EITHER, lambda given: _unless_said(os.environ.get(VARIABLE) or "local", given)
+    )
 
-    def target(given: dict[str, Any]) -> Jobs:
-        usual = "local" if given["state_dir"] else os.environ.get(VARIABLE) or "local"
-        return resolve(**given, environment={VARIABLE: usual})
 
-    return _with_options(command, _EITHER, target)
+def on_cluster_unless_said(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., None]:
+    """The same for one that looks at the current context."""
+    return _with_options(command, _EITHER, partial(_unless_said, "cluster"))
+
+
+def _unless_said(place: str, given: dict[str, Any]) -> Jobs:
+    usual = "local" if given["state_dir"] else place
+    return resolve(**given, environment={VARIABLE: usual})
 
 
 def on_cluster(command: Callable[Concatenate[Cluster, P], None]) -> Callable[..., None]:

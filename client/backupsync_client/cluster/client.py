@@ -222,7 +222,7 @@ class Client:
         return self._settle_claim(name, job.uid, checkpoints)
 
     def get_model(
-        self, name: str, out: Path, *, averaged: bool = False, image: str | None = None
+        self, name: str, out: Path, *, averaged: bool = False, image: str | None = None, best: bool = False
     ) -> Sequence[Path]:
         """Fetch the model of the job into directory `out`; return the files written.
 
@@ -230,6 +230,7 @@ class Client:
         newest checkpoint while the job trains. Read in the aggregator's pod while it runs, else through a
         pod of our own that mounts the checkpoint volume read-only and is deleted afterwards. Its `image` is
         the job's own; of a job that is deleted, whose claim stayed, it must be named (any with python3).
+        `best` fetches `model-best.safetensors` instead. An object store is read from here.
         """
         from backupsync_client.cluster.model_fetch import fetch_model, fetch_retained  # noqa: PLC0415
 
@@ -238,8 +239,8 @@ class Client:
         except NotInstalled:
             raise
         except NotFound:
-            return fetch_retained(self._connection, name, out, averaged, image)
-        return fetch_model(self._connection, job, out, averaged, image)
+            return fetch_retained(self._connection, name, out, averaged, image, best)
+        return fetch_model(self._connection, job, out, averaged, image, best)
 
     def get_trace(self, name: str, out: Path) -> None:
         """Fetch the job's trace, as far as it is written, into `out`. Pods are as for `get_model`."""

@@ -8,33 +8,31 @@ from backupsync_client.cluster.connection import Connection, Object
 from backupsync_client.cluster.exec import CommandOutput
 from backupsync_client.cluster.model_transfer import SENDER, models_of, unpack
 from backupsync_client.cluster.reader_pod import parsed
+from backupsync_client.cluster.stored import fetch_stored
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.volume_access import left_behind, pod_with, reader
 
 
 def fetch_model(
-    connection: Connection, job: Object, out: Path, averaged: bool, image: str | None
+    connection: Connection, job: Object, out: Path, averaged: bool, image: str | None, best: bool = False
 ) -> list[Path]:
     """Fetch the model into `out`; see `Client.get_model`."""
     told = job_of(job)
     place = place_of(parsed(job), told.uid)
-    command = [
-        "python3",
-        "-c",
-        SENDER,
-        place.directory,
-        "finished" if told.state == "Succeeded" else "newest",
-    ]
+    kind = "best" if best else "finished" if told.state == "Succeeded" else "newest"
+    if place.kind == "Store":
+        return fetch_stored(place.directory, out, kind, averaged)
+    command = ["python3", "-c", SENDER, place.directory, kind]
     with pod_with(connection, job, place, image) as (pod, container):
         return _fetch(connection, (told.namespace, pod, container), command, out, averaged)
 
 
 def fetch_retained(
-    connection: Connection, name: str, out: Path, averaged: bool, image: str | None
+    connection: Connection, name: str, out: Path, averaged: bool, image: str | None, best: bool = False
 ) -> list[Path]:
     """Fetch the newest model on the claim that a deleted job left."""
     gone, place, image = left_behind(connection, name, image)
-    command = ["python3", "-c", SENDER, place.directory, "retained"]
+    command = ["python3", "-c", SENDER, place.directory, "retained-best" if best else "retained"]
     with reader(connection, gone, place, image) as (pod, container):
         return _fetch(connection, (connection.namespace, pod, container), command, out, averaged)
 

@@ -5,23 +5,27 @@ import json
 import shutil
 import tarfile
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from backupsync.checkpoint_names import AVERAGED, DOCUMENT, MODEL, PATTERN, STATE, SUMS
+from backupsync.checkpoint_names import AVERAGED, BEST, DOCUMENT, MODEL, PATTERN, STATE, SUMS
 from backupsync.errors import CheckpointError
 from backupsync_client.cluster.errors import ClusterError
-from backupsync_client.cluster.exec import CommandOutput
 from backupsync_client.cluster.tensor_file import extract_model, move_into_place, read_header
+
+if TYPE_CHECKING:  # local jobs need no client of Kubernetes
+    from backupsync_client.cluster.exec import CommandOutput
+
+NO_BEST: Final = "holds no best model: that takes spec.checkpoint.best, and one evaluation"
 
 # Runs in the pod. Opens every file before it sends one: the aggregator may remove a checkpoint meanwhile, an
 # open file stays. Prints a tar archive; fails with one line on stderr where there is nothing.
 _NAMES: Final = f"PATTERN, MODELS, PARTS = {PATTERN!r}, {(MODEL, AVERAGED)!r}, {(SUMS, DOCUMENT, STATE)!r}"
 SENDER: Final = (
-    _NAMES
+    f"{_NAMES}; BEST, NO_BEST = {BEST!r}, {NO_BEST!r}"
     + r"""
 import os, re, sys, tarfile
 root, kind = sys.argv[1:]
-if kind == "retained" and os.path.isdir(root):
+if kind.startswith("retained") and os.path.isdir(root):
     # Every job that used this claim has a directory of its own below checkpoint.path; the newest is meant.
     found = [path for path, folders, _ in os.walk(root) if "claims" in folders]
     root = max(found, key=os.path.getmtime, default=root)
@@ -34,6 +38,9 @@ def newest():
             found.append(((epoch, iteration, again), os.path.join(root, name)))
     return max(found)[1] if found else None
 def opened():
+    if kind.endswith("best"):
+        best = os.path.join(root, BEST)
+        return [(BEST, open(best, "rb"))] if os.path.exists(best) else sys.exit(f"{root}: {NO_BEST}")
     if kind != "newest" and os.path.exists(os.path.join(root, MODELS[0])):
         there = [n for n in MODELS if os.path.exists(os.path.join(root, n))]
         return [(n, open(os.path.join(root, n), "rb")) for n in there]
@@ -58,9 +65,9 @@ with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMA
 )
 
 
-def unpack(output: CommandOutput, folder: Path) -> None:
+def unpack(output: "CommandOutput", folder: Path) -> None:
     """Write the files of the archive into `folder`. Raises ClusterError where the sender failed."""
-    allowed = {MODEL, AVERAGED, STATE, DOCUMENT, SUMS}
+    allowed = {MODEL, AVERAGED, BEST, STATE, DOCUMENT, SUMS}
     try:
         with tarfile.open(fileobj=output, mode="r|") as archive:
             for member in archive:
@@ -77,6 +84,9 @@ def unpack(output: CommandOutput, folder: Path) -> None:
 
 def models_of(folder: Path, out: Path, averaged: bool) -> list[Path]:
     """Check what came, make model files of it, and put them into `out`."""
+    if (folder / BEST).exists():
+        read_header(folder / BEST)
+        return move_into_place({folder / BEST: out / BEST})
     if not (folder / MODEL).exists():
         missing = [name for name in (SUMS, DOCUMENT, STATE) if not (folder / name).exists()]
         if missing:

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, Final
 
 from msgspec import Struct
 
+from backupsync.checkpoint_names import kept_as
 from backupsync.errors import CheckpointError
 
 _LARGEST_HEADER: Final = 100_000_000
@@ -78,7 +79,8 @@ def extract_model(state: Path, entries: list[dict[str, Any]], target: Path, *, a
     pieces: list[tuple[Tensor, str]] = []
     at = 0
     for entry in entries:
-        role = "average" if averaged and entry["role"] == "trainable" else entry["role"]
+        role = kept_as(entry["role"])
+        role = "average" if averaged and role == "trainable" else role
         found = tensors.get(f"{role}.{entry['name']}")
         if found is None:
             raise CheckpointError(f"{state}: lacks the tensor {role}.{entry['name']}")

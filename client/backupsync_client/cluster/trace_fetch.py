@@ -8,6 +8,7 @@ from backupsync.kube.checkpoints import place_of
 from backupsync_client.cluster.connection import Connection, Object
 from backupsync_client.cluster.exec import CommandOutput
 from backupsync_client.cluster.reader_pod import parsed
+from backupsync_client.cluster.stored import fetch_stored_traces
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.volume_access import pod_with
 
@@ -25,6 +26,9 @@ def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
     """Write the trace into the file `out`; see `Client.get_trace`."""
     told = job_of(job)
     place = place_of(parsed(job), told.uid)
+    if place.kind == "Store" and told.state != "Running":
+        fetch_stored_traces(place.directory, out)
+        return
     command = ["python3", "-c", _SENDER, place.traces]
     with (
         pod_with(connection, job, place, None) as (pod, container),

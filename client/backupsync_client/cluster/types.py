@@ -10,6 +10,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct, field
 
+from backupsync.best import Best
 from backupsync.lifecycle.stragglers import PAUSE_ANNOTATION
 from backupsync.noise import NoiseScale
 from backupsync_client.cluster.errors import ClusterError
@@ -107,6 +108,10 @@ class Progress(_Told, frozen=True, kw_only=True):
     iterations_per_second: float = 0.0
     eta_seconds: float | None = None
     loss: float | None = None
+    gradient_norm: float | None = None
+    """Mean norm of the last iteration's accepted gradients, before clipping."""
+    best: Best | None = None
+    """The evaluation whose parameters are in model-best.safetensors."""
     noise_scale: NoiseScale | None = None
     """Mini-batches up to which averaging more of them brings the training further."""
     examples: int = 0

@@ -54,6 +54,8 @@ def pod_with(
     if running and not (ended and place.durable):
         yield pod_name(told.name, running[-1][0]), "aggregator"
         return
+    if place.kind == "Store":
+        raise NotFound(f"job {told.name}: its aggregator does not run at the moment; try again")
     if not place.durable:
         raise NotFound(
             f"job {told.name}: its checkpoints lay in an emptyDir, which went with the aggregator's pod: the "

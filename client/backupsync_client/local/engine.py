@@ -3,13 +3,9 @@
 One engine per job, held apart by the job's lock. Nothing it starts outlives it.
 """
 
-import shutil
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from multiprocessing.connection import wait
-from pathlib import Path
 
 from msgspec import structs
 
@@ -33,7 +29,6 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Verdict
-from backupsync_client.local.beginnings import directory_for_sockets
 from backupsync_client.local.changes import changeable, changes
 from backupsync_client.local.client import Poller
 from backupsync_client.local.events import Event, append_event, event
@@ -42,6 +37,8 @@ from backupsync_client.local.last_words import Sayings
 from backupsync_client.local.launches import Launches
 from backupsync_client.local.observer import Observer, Snapshot
 from backupsync_client.local.processes import ProcessTable, Spawn
+from backupsync_client.local.progress.starting import starting
+from backupsync_client.local.runtime import reserved_port, runtime_directory
 from backupsync_client.local.samples import SampleReader
 from backupsync_client.local.signals import SecondInterrupt, StopSignals, WakeUp
 from backupsync_client.local.virtual import of_processes
@@ -66,6 +63,7 @@ class Engine:
         self._signature = directory.job_signature()
         self._status = directory.read_status()
         self._written_at = 0.0
+        self._joining_since = time.monotonic()
         self._unwritten_since: float | None = None
         self._explanation: tuple[str, ...] = ()
         self._verdicts: tuple[Verdict, ...] = ()
@@ -96,8 +94,15 @@ class Engine:
 
     def run(self) -> JobStatus:
         """Run the job and return its last status. Raises Interrupted after the second Ctrl-C."""
-        with self._signals, _runtime_directory(self._directory.runtime_file) as runtime:
-            self._launches = Launches(self._directory, self._facts, runtime, self._log_format)
+        with (
+            self._signals,
+            runtime_directory(self._directory.runtime_file) as runtime,
+            reserved_port(
+                self._facts.endpoint_port, any_other=not self._job.spec.aggregation.wire.port
+            ) as port,
+        ):
+            facts = structs.replace(self._facts, endpoint_port=port)
+            self._launches = Launches(self._directory, facts, runtime, self._log_format)
             self._processes = ProcessTable(self._prepare)
             try:
                 self._loop()
@@ -256,6 +261,9 @@ class Engine:
 
     def _show(self) -> None:
         answer = self._answer() or self._progress()
+        now = time.monotonic()
+        doing = starting(self._status, answer, now - self._joining_since, self._directory.last_line)
+        self._joining_since = self._joining_since if doing else now
         self._observer.show(
             Snapshot(
                 job=self._job,
@@ -265,6 +273,7 @@ class Engine:
                 stopping=self._signals.requested,
                 explanation=self._explanation,
                 at=time.time(),
+                starting=doing,
             )
         )
 
@@ -286,20 +295,6 @@ class Engine:
         with suppress(OSError):  # what it intended is written; only the last figures are lost
             self._directory.write_status(self._status)
         self._wake.close()
-
-
-@contextmanager
-def _runtime_directory(note: Path) -> Iterator[Path]:
-    """Make the place of the run's sockets; remove the one that a killed engine left, as noted down."""
-    if note.exists():
-        shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
-    path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))  # this user's alone
-    note.write_text(str(path), encoding="utf-8")
-    try:
-        yield path
-    finally:
-        shutil.rmtree(path, ignore_errors=True)
-        note.unlink(missing_ok=True)
 
 
 def _key(directory: JobDirectory) -> bytes:

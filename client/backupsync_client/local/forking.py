@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.context import ForkServerProcess
+from multiprocessing.util import get_temp_dir
 from types import ModuleType
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from backupsync_client.local.beginnings import (
     signals_of_the_terminal_ignored,
     without_a_word,
 )
+from backupsync_client.local.runtime import remove_after_us
 
 PRELOADED: Final = "backupsync_client.local.preload"
 _begun: dict[str, str] = {}
@@ -40,6 +42,7 @@ def begin_to_import_torch(seed: str | None = None, also: Sequence[str] = ()) -> 
             return
         with signals_of_the_terminal_ignored(), short_temporary_names(), _bare_main():
             if not _begun:
+                remove_after_us(get_temp_dir())
                 with without_a_word():
                     resource_tracker.ensure_running()
             if _runs():

@@ -18,12 +18,13 @@ import msgspec
 from msgspec import Struct
 from pydantic import ValidationError
 
-from backupsync.checkpoint_names import CheckpointKey
+from backupsync.checkpoint_names import CheckpointKey, whole_among
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
+from backupsync.stores import ObjectStore, is_address
 from backupsync.stragglers import Verdict
-from backupsync_client.local.files import unusable, write_atomically
+from backupsync_client.local.files import tail, unusable, write_atomically
 from backupsync_client.local.locks import Lock, exclusively
 
 T = TypeVar("T")
@@ -58,6 +59,8 @@ class RunFacts(Struct, frozen=True, kw_only=True):
 
 def has_checkpoint(directory: str) -> bool:
     """Whether a job could go on from this directory of checkpoints."""
+    if is_address(directory):
+        return bool(whole_among(ObjectStore(directory).names()))
     return any(CheckpointKey.of(entry.name) for entry in Path(directory).glob("*"))
 
 
@@ -172,7 +175,10 @@ class JobDirectory:
         """Return the facts of the run, where its state lies today: whole trees are copied and moved."""
         facts = self._decode(self.facts_file, RunFacts)
         own = Path("jobs", self.name, "checkpoints").parts
-        if Path(facts.checkpoint_directory).parts[-len(own) :] == own:
+        if (
+            not is_address(facts.checkpoint_directory)
+            and Path(facts.checkpoint_directory).parts[-len(own) :] == own
+        ):
             return msgspec.structs.replace(facts, checkpoint_directory=str(self.checkpoints))
         return facts
 
@@ -217,6 +223,10 @@ class JobDirectory:
     def worker_log(self, rank: int, attempt: int, start: int) -> Path:
         """Return the log file of one start of a worker."""
         return self.logs / f"worker-{rank}-{attempt}-{start}.log"
+
+    def last_line(self, rank: int, attempt: int) -> str:
+        """Return what the first start of a worker has printed last."""
+        return tail(self.worker_log(rank, attempt, 0), 1, 1024)
 
     def aggregator_log(self, epoch: int) -> Path:
         """Return the log file of one epoch of the aggregator."""

@@ -3,6 +3,7 @@
 import os
 import socket
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -67,12 +68,7 @@ class Launches:
         start = self._free_start(replica, starts)
         virtual = self._facts.virtual_processes > 0
         launch = WorkerLaunch(
-            job=job.metadata.name,
-            uid=self._facts.uid,
-            manifest=job.model_dump(mode="json", by_alias=True),
-            key_file=str(self._directory.key_file),
-            endpoint=self._endpoint(job),
-            log_format=self._log_format,
+            **self._common(job),
             rank=replica.rank,
             attempt=replica.attempt,
             start=start,
@@ -93,12 +89,7 @@ class Launches:
         http_file = self._directory.http_file(epoch)
         http_file.unlink(missing_ok=True)
         launch = AggregatorLaunch(
-            job=job.metadata.name,
-            uid=self._facts.uid,
-            manifest=job.model_dump(mode="json", by_alias=True),
-            key_file=str(self._directory.key_file),
-            endpoint=self._endpoint(job),
-            log_format=self._log_format,
+            **self._common(job),
             epoch=epoch,
             desired=msgspec.to_builtins(desired),
             begun=begun,
@@ -118,8 +109,15 @@ class Launches:
         """What is recomputed is compared by its trace, which is deleted then."""
         return 1 << 60 if self._facts.replay_trace is not None else spec.trace.limit_bytes
 
-    def _endpoint(self, job: BackupSyncJob) -> str:
-        return endpoint_of(job.spec, self._facts.endpoint_port, self._runtime)
+    def _common(self, job: BackupSyncJob) -> dict[str, Any]:
+        return {
+            "job": job.metadata.name,
+            "uid": self._facts.uid,
+            "manifest": job.model_dump(mode="json", by_alias=True),
+            "key_file": str(self._directory.key_file),
+            "endpoint": endpoint_of(job.spec, self._facts.endpoint_port, self._runtime),
+            "log_format": self._log_format,
+        }
 
     def _gpu_first(self, spec: JobSpec, rank: int) -> dict[str, str]:
         if self._gpus is None:  # asked once, while the aggregator starts

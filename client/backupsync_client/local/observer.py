@@ -22,6 +22,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     explanation: tuple[str, ...] = ()
     at: float = 0.0
     """Unix time."""
+    starting: str = ""
+    """What is waited for before the first iteration."""
 
 
 class Observer(Protocol):

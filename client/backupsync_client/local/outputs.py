@@ -8,10 +8,13 @@ from pathlib import Path
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.types import JobStatus
 from backupsync.report import Report, from_trace
+from backupsync.spec import BackupSyncJob
 from backupsync.trace import read_trace
 from backupsync_client.local.home import JobDirectory
 from backupsync_client.local.observer import Observer, Snapshot
+from backupsync_client.local.progress.summary import Ending
 
 
 class Outputs:
@@ -87,6 +90,19 @@ class Outputs:
             self._finish()
         except (BackupSyncError, OSError) as error:
             self.problem = f"no {'trace' if self.report else 'report'}: {error}"
+
+    def ending(self, job: BackupSyncJob, status: JobStatus, go_on: str) -> Ending:
+        """Return what is known of the finished run."""
+        return Ending(
+            job=job,
+            status=status,
+            report=self.report,
+            checkpoints=self._directory.read_facts().checkpoint_directory,
+            trace=str(self.trace_path),
+            report_path=self.report_path,
+            logs=str(self._directory.logs),
+            go_on=go_on,
+        )
 
     def _finish(self) -> None:
         source = self._directory.trace_file

@@ -17,14 +17,14 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from backupsync.checkpoint_names import AVERAGED, MODEL, PATTERN
+from backupsync.checkpoint_names import MODELS, PATTERN
 from backupsync.errors import BackupSyncError
 from backupsync_client.local.files import write_atomically
 
 MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
-_WRITTEN: Final = re.compile(
-    rf"{PATTERN}|\.writing-(\d{{8,}}|removed)-[0-9a-f]{{32}}|{re.escape(MODEL)}|{re.escape(AVERAGED)}"
+WRITTEN: Final = re.compile(
+    "|".join([PATTERN, r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", *map(re.escape, MODELS)])
 )
 """What the aggregator writes at the top of the directory, beside `claims/`."""
 _PATIENCE_SECONDS: Final = 1.0
@@ -63,14 +63,18 @@ def check(path: Path, job: str, *, replace: bool) -> None:
         return
     except (OSError, ValueError) as error:  # too long, a NUL in it, not ours to read
         raise _refusal(path, f"cannot be used: {error}") from error
-    owner = owner_of(path)
+    admit(path, owner_of(path), job, overwrites=not replace and bool(_written(path)))
+
+
+def admit(path: Path | str, owner: Owner | None, job: str, *, overwrites: bool) -> None:
+    """Raise BackupSyncError unless a place that holds files is free for a fresh run of `job`."""
     if owner is None:
         raise _refusal(
             path, "holds files that no run of BackupSync put there; name an empty or a new directory"
         )
     if owner.job != job:
         raise _refusal(path, f"holds the checkpoints of job {owner.job}; name another directory")
-    if not replace and _written(path):
+    if overwrites:
         raise _refusal(
             path,
             "holds the checkpoints of an earlier run of this job; "
@@ -144,7 +148,7 @@ def owner_of(path: Path) -> Owner | None:
 
 def _written(path: Path) -> list[Path]:
     """Return the checkpoints and models in `path`, and what is left of some."""
-    return [entry for entry in path.iterdir() if _WRITTEN.fullmatch(entry.name)]
+    return [entry for entry in path.iterdir() if WRITTEN.fullmatch(entry.name)]
 
 
 def _belongs_to(path: Path, job: str) -> bool:
@@ -184,5 +188,5 @@ def _taken(handle: int) -> bool:
     return os.fstat(handle).st_nlink > 0  # else whoever held it has deleted it
 
 
-def _refusal(path: Path, why: str) -> BackupSyncError:
+def _refusal(path: Path | str, why: str) -> BackupSyncError:
     return BackupSyncError(f"spec.checkpoint.path = {str(path)!r}: {why}")

@@ -31,7 +31,7 @@ _FREE = ("worker", "aggregator", "checkpoint", "runPolicy", "stragglers", "secur
 _RESIZED = ("workers", "backupWorkers", "choose")
 _HANDED_OUT = ("droppedBatches", "maxRequeues", "abandonLate")
 """Who computes what, and when: the trace says what came of it."""
-_END = ("iterations", "examples", "epochs")
+_END = ("iterations", "examples", "epochs", "stopWhen")
 
 
 def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -> int:
@@ -141,7 +141,7 @@ def _numeric(spec: dict[str, Any]) -> dict[str, Any]:
     """
     kept = {name: value for name, value in spec.items() if name not in _FREE}
     kept["aggregation"] = {k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _HANDED_OUT}
-    kept["training"] = {k: v for k, v in spec["training"].items() if k not in _END}
+    kept["training"] = {k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom")}
     return kept
 
 
@@ -178,7 +178,7 @@ def _job_of(job: BackupSyncJob, history: History) -> BackupSyncJob:
     traced = BackupSyncJob.model_validate(history.header.manifest)
     spec["training"]["referenceWorkers"] = traced.spec.reference_workers
     spec["training"]["threads"] = history.header.threads
-    spec["training"]["evaluation"]["everyIterations"] = 0
+    spec["training"] |= {"evaluation": {}, "stopWhen": None}
     if spec["aggregation"]["mode"] == "BackupSync":
         spec["aggregation"]["mode"] = "Sync"
     spec["aggregation"].update(workers=ranks, backupWorkers=0, choose=None)

@@ -5,6 +5,8 @@ Everything that can be refused is refused here, before anything is written.
 
 import time
 import uuid
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +14,14 @@ import msgspec
 from msgspec import Struct
 
 from backupsync.errors import BackupSyncError
-from backupsync.folders import folder_of
+from backupsync.folders import folder_of, require_text
 from backupsync.inject import Profile
 from backupsync.launch import hash_seed
 from backupsync.lifecycle import taken_up
 from backupsync.lifecycle.types import JobStatus
-from backupsync.spec import BackupSyncJob
-from backupsync_client.local import ownership
+from backupsync.spec import BackupSyncJob, ManifestError
+from backupsync.stores import is_address
+from backupsync_client.local import ownership, stored
 from backupsync_client.local.changes import changes
 from backupsync_client.local.earlier import begun_at, with_earlier
 from backupsync_client.local.engine import Engine
@@ -27,6 +30,7 @@ from backupsync_client.local.forking import begin_to_import_torch
 from backupsync_client.local.home import FINISHED, JobDirectory, RunFacts, has_checkpoint
 from backupsync_client.local.launches import choose_port, worker_threads
 from backupsync_client.local.observer import Observer
+from backupsync_client.local.preflight import torch_problems_in_fork
 from backupsync_client.local.virtual import processes_for, require_times
 
 
@@ -57,6 +61,30 @@ class Prepared(Struct, frozen=True, kw_only=True):
     """In what its manifest differs from that run's."""
 
 
+@contextmanager
+def admitted(
+    job: BackupSyncJob,
+    manifest: Path,
+    directory: JobDirectory,
+    options: RunOptions,
+    waiting: AbstractContextManager[object] | None = None,
+) -> Iterator[Prepared]:
+    """Examine and prepare a job, and hold its locks. Raises BackupSyncError.
+
+    `waiting` is entered while torch is imported.
+    """
+    if options.replace and options.resume:
+        raise BackupSyncError("--replace deletes the checkpoints that --resume goes on from: give one")
+    require_text(manifest, directory.path, checkpoint_path(job, directory))
+    with directory.lock.held(job.metadata.name):
+        examine(job, directory, options)
+        with waiting or nullcontext():
+            if problems := torch_problems_in_fork(job):
+                raise ManifestError(str(manifest), problems)
+        with ownership.held(checkpoint_path(job, directory)):
+            yield prepare(job, manifest, directory, options)
+
+
 def examine(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> None:
     """Refuse what must not start, writing nothing; the caller holds the lock. Raises BackupSyncError."""
     choose_port(job.spec)
@@ -65,6 +93,8 @@ def examine(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) ->
     else:
         ownership.check(checkpoint_path(job, directory), job.metadata.name, replace=options.replace)
         with_earlier(job, directory, checkpoint_path(job, directory))
+        if is_address(address := job.spec.checkpoint.path):
+            stored.check(address, job.metadata.name, replace=options.replace)
 
 
 def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> Prepared:
@@ -84,9 +114,14 @@ def start(prepared: Prepared, observer: Observer, options: RunOptions) -> Engine
 
 
 def checkpoint_path(job: BackupSyncJob, directory: JobDirectory) -> Path:
-    """Return where the job's checkpoints lie: in its state, unless the manifest names a place."""
+    """Return the job's checkpoint directory: in its state, unless the manifest names one on this machine."""
     path = job.spec.checkpoint.path
-    return directory.checkpoints if path is None else Path(path).expanduser().absolute()
+    return directory.checkpoints if path is None or is_address(path) else Path(path).expanduser().absolute()
+
+
+def _checkpoint_place(job: BackupSyncJob, directory: JobDirectory) -> str:
+    path = job.spec.checkpoint.path
+    return path.rstrip("/") if is_address(path) else str(checkpoint_path(job, directory))
 
 
 def _goes_on(directory: JobDirectory, options: RunOptions) -> bool:
@@ -109,7 +144,7 @@ def _begin(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options:
         uid=str(uuid.uuid4()),
         manifest_source=options.said or str(manifest),
         program_directory=str(folder_of(manifest)),
-        checkpoint_directory=str(checkpoints),
+        checkpoint_directory=_checkpoint_place(job, directory),
         endpoint_port=choose_port(job.spec),
         threads=(job.spec.training.threads or 1) if options.virtual else worker_threads(job.spec),
         virtual_processes=processes_for(job.spec, options.processes) if options.virtual else 0,
@@ -121,6 +156,8 @@ def _begin(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options:
     # Once more: while the job was examined nobody held the directory.
     ownership.check(checkpoints, name, replace=options.replace)
     job = with_earlier(job, directory, checkpoints)
+    if is_address(facts.checkpoint_directory):
+        stored.take(facts.checkpoint_directory, name, facts.uid)
     ownership.claim(checkpoints, name, facts.uid)
     directory.clear(keep=checkpoints)
     directory.create()
@@ -142,7 +179,7 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
             f"job {name}: has {status.phase.lower()} {how} "
             "delete what it left and run it anew with --replace, or run it under another metadata.name"
         )
-    if str(checkpoint_path(job, directory)) != facts.checkpoint_directory:
+    if _checkpoint_place(job, directory) != facts.checkpoint_directory:
         raise BackupSyncError(
             f"spec.checkpoint.path = {job.spec.checkpoint.path!r}: job {name} was stopped with its "
             f"checkpoints in {facts.checkpoint_directory}; set that path to go on{_from_where(job)}, "
@@ -213,7 +250,9 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
     facts = msgspec.structs.replace(facts, **changed)
     directory.create()
     before = directory.read_job()
-    job = begun_at(job, before.spec.checkpoint.from_)  # whatever has become of that place
+    job = begun_at(
+        job, before.spec.checkpoint.from_, before.spec.training.init_from
+    )  # whatever has become of that place
     job = _with_checkpoint_path(job, Path(facts.checkpoint_directory))
     directory.write_job(job)
     directory.write_facts(facts)
@@ -227,7 +266,7 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
 def _from_where(job: BackupSyncJob) -> str:
     path = job.spec.checkpoint.path
-    if path is None or Path(path).expanduser().is_absolute():
+    if path is None or is_address(path) or Path(path).expanduser().is_absolute():
         return ""
     return " or run from the directory of before, where the relative path begins"
 

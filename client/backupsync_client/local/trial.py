@@ -26,7 +26,7 @@ def trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]
     spec["aggregation"] |= {"mode": "BackupSync", "choose": "Recommend"}  # measures noise in every update
-    spec["training"]["evaluation"]["everyIterations"] = 0
+    spec["training"] |= {"evaluation": {}, "stopWhen": None}
     spec["checkpoint"] = {"everyIterations": 2**31, "from": spec["checkpoint"]["from"]}
     spec |= {"stragglers": {}, "trace": {"limitMebibytes": 1024}, "runPolicy": {"backoffLimit": 0}}
     directory = JobDirectory(scratch, job.metadata.name)

@@ -149,7 +149,8 @@ def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
             marker = "o" if len(values) <= _MARKED else ""
             axes.plot(at, values, color=run.colour, linewidth=1.6, marker=marker, markersize=3.5)
         title = "Evaluation" if word == "evaluated" else "What the program logged"
-        axes.set(title=f"{title} against {_time(runs)}", xlabel="seconds", ylabel=f"{word} {metric}")
+        axes.set(title=f"{title} against {_time(runs)}", xlabel="seconds")
+        axes.set_ylabel(f"{word} {metric}", parse_math=False)
         axes.set_xlim(left=0)
         return
     axes.set_title(f"Evaluation against {_time(runs)}")

@@ -5,6 +5,7 @@ all of them.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from matplotlib.figure import Figure
 from backupsync.errors import BackupSyncError
 from backupsync.report import Report
 from backupsync_client.plotting import panels
+from backupsync_client.plotting.series import series
 
 FORMATS: Final = ("png", "svg", "pdf")
 COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -24,14 +26,14 @@ class PlotError(BackupSyncError):
     """A picture that cannot be drawn."""
 
 
-def plot(reports: Sequence[Report], out: Path) -> None:
+def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> None:
     """Draw the reports side by side into `out` (png, svg or pdf). Raises PlotError."""
     if not reports:
         raise PlotError("no reports: name at least one report to plot")
     if len(reports) > len(COLOURS):
         raise PlotError(f"{len(reports)} reports are too many for one sheet: name at most {len(COLOURS)}")
     check(out)
-    write(draw(reports), out)
+    write(draw(reports, names), out)
 
 
 def write(figure: Figure, out: Path) -> None:
@@ -50,13 +52,16 @@ def check(out: Path) -> None:
         raise PlotError(f"{out}: must end in one of {', '.join('.' + f for f in FORMATS)}")
 
 
-def draw(reports: Sequence[Report]) -> Figure:
-    """Return the sheet as a figure of its own, apart from pyplot's global state."""
-    figure = Figure(figsize=(17, 9), layout="constrained")
+def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
+    """Return the sheet as a figure of its own, apart from pyplot's global state; `names`: series below."""
+    heights = [4.5, 4.5] + [3.0] * -(-len(names) // 3)
+    figure = Figure(figsize=(17, sum(heights)), layout="constrained")
     FigureCanvasAgg(figure)
-    grid = figure.subplots(2, 3)
+    grid = figure.add_gridspec(len(heights), 3, height_ratios=heights)
     runs = [panels.DrawnReport(report, COLOURS[index]) for index, report in enumerate(reports)]
-    for axes, panel in zip(grid.flat, panels.ALL, strict=True):
+    drawn: list[panels.Panel] = [*panels.ALL, *(partial(series, name=name) for name in names)]
+    for index, panel in enumerate(drawn):
+        axes = figure.add_subplot(grid[index])
         dress(axes)
         panel(axes, runs)
     handles = [panels.swatch(run) for run in runs]

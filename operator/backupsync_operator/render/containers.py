@@ -90,7 +90,7 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
         {"name": _KEY, "mountPath": names.KEY_DIRECTORY, "readOnly": True},
         {"name": _SCRATCH, "mountPath": names.SCRATCH_DIRECTORY},
     ]
-    if role == "aggregator" and context.place.kind != "Template":
+    if role == "aggregator" and context.place.kind in ("Claim", "Scratch"):
         ours.append({"name": _CHECKPOINT, "mountPath": names.CHECKPOINT_DIRECTORY})
     if role == "aggregator" and _earlier_claim(context):
         ours.append({"name": _EARLIER, "mountPath": names.EARLIER_DIRECTORY, "readOnly": True})

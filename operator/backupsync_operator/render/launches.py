@@ -34,7 +34,8 @@ def environment(context: JobContext, replica: ReplicaId, threads: dict[str, int]
     else:
         launched = to_environment(_aggregator(context, replica, threads))
     node = {"name": NODE_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
-    own = [node, _storage()] if replica.role == "aggregator" and not context.place.durable else [node]
+    passing = context.place.traces == names.SCRATCH_DIRECTORY
+    own = [node, _storage()] if replica.role == "aggregator" and passing else [node]
     # A kubelet expands $(NAME) and takes $$ for $: so every dollar is doubled.
     return [*own, *({"name": k, "value": v.replace("$", "$$")} for k, v in launched.items())]
 

@@ -1,4 +1,4 @@
-"""Progress where no terminal is: a line every two seconds, and one for every event that matters."""
+"""Progress where no terminal is: a line now and then, and one for every event that matters."""
 
 import sys
 import time
@@ -11,6 +11,7 @@ from backupsync_client.local.progress.once import Once
 from backupsync_client.local.progress.view import phase_of
 
 EVERY_SECONDS = 2.0
+_SELDOM_SECONDS = 60.0
 _ROUTINE = frozenset({"Started", "Exited"})
 
 
@@ -20,15 +21,17 @@ class PlainProgress:
     def __init__(self, stream: IO[str] | None = None) -> None:
         self._stream = stream or sys.stderr
         self._said_at = 0.0
+        self._began = time.monotonic()
         self._line = ""
         self._phase = ""
         self._once = Once()
 
     def show(self, snapshot: Snapshot) -> None:
-        """Say how far the job is, every two seconds and when its phase changes."""
+        """Say how far the job is, when its phase changes; every two seconds, in a long run every minute."""
         line = progress_line(snapshot)
         phase = phase_of(snapshot)
-        recent = time.monotonic() - self._said_at < EVERY_SECONDS
+        pause = min(_SELDOM_SECONDS, max(EVERY_SECONDS, (self._said_at - self._began) / 10))
+        recent = time.monotonic() - self._said_at < pause
         if line == self._line or (phase == self._phase and recent):
             return
         self._line, self._phase, self._said_at = line, phase, time.monotonic()
@@ -51,8 +54,8 @@ def progress_line(snapshot: Snapshot) -> str:
     """Return one line about the job."""
     status = snapshot.aggregator
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
-    if status is None:
-        return head
+    if status is None or snapshot.starting:
+        return f"{head} {snapshot.starting}".rstrip()
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     refused = sum(member.refused for member in status.members)

@@ -8,11 +8,12 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from backupsync.checkpoint_names import AVERAGED, MODEL
+from backupsync.checkpoint_names import AVERAGED, BEST, MODEL
 from backupsync.lifecycle.types import JobStatus
 from backupsync.remarks import Remark
 from backupsync.report import Report
 from backupsync.spec import BackupSyncJob
+from backupsync.stores import is_address
 from backupsync_client.figures import clock, count, number, seconds
 from backupsync_client.local.home import has_checkpoint
 from backupsync_client.local.progress.flow import Flow
@@ -60,7 +61,9 @@ def _headline(ending: Ending) -> Text:
         return text.append(f"; {ending.go_on}")
     for condition in status.conditions:
         if condition.type == phase and condition.status == "True":
-            text.append(f"\n{condition.reason}: {condition.message}" if phase == "Failed" else "")
+            text.append(
+                f"\n{condition.reason}: {condition.message}" if condition.reason != "Completed" else ""
+            )
     return text
 
 
@@ -83,7 +86,8 @@ def _figures(report: Report) -> RenderableType:
     text.append("   virtual time " if report.virtual else "   wall ", "dim").append(
         clock(report.wall_seconds)
     )
-    text.append("   examples/s ", "dim").append(f"{report.examples_per_second:,.0f}")
+    rate = report.examples_per_second
+    text.append("   examples/s ", "dim").append(f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}")
     return Group(*([final] if report.final else []), text)
 
 
@@ -109,7 +113,11 @@ def _places(ending: Ending) -> Iterator[tuple[str, str]]:
     for name in (MODEL, AVERAGED):
         if (checkpoints / name).exists():
             yield "model", str(checkpoints / name)
-    if ending.status.phase != "Succeeded" and has_checkpoint(ending.checkpoints):
+    if (progress := ending.status.progress) and progress.best:
+        yield "best", f"{ending.checkpoints}/{BEST}  ({progress.best})"
+    if is_address(ending.checkpoints):
+        yield from [("checkpoints", ending.checkpoints)] if ending.status.begun else []
+    elif ending.status.phase != "Succeeded" and has_checkpoint(ending.checkpoints):
         yield "checkpoints", ending.checkpoints
     if ending.report is not None:
         yield "report", str(ending.report_path)

@@ -51,8 +51,8 @@ def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableTyp
     """Return the whole picture; there is room for `rows` workers and `width` columns."""
     status = snapshot.aggregator
     parts: list[RenderableType] = [_title(snapshot)]
-    if status is None:
-        parts.append(Text(_waiting(snapshot), style="dim"))
+    if status is None or snapshot.starting:
+        parts.append(Text(snapshot.starting or _waiting(snapshot), style="dim"))
         return Group(*parts)
     parts += [progress_bar(status), figure_line(status), Text()]
     if status.members:
@@ -144,7 +144,7 @@ def progress_bar(status: AggregatorStatus) -> RenderableType:
 def figure_line(status: AggregatorStatus) -> RenderableType:
     """Return loss, learning rate, metrics and evaluation, side by side."""
     flow = Flow()
-    known = {"loss": status.loss, "lr": status.learning_rate}
+    known = {"loss": status.loss, "lr": status.learning_rate, "gradient norm": status.gradient_norm}
     pairs = {name: number(value) for name, value in known.items() if value is not None}
     pairs |= {"examples": count(status.examples)}
     if status.virtual is not None:
@@ -156,6 +156,8 @@ def figure_line(status: AggregatorStatus) -> RenderableType:
         flow.add(name, said)
     for name, value in sorted(status.evaluation.items()):
         flow.add(name, number(value), "bold green")
+    if status.best is not None:
+        flow.add("best", str(status.best), "bold green")
     return flow
 
 

@@ -1,0 +1,65 @@
+"""Ending by what evaluations say (`training.stopWhen`), and where they lack a metric that is asked for."""
+
+import math
+
+from backupsync.best import Best
+from backupsync.remarks.types import counted
+from backupsync.spec.training import StopSpec
+from backupsync_aggregator.round import evaluating, events
+from backupsync_aggregator.round.ending import end
+from backupsync_aggregator.round.lines import noticed_line
+from backupsync_aggregator.round.state import Plateau, State
+
+
+def evaluated(state: State, event: events.EvaluationDone) -> None:
+    """An answer came: take it, and end the job if it says so."""
+    awaited = state.evaluations.is_from(event.member, event.iteration)
+    evaluating.evaluated(state, event)
+    figures = dict.fromkeys(event.not_finite, math.nan) | event.metrics
+    if not awaited or (event.error is not None and not figures):
+        return
+    _require_metrics(state, figures)
+    rule = state.spec.training.stop_when
+    if rule is None or rule.metric not in figures:
+        return
+    value = figures[rule.metric]
+    why = _reached(rule, value, event.iteration) or _stalled(state, rule, value, event.iteration)
+    if why:
+        end(state, "Succeeded", "StoppedEarly", why)
+
+
+def _reached(rule: StopSpec, value: float, iteration: int) -> str:
+    seen = f"{rule.metric} was {value:.4g} at iteration {iteration}"
+    if rule.below is not None and value < rule.below:
+        return f"{seen}, below {rule.below:g}"
+    if rule.above is not None and value > rule.above:
+        return f"{seen}, above {rule.above:g}"
+    return ""
+
+
+def _stalled(state: State, rule: StopSpec, value: float, iteration: int) -> str:
+    if rule.no_better_for is None or rule.direction is None:
+        return ""
+    now, before = Best(rule.metric, rule.direction, value, iteration), state.plateau
+    better = now.beats(before.best, rule.by or 0.0)
+    state.plateau = Plateau(now) if better else Plateau(before.best, before.evaluations + 1)
+    if state.plateau.evaluations < rule.no_better_for:
+        return ""
+    what = f"without a finite {rule.metric}" if before.best is None else f"no better than {before.best}"
+    return f"{counted(state.plateau.evaluations, 'evaluation')} {what}"
+
+
+def _require_metrics(state: State, figures: dict[str, float]) -> None:
+    """Fail at the first evaluation, not after hours in which a misspelt name has done nothing."""
+    for field, metric in state.spec.watched.items():
+        if metric in figures or metric in state.metrics_seen:
+            state.metrics_seen.add(metric)
+            continue
+        fact = f"spec.{field}.metric = {metric!r}: the program evaluates no such metric"
+        remedy = "give it an `evaluate` that returns this one"
+        if figures:
+            remedy = f"name one of {', '.join(sorted(figures))}"[:2048]
+        if state.verdict is None:
+            end(state, "Failed", "UnknownMetric", f"{fact}; {remedy}")
+            return
+        state.record(noticed_line(state, "UnknownMetric", fact, remedy))

@@ -1,0 +1,60 @@
+"""Progress in a notebook: the terminal's picture as one output that is replaced. It needs no widgets."""
+
+import io
+import sys
+import time
+from typing import Any, Final
+
+from rich.console import Console
+
+from backupsync_client.local.events import Event
+from backupsync_client.local.observer import Observer, Snapshot
+from backupsync_client.local.progress.live import LiveProgress
+from backupsync_client.local.progress.plain import PlainProgress
+from backupsync_client.local.progress.view import render
+
+_EVERY_SECONDS: Final = 0.5
+_WIDTH: Final = 96
+
+
+def progress_here() -> Observer:
+    """Return what shows a run where the caller is: in a notebook, a terminal or a log."""
+    if Console().is_jupyter:
+        return NotebookProgress()
+    return LiveProgress() if sys.stderr.isatty() else PlainProgress()
+
+
+class NotebookProgress:
+    """Draws the job below its cell."""
+
+    def __init__(self) -> None:
+        display: Any = sys.modules["IPython.display"].display
+        self._output = display({"text/plain": "starting …"}, raw=True, display_id=True)
+        self._warnings = PlainProgress()
+        self._newest: Snapshot | None = None
+        self._drawn_at = 0.0
+
+    def show(self, snapshot: Snapshot) -> None:
+        """Draw the newest state, twice a second at most."""
+        self._newest = snapshot
+        if time.monotonic() - self._drawn_at >= _EVERY_SECONDS:
+            self._draw(snapshot)
+
+    def tell(self, event: Event) -> None:
+        """Print a warning."""
+        if event.kind == "Warning":
+            self._warnings.tell(event)
+
+    def close(self) -> None:
+        """Leave the last state standing."""
+        if self._newest is not None:
+            self._draw(self._newest)
+
+    def _draw(self, snapshot: Snapshot) -> None:
+        console = Console(
+            file=io.StringIO(), record=True, width=_WIDTH, force_jupyter=False, color_system="truecolor"
+        )
+        console.print(render(snapshot, 16, _WIDTH))
+        html = console.export_html(inline_styles=True, code_format="<pre>{code}</pre>", clear=False)
+        self._output.update({"text/html": html, "text/plain": console.export_text()}, raw=True)
+        self._drawn_at = time.monotonic()

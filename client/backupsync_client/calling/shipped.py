@@ -1,0 +1,38 @@
+"""A program's class for the workers, as a module: one that was defined in a notebook has no file."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+import cloudpickle
+
+from backupsync.errors import ProgramError
+
+_MODULE: Final = "backupsync_called"
+
+
+def entrypoint_of(program: type) -> str:
+    """Return by what workers find the class. Raises ProgramError for what is none."""
+    if not isinstance(program, type):
+        raise ProgramError(
+            f"program = {program!r}: pass the class itself, and its arguments as "
+            'settings={"program.args": {…}}: each worker makes its own'
+        )
+    return f"{_MODULE}:{re.sub(r'[^A-Za-z0-9_]', '_', program.__name__)}"
+
+
+def write(program: type, folder: Path) -> None:
+    """Write the class, with all that it refers to, into `folder`. Raises ProgramError."""
+    try:
+        (folder / _MODULE).with_suffix(".pickle").write_bytes(cloudpickle.dumps(program))
+    except Exception as error:
+        raise ProgramError(
+            f"program = {program.__name__}: cannot be sent to the workers: {error}; open files and "
+            "connections within its methods, not in variables that it refers to"
+        ) from error
+    name = entrypoint_of(program).partition(":")[2]
+    source = (
+        f"import pathlib, pickle\n{name} = "
+        f"pickle.loads(pathlib.Path(__file__).with_suffix('.pickle').read_bytes())\n"
+    )
+    (folder / _MODULE).with_suffix(".py").write_text(source, encoding="utf-8")

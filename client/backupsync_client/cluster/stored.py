@@ -1,0 +1,42 @@
+"""Models and traces that this machine can read by itself: in an object store, or in a directory."""
+
+import shutil
+import tempfile
+from pathlib import Path
+
+from backupsync.checkpoint_names import AVERAGED, BEST, MODEL, PARTS, whole_among
+from backupsync.errors import CheckpointError
+from backupsync.stores import ObjectStore
+from backupsync_client.cluster.model_transfer import NO_BEST, models_of
+
+
+def fetch_stored(place: str, out: Path, kind: str, averaged: bool) -> list[Path]:
+    """Put the `finished` model, the `newest` or the `best` into `out`. Raises CheckpointError."""
+    store = ObjectStore(place)
+    names = store.names()
+    wanted = [f"{key.name}/{part}" for key in whole_among(names)[:1] for part in PARTS]
+    if kind == "best":
+        wanted = [BEST] if BEST in names else []
+    elif kind == "finished" and MODEL in names:
+        wanted = [MODEL, AVERAGED] if averaged and AVERAGED in names else [MODEL]
+    if not wanted:
+        raise CheckpointError(f"{place}: {NO_BEST if kind == 'best' else 'holds no checkpoint yet'}")
+    out.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=out) as folder:
+        for name in wanted:
+            store.download(name, Path(folder, Path(name).name))
+        return models_of(Path(folder), out, averaged)
+
+
+def fetch_stored_traces(address: str, out: Path) -> None:
+    """Write the traces of the aggregators that have ended into the file `out`. Raises CheckpointError."""
+    store = ObjectStore(address)
+    names = [name for name in store.names() if name.startswith("trace-epoch-")]
+    if not names:
+        raise CheckpointError(f"{address}: holds no trace: an aggregator copies its own there when it ends")
+    with out.open("wb") as whole, tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
+        part = Path(folder, "part")
+        for name in names:
+            store.download(name, part)
+            with part.open("rb") as file:
+                shutil.copyfileobj(file, whole)

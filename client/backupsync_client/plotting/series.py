@@ -1,0 +1,40 @@
+"""Every figure of some runs against the iteration, each in a picture of its own."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from matplotlib.axes import Axes
+from matplotlib.ticker import MaxNLocator
+
+from backupsync.report import Report
+from backupsync_client.plotting.panels import DrawnReport
+
+_MARKED: Final = 60
+"""Points of a curve up to which each has a mark."""
+
+
+def names_of(reports: Sequence[Report]) -> list[str]:
+    """Return the series that any of the runs has."""
+    return list(dict.fromkeys(name for report in reports for name in report.series()))
+
+
+def series(axes: Axes, runs: Sequence[DrawnReport], name: str) -> None:
+    """One figure of every run that has it; a star marks the best model."""
+    for run in runs:
+        points, best = run.report.series().get(name, []), run.report.best
+        marker = "o" if len(points) <= _MARKED else ""
+        axes.plot(*zip(*points, strict=True), color=run.colour, linewidth=1.3, marker=marker, markersize=3)
+        if best is not None and name == f"evaluation/{best.metric}":
+            axes.plot(
+                best.iteration,
+                best.value,
+                "*",
+                color=run.colour,
+                markersize=15,
+                markeredgecolor="white",
+                zorder=3,
+            )
+    axes.set_title(name[:60], parse_math=False)
+    axes.set_xlabel("iteration")
+    axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+    axes.set_xlim(left=0)

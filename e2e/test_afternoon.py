@@ -1,0 +1,93 @@
+"""The tutorial *From a run to a result*, command by command; and a job whose checkpoints are in a store."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from support.api import name_of
+from support.commands import Commands
+from support.machine import Machine
+from support.manifest import endless, pod_template
+from support.s3 import S3Server, moto_server
+from support.space import Space
+
+ROOT = Path(__file__).parents[1]
+
+
+@pytest.fixture
+def store(space: Space, machine: Machine) -> Iterator[S3Server]:
+    """An S3 server that pods reach, with its credentials in the Secret `store`."""
+    with moto_server(machine.address) as server:
+        literals = (f"--from-literal={name}={value}" for name, value in server.environment.items())
+        space.api.kubectl("--namespace", space.name, "create", "secret", "generic", "store", *literals)
+        yield server
+
+
+def test_the_tutorial_from_beginning_to_end(space: Space, store: S3Server, tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "examples" / "afternoon", tmp_path, dirs_exist_ok=True)
+    page = (ROOT / "docs" / "tutorial" / "from-a-run-to-a-result.md").read_text().replace("\\\n", "")
+    config = tmp_path / "kubeconfig"
+    config.write_text(space.api.kubectl("config", "view", "--flatten", "--minify"))
+    space.api.kubectl(
+        "config", "set-context", "--current", f"--namespace={space.name}", f"--kubeconfig={config}"
+    )
+    own = {
+        "KUBECONFIG": str(config),
+        "BACKUPSYNC_HOME": str(tmp_path),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    job, printed = space.job("finer"), ""
+
+    for command in re.findall(r"^\$ (.*)", page, re.MULTILINE):
+        done = subprocess.run(
+            ["sh", "-ec", command],
+            cwd=tmp_path,
+            env=os.environ | store.environment | own,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, f"{command}\n{done.stderr}"
+        printed += done.stdout + done.stderr
+
+    assert printed.count("\nStoppedEarly: 5 evaluations no better than test_loss") == 3
+    assert job.condition("Succeeded")["reason"] == "StoppedEarly"
+    before, after = (EventAccumulator(str(tmp_path / "runs" / name)).Reload() for name in ("middle", "finer"))
+    assert after.Scalars("train/loss")[0].value < before.Scalars("train/loss")[0].value / 5
+    best = min(point.value for point in after.Scalars("evaluation/test_loss"))
+    assert job.status["progress"]["best"]["value"] == pytest.approx(best)
+    assert "0.weight" in load_file(tmp_path / "finer" / "model-best.safetensors")
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("store")
+def test_a_job_without_a_volume_outlasts_its_aggregators_pod(space: Space) -> None:
+    template = pod_template("aggregator", container={"envFrom": [{"secretRef": {"name": "store"}}]})
+    checkpoint = {"path": "s3://models/moved", "everyIterations": 5}
+    job = space.start("moved", checkpoint=checkpoint, aggregator={"template": template}, **endless())
+    job.wait(lambda: job.status.get("progress", {}).get("checkpointIteration"))
+    first = name_of(job.wait(job.aggregator))
+
+    space.api.kubectl("--namespace", space.name, "delete", "pod", first)
+
+    job.wait(lambda: job.status["aggregator"]["epoch"] == 2 and job.status["aggregator"].get("ready"))
+    log = space.api.kubectl("--namespace", space.name, "logs", name_of(job.wait(job.aggregator)))
+    assert re.search("epoch 2 goes on from iteration [1-9]", log)
+
+
+@pytest.mark.full
+def test_the_best_model_is_fetched_from_a_claim(space: Space, tmp_path: Path) -> None:
+    best = {"best": {"metric": "mse", "direction": "Maximize"}}
+    job = space.start_durable("best", checkpoint=best, training={"evaluation": {"everyIterations": 5}})
+    job.wait_until_succeeded()
+    assert job.status["progress"]["best"]["iteration"] < 20
+    assert Commands(space, tmp_path)("get-model", "best", "--best").code == 0
+    assert load_file(tmp_path / "model-best.safetensors").keys() == {"weight", "bias"}

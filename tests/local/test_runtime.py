@@ -1,0 +1,28 @@
+"""What a run holds on this machine, and what it shows before its first iteration."""
+
+import socket
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from backupsync_client.local.runtime import reserved_port
+
+
+def test_a_slow_start_is_explained_and_a_killed_command_leaves_no_directory(job):
+    (job.directory / "large.py").write_text("import time\nprint('shard 1 of 9', flush=True)\ntime.sleep(600)")
+    with tempfile.TemporaryDirectory() as short:
+        job.write(program={"entrypoint": "large:Large"}).start(TMPDIR=short)
+        job.wait(lambda: "load the program, its model and its data; worker 0: shard 1 of 9" in job.output)
+        assert any(Path(short).iterdir())
+        job.kill(job.engine.pid)
+        job.wait(lambda: not any(Path(short).iterdir()), ended_is_failure=False)
+
+
+def test_a_port_that_was_taken_gives_way_to_one_that_is_kept_for_the_aggregator(free_port):
+    taken, hold = free_port
+    with hold(), reserved_port(taken, any_other=True) as port, socket.socket() as other:
+        assert port != taken
+        with pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()

@@ -1,0 +1,88 @@
+"""Evaluations end a job, and come with its epochs."""
+
+import math
+
+import pytest
+from round_dsl import Job, member
+
+from backupsync.trace import Evaluation, Noticed
+from backupsync_aggregator.round import Origin, events
+
+PATIENT = {"noBetterFor": 2, "direction": "Minimize"}
+
+
+def watching(rule, origin=None, **training):
+    training |= {"evaluation": {"everyIterations": 1}, "stopWhen": {"metric": "m", **rule}}
+    return Job(1, training=training, origin=origin).start()
+
+
+def scores(job, *values):
+    for value in values:
+        assert job.round.phase == "Training"
+        job.push(0)
+        if math.isnan(value):
+            job.on(events.EvaluationDone(member(0), job.round.iteration, {}, 0, "not finite: m", ("m",)))
+        else:
+            job.evaluated(0, m=value)
+        job.ready(0)
+
+
+@pytest.mark.parametrize(
+    ("rule", "values", "said"),
+    [
+        ({"below": 0.0}, [1, 0, -1], "m was -1 at iteration 3, below 0"),
+        ({"above": 2.0}, [math.nan, 3], "m was 3 at iteration 2, above 2"),
+        (PATIENT, [3, 4, 2, 2, 5], "2 evaluations no better than m 2 at iteration 3"),
+        (
+            PATIENT | {"direction": "Maximize"},
+            [3, 4, 2, 2],
+            "2 evaluations no better than m 4 at iteration 2",
+        ),
+        (PATIENT | {"by": 0.5}, [3, 2.8, 2.6], "2 evaluations no better than m 3 at iteration 1"),
+        (PATIENT, [math.nan, math.nan], "2 evaluations without a finite m"),
+    ],
+)
+def test_it_ends_with_the_last_of_these_values(rule, values, said):
+    job = watching(rule)
+    scores(job, *values)
+    assert (job.round.reason, job.round.message) == ("StoppedEarly", said)
+
+
+def test_a_successor_counts_on():
+    first = watching(PATIENT)
+    scores(first, 1, 2)
+    second = watching(PATIENT, Origin(plateau=first.round.plateau))
+    scores(second, 2)
+    assert second.heard.finish == ("Succeeded", "StoppedEarly")
+
+
+@pytest.mark.parametrize(("figures", "remedy"), [({"b": 1, "a": 2}, "name one of a, b"), ({}, "`evaluate`")])
+def test_an_unknown_metric_fails_at_the_first_evaluation(figures, remedy):
+    job = watching(PATIENT)
+    job.push(0)
+    assert job.evaluated(0, **figures).finish == ("Failed", "UnknownMetric")
+    assert "spec.training.stopWhen.metric = 'm'" in job.round.message
+    assert remedy in job.round.message
+
+
+def test_an_unknown_metric_costs_no_finished_model():
+    job = watching(PATIENT, iterations=1)
+    job.push(0)
+    heard = job.evaluated(0, other=1)
+    assert (heard.finish, heard.lines(Noticed)[0].reason) == (("Succeeded", "Completed"), "UnknownMetric")
+
+
+def test_it_evaluates_after_the_update_that_completes_each_epoch():
+    job = Job(2, training={"evaluation": {"everyEpochs": 1}})
+    job.on(events.DataLength(5))
+    job.start()
+    for _ in range(10):
+        if job.push(0, 1).evaluating:
+            job.evaluated(0, m=1)
+            job.ready(0)
+    assert [line.iteration for line in job.heard.lines(Evaluation)] == [3, 5, 8, 10]
+
+
+def test_a_stream_has_no_epochs_to_evaluate_by():
+    job = Job(2, training={"evaluation": {"everyEpochs": 1}})
+    assert job.on(events.DataLength(None)).finish == ("Failed", "EpochsUnknown")

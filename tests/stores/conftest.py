@@ -1,0 +1,35 @@
+"""An S3 server, with its credentials in the environment."""
+
+import shutil
+import uuid
+
+import pytest
+
+from support.s3 import BUCKET, moto_server, seaweed_server
+
+
+@pytest.fixture(scope="session")
+def moto():
+    with moto_server() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def seaweed(tmp_path_factory):
+    program = shutil.which("weed") or pytest.skip("no SeaweedFS: put `weed` on the PATH")
+    with seaweed_server(program, tmp_path_factory.mktemp("seaweed")) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(request, monkeypatch):
+    server = request.getfixturevalue(getattr(request, "param", "moto"))
+    for name, value in server.environment.items():
+        monkeypatch.setenv(name, value)
+    server.before = lambda _: None
+    return server
+
+
+@pytest.fixture
+def address(s3):
+    return f"s3://{BUCKET}/{uuid.uuid4().hex}/run [1]"

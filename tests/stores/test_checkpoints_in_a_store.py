@@ -1,0 +1,208 @@
+"""A store keeps what a directory promises: whole checkpoints, and one writer."""
+
+import itertools
+import os
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from local_job import LocalJob
+from safetensors.torch import load_file
+
+from backupsync.errors import CheckpointError, Fenced
+from backupsync.spec import JobSpec
+from backupsync.spec.job import BestSpec
+from backupsync.stores import ObjectStore, StoreError, address_problem
+from backupsync.trace import Evaluation, Iteration
+from backupsync.wire.messages import TensorEntry
+from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints import saver as saving
+from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
+from backupsync_aggregator.checkpoints.earlier import read_beginning
+from backupsync_aggregator.checkpoints.model_files import write_models
+from backupsync_aggregator.checkpoints.stored import CheckpointStore
+from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
+from backupsync_aggregator.tensors.model_state import ModelState
+
+each_server = pytest.mark.parametrize("s3", ["moto", "seaweed"], indirect=True)
+
+
+def spec(**training):
+    training |= {"iterations": 1, "batchSize": 1, "optimizer": {"lr": 1}}
+    return JobSpec(program={"entrypoint": "a:B"}, aggregation={"workers": 1}, training=training)
+
+
+def model(value):
+    schema = Schema((TensorEntry("w", "float32", (16,), "trainable"),))
+    return ModelState.initial(schema, spec(), torch.full([16], float(value)).numpy().tobytes(), b"")
+
+
+def claimed(address, epoch=1):
+    store = CheckpointStore(address, 2)
+    store.claim(epoch, f"uid on {epoch}")
+    return store
+
+
+def weight_at(place):
+    return read_beginning(spec(initFrom=str(place)), None).tensors["w"][0]
+
+
+@each_server
+def test_a_successor_goes_on_from_the_newest_whole_one_and_fences_its_predecessor(address):
+    first = claimed(address)
+    for iteration in (1, 2, 3):
+        first.save(iteration, model(iteration), {})
+    assert sum(name.startswith("checkpoint-") for name in first.store.names()) == 2 * 3
+    assert weight_at(address) == 3
+    first.store.write("checkpoint-00000003-epoch-00000001/state.safetensors", b"rot")
+
+    loaded = claimed(address, 2).load_newest(spec())
+
+    assert (loaded.model_state.digest(), len(loaded.skipped)) == (model(2).digest(), 1)
+    before = first.store.names()
+    with pytest.raises(Fenced):
+        first.save(4, model(4), {})
+    with pytest.raises(Fenced):
+        first.save_files(partial(write_models, model(4)))
+    assert first.store.names() == before
+
+
+@pytest.mark.parametrize("s3", ["seaweed"], indirect=True)
+def test_of_many_who_claim_at_once_one_wins(address):
+    with ThreadPoolExecutor(6) as pool:
+        errors = [attempt.exception() for attempt in [pool.submit(claimed, address) for _ in range(6)]]
+    assert sorted(type(error).__name__ for error in errors) == ["Fenced"] * 5 + ["NoneType"]
+
+
+def test_a_takeover_at_the_last_moment_keeps_a_model_from_its_place(s3, address):
+    first = claimed(address)
+
+    def take_over(request):
+        if "x-amz-copy-source" in request.headers:
+            claimed(address, 2)
+
+    s3.before = take_over
+    with pytest.raises(CheckpointError):
+        first.save_files(partial(write_models, model(1)))
+    assert "model.safetensors" not in first.store.names()
+
+
+@pytest.mark.parametrize("part", ["state.safetensors", "checkpoint.json", "SHA256SUMS"])
+def test_a_store_that_fills_up_keeps_what_it_had(s3, address, part):
+    store = claimed(address)
+    store.save(1, model(1), {})
+    before = store.store.names()
+    s3.before = lambda request: "QuotaExceeded" if request.method == "PUT" and part in request.path else None
+    with pytest.raises(StoreError, match=r"spec.checkpoint.path s3://.*QuotaExceeded.*has room"):
+        store.save(2, model(2), {})
+    assert store.store.names() == before
+
+
+def test_a_store_that_refuses_is_taken_neither_for_empty_nor_for_damaged(s3, address):
+    store = claimed(address)
+    store.save(1, model(1), {})
+    for refused in ("", "state.safetensors"):
+        s3.before = lambda request, refused=refused: "AccessDenied" if refused in request.path else None
+        with pytest.raises(StoreError, match="credentials"):
+            store.load_newest(spec())
+
+
+def test_a_store_without_conditional_writes_is_refused(s3, address):
+    s3.before = lambda request: request.environ.pop("HTTP_IF_NONE_MATCH", None) and None
+    with pytest.raises(CheckpointError, match="conditional writes"):
+        claimed(address)
+
+
+def test_no_bucket_is_made_of_a_slip(s3):
+    with pytest.raises(StoreError, match="bucket has to exist"):
+        claimed("s3://modles/run")
+
+
+@pytest.mark.parametrize("said", ["s3://key:hunter2@bucket/a", "az://a/b?sig=hunter2", "s3://", "memory://a"])
+def test_an_address_is_refused_without_its_password(said):
+    assert address_problem(said)
+    assert "hunter2" not in address_problem(said)
+
+
+def saver_of(place):
+    return saving.Saver(place, 1, AggregatorMetrics(), best=BestSpec(metric="wer", direction="Minimize"))
+
+
+def evaluate(saver, value):
+    state = model(value)
+    saver.best.hold(state, state.published())
+    saver.best.judge(Evaluation(at=0, iteration=1, rank=0, metrics={"wer": float(value)}))
+    return saver.save_best()
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_a_successor_never_replaces_the_best_model_with_a_worse_one(address, tmp_path, stored):
+    for epoch, values in enumerate(([5, 3, 4], [4]), 1):
+        place = CheckpointStore(address, 2) if stored else CheckpointDirectory(tmp_path, 2)
+        place.claim(epoch, "uid")
+        saver = saver_of(place)
+        for value in values:
+            evaluate(saver, value)
+        assert saver.best.written.value == weight_at(f"{place.path}/model-best.safetensors") == 3
+
+
+def test_a_best_model_that_was_refused_is_written_with_the_next_checkpoint(s3, address):
+    saver = saver_of(claimed(address))
+    s3.before = lambda _: "AccessDenied"
+    assert not evaluate(saver, 1)
+    assert not evaluate(saver, 2)
+    s3.before = lambda _: None
+    saver.save_when_due(1, model(9))
+    assert weight_at(f"{address}/model-best.safetensors") == 1
+
+
+def test_a_slow_store_is_named(address, monkeypatch):
+    saver = saver_of(claimed(address))
+    monkeypatch.setattr(saving, "time", SimpleNamespace(perf_counter=itertools.count(0, 4).__next__))
+    saver.save_when_due(1, model(1))
+    assert not saver.slow
+    saver.save_when_due(2, model(2))
+    assert saver.slow.endswith(
+        f"{address}: a checkpoint takes 12 s, and training waits for them 75% of the time"
+    )
+
+
+def test_weights_saved_by_torch_are_read_and_code_is_not_run(tmp_path):
+    class Harmful:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "ran"),)
+
+    torch.save({"epoch": 3, "model_state_dict": {"w": torch.full([16], 7.0)}}, tmp_path / "good.pt")
+    torch.save(Harmful(), tmp_path / "bad.pt")
+    assert weight_at(tmp_path / "good.pt") == 7
+    with pytest.raises(CheckpointError, match=r"spec.training.initFrom: .*bad.pt is no safetensors"):
+        weight_at(tmp_path / "bad.pt")
+    assert not (tmp_path / "ran").exists()
+
+
+@each_server
+def test_a_job_outlasts_its_aggregator_and_another_begins_with_its_best(address, tmp_path, request):
+    job, best = LocalJob(tmp_path, "tiny"), {"metric": "mse", "direction": "Minimize"}
+    request.addfinalizer(job.clean)
+    training = {"iterations": 10**6, "evaluation": {"everyIterations": 20}}
+    job.write(checkpoint={"path": address, "best": best, "everyIterations": 50}, training=training).start()
+    job.wait_for_iteration(101)
+    job.kill(job.aggregator_pid())
+    job.wait(lambda: job.status.progress.epoch == 2 and job.status.progress.phase == "Training")
+    job.interrupt()
+    assert job.finish() == 130, job.explain()
+    assert job.report["iterations"] >= 100
+
+    assert job.call("get-model", "tiny", "--best").returncode == 0
+    assert load_file(tmp_path / "model-best.safetensors")["weight"][0, 2] == pytest.approx(3, abs=0.01)
+    other = LocalJob(tmp_path, "other").write(checkpoint={"path": address})
+    assert other.run("--replace") == 2
+    assert "holds the checkpoints of job tiny" in other.output
+    assert other.write(training={"initFrom": f"{address}/model-best.safetensors"}).run() == 0, other.explain()
+    assert next(line.loss for line in other.trace if isinstance(line, Iteration)) < 1e-3
+
+    ObjectStore(address).write("notes.txt", b"mine")
+    assert job.call("delete", "tiny", "--local", "--checkpoints").returncode == 0
+    assert ObjectStore(address).names() == ["notes.txt"]
