@@ -1,4 +1,4 @@
-"""Nodes that crash or are cut off, with workers or with the aggregator on them."""
+"""Nodes that crash, are cut off or give notice, with workers or with the aggregator on them."""
 
 from pathlib import Path
 
@@ -149,6 +149,24 @@ def test_a_job_deleted_while_its_node_is_lost_leaves_nothing(space: Space, machi
     assert left == []
     claims = [name_of(c) for c in space.api.list("claim", space.name)]
     assert claims == ["lost-and-deleted-checkpoint"], "the model is retained"
+
+
+@pytest.mark.full
+def test_workers_leave_a_node_that_gives_notice_before_it_goes(space: Space, machine: Machine) -> None:
+    job, victim = spread_job(space, machine, "notice"), machine.victim
+    leaving, taint = on(job, victim), "aws-node-termination-handler/spot-itn"
+
+    with machine.tainted(victim, taint):
+        for pod in leaving:
+            assert job.wait_until_replaced(pod)["spec"]["nodeName"] != victim
+        job.wait(lambda: all(pod["spec"].get("nodeName") != victim for pod in job.pods("worker")))
+
+    job.wait(lambda: any(e.reason == "NodeLeaving" and taint in e.message for e in job.events()))
+    job.wait(lambda: job.told("CandidatePromoted"))
+    job.wait_for_more(5)
+    assert not job.told("WorkerReplaced"), "nobody ended before its successor worked"
+    assert all(rank["crashes"] == 0 for rank in job.status["ranks"])
+    assert check_rounds(read_traces(job)[1]) > 0
 
 
 def checkpoints(folder: Path, epoch: int) -> set[str]:

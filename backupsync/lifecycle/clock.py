@@ -28,6 +28,7 @@ def not_ahead(status: JobStatus, now: float) -> JobStatus:
             structs.replace(member, running_since=_moved(member.running_since, by))
             for member in status.members
         ),
+        moves=tuple(structs.replace(move, at=move.at - by) for move in status.moves),
         stragglers=set_back(status.stragglers, by),
     )
 

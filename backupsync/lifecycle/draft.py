@@ -232,7 +232,7 @@ class Draft:
     def dissolve(self) -> None:
         """Intend no member any more, and no step against any of them."""
         history = structs.replace(self.status.stragglers, under_way=None)
-        self.update(members=(), restarts=(), stragglers=history)
+        self.update(members=(), restarts=(), moves=(), stragglers=history)
 
     def plan(self) -> Plan:
         """The finished plan, its actions in the order they must be carried out."""

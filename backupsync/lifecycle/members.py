@@ -70,7 +70,7 @@ def succeed(draft: Draft, member: MemberIntent) -> MemberIntent:
     """Put a successor in the place of `member`: its candidate where there is one, else the next attempt."""
     candidate = next((m for m in draft.status.members if m.rank == member.rank and m.candidate), None)
     if candidate is None:
-        successor = structs.replace(mint(draft, member.rank), avoid=_keeps_off(draft, member))
+        successor = structs.replace(mint(draft, member.rank), avoid=keeps_off(draft, member))
     else:
         draft.replace_member(candidate)
         successor = structs.replace(candidate, candidate=False)
@@ -79,7 +79,7 @@ def succeed(draft: Draft, member: MemberIntent) -> MemberIntent:
     return successor
 
 
-def _keeps_off(draft: Draft, member: MemberIntent) -> tuple[str, ...]:
+def keeps_off(draft: Draft, member: MemberIntent) -> tuple[str, ...]:
     """Nodes that the successor of `member` had better not stand on, whatever that one ended of."""
     if not draft.observed.pods:
         return ()

@@ -29,6 +29,7 @@ from backupsync.lifecycle.members import (
     stop_unwanted,
     tidy,
 )
+from backupsync.lifecycle.moving import heed_notices
 from backupsync.lifecycle.pending import watch_pending
 from backupsync.lifecycle.remarks import pass_on
 from backupsync.lifecycle.restarts import judge_workers
@@ -209,7 +210,9 @@ _STEPS: Final[tuple[Callable[[Draft], None], ...]] = (
     # Who is missing, slow or stuck.
     settle_restarts,
     fill_ranks,
+    heed_notices,  # first: who has to go anyway costs the stragglers' budget nothing
     mind_stragglers,
+    heed_notices,  # again: for a straggler whose successor has just been withdrawn
     watch_pending,  # before what is desired, which says whether pods are waited for
     # What follows from it, for the aggregator first: it turns away whom it does not know.
     _scaled,

@@ -50,6 +50,8 @@ class Replica(Struct, frozen=True, kw_only=True):
     """Its node answers, as far as anybody can say."""
     node_lost: bool = False
     """Its node has been out of reach for longer than nodeLostGraceSeconds: nobody can say whether it runs."""
+    notice: str = ""
+    """Key of the taint by which its node has announced its end; empty where it has not."""
     final: AggregatorStatus | None = None
     """Last answer of an aggregator that exited, as it left it behind."""
 
@@ -81,6 +83,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Why a queue keeps the job from running, in its words; empty where it may run."""
     evicted: bool = False
     """The queue has taken the job's room back: it goes, even where nothing of its training is kept."""
+    quota: bool = False
+    """A queue has reserved room for the job's workers, and for no more."""
     term: int = 0
     """Term of the engine's lease; always 0 for the local engine."""
     pods: bool = False
@@ -121,7 +125,7 @@ class MemberIntent(Struct, frozen=True, kw_only=True):
     dismissed: bool = False
     """An aggregator that was ended from outside has sent it home: that it leaves is not its fault."""
     avoid: tuple[str, ...] = ()
-    """Nodes its pod is kept off if possible; of a candidate the first one, its predecessor's, by force."""
+    """Nodes its pod is kept off if possible; of a straggler's candidate the first one by force."""
 
 
 class RestartIntent(Struct, frozen=True, kw_only=True):
@@ -130,6 +134,19 @@ class RestartIntent(Struct, frozen=True, kw_only=True):
     rank: int
     attempt: int
     start: int
+
+
+class Move(Struct, frozen=True, kw_only=True):
+    """A member that is to leave a node which has announced its end."""
+
+    rank: int
+    attempt: int
+    successor: int
+    """Attempt of its candidate; 0 in the pause after one that came to nothing."""
+    at: float
+    """Unix time at which the candidate was minted, or the pause began."""
+    tries: int = 1
+    """Candidates it has had."""
 
 
 class RankHistory(Struct, frozen=True, kw_only=True):
@@ -220,6 +237,10 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """Unix time since which the running aggregator, having answered before, answers no more."""
     restarts: tuple[RestartIntent, ...] = ()
     """Members asked to restart in place."""
+    moves: tuple[Move, ...] = ()
+    """Members that are to leave their nodes."""
+    noticed_epoch: int = 0
+    """The aggregator whose node's notice was announced; 0 while there is none."""
     stragglers: StragglerHistory = StragglerHistory()
     """What is remembered of slow workers, and the step against one that is under way."""
     halt: Literal["", "Suspended", "Stopped"] = ""

@@ -249,6 +249,16 @@ stragglers:
   # (spec.stragglers.annotateNodes): the right to patch nodes. Without effect where watch.namespaces is set.
   annotateNodes: false
 
+notices:
+  # -- Start successors of workers whose node announces its end by a taint, while they still work. Without effect where
+  # watch.namespaces is set.
+  enabled: true
+  # -- Take a cordon for such a notice: every drain begins with one.
+  cordon: true
+  # -- Keys of further taints that are a notice, beside those of Kubernetes, Cluster Autoscaler, Karpenter, GKE and AWS
+  # Node Termination Handler.
+  extraTaints: []
+
 kueue:
   # -- Have Kueue admit jobs that are labelled with a queue, each as a whole: the right to write Workloads, and to read
   # flavors and priority classes. Without it the label does nothing.

@@ -1,5 +1,7 @@
 """Breaking the project's own cluster: nodes, cables, processes. A foreign cluster has no such thing."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from cluster import Cluster
@@ -62,6 +64,15 @@ class Machine:
     def start_kubelet(self, node: str) -> None:
         """Start it again."""
         self._cluster.node(node).join()
+
+    @contextmanager
+    def tainted(self, node: str, key: str) -> Iterator[None]:
+        """Have a sound node bear a taint for a while: no pod comes to it, and none is evicted."""
+        self._api.patch("node", None, node, {"spec": {"taints": [{"key": key, "effect": "NoSchedule"}]}})
+        try:
+            yield
+        finally:
+            self._api.patch("node", None, node, {"spec": {"taints": None}})
 
     def is_ready(self, node: str) -> bool:
         """Whether the API server takes a node for ready."""

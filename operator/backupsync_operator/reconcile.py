@@ -20,10 +20,10 @@ from backupsync.kube.checkpoints import CheckpointPlace
 from backupsync.launch import control_token
 from backupsync.lifecycle import at_rest, plan
 from backupsync.lifecycle.plan import OURS
-from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId
+from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples
-from backupsync_operator import node_notes, observe, refusals
+from backupsync_operator import node_notes, notices, observe, refusals
 from backupsync_operator.api import Api, NoSuchObject
 from backupsync_operator.children import Children
 from backupsync_operator.claims import ending
@@ -124,6 +124,8 @@ class Reconciler:
         before = record.memory.phase
         made = plan(job, observed, record.memory, self._clock())
         context = replace(self._context(record, job, made.status), placements=granted.placements)
+        if any(isinstance(action, Start) for action in made.actions):  # else not worth a look at every node
+            context = replace(context, leaving=notices.leaving(self._store.nodes, self._settings.notice_keys))
         await self._write_down(record, made, self._view(record, context, observed, made), observed)
         self._follow(record, made.status, observed)
         self._metrics.each_job.planned(record.key, record.uid, job, made, self._clock(), observed)
@@ -145,13 +147,15 @@ class Reconciler:
         nodes = self._store.nodes if self._settings.cluster_wide else None
         grace = job.spec.run_policy.node_lost_grace_seconds
         place = self._context(record, job, record.memory).place
+        replicas = observe.replicas(pods.values(), answer, nodes, self._clock(), grace)
         return Observed(
-            replicas=observe.replicas(pods.values(), answer, nodes, self._clock(), grace),
+            replicas=notices.with_notices(replicas, nodes or {}, self._settings.notice_keys),
             aggregator=answer,
             samples=self._samples(record, job),
             suspect_nodes=self._suspects(record.key),
             held=granted.turn.held,
             evicted=granted.turn.evicted,
+            quota=granted.turn.room is not None,
             term=self._term,
             pods=True,
             durable=place.durable,

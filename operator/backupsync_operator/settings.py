@@ -10,6 +10,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from backupsync.errors import BackupSyncError
 from backupsync_operator.defaults import PodDefaults
+from backupsync_operator.notices import CORDON, WELL_KNOWN
 
 PREFIX = "BACKUPSYNC_"
 OURS: Final = frozenset({"query", "time", "timeout", "authorization"})
@@ -55,6 +56,12 @@ class Settings(BaseModel):
     """The same for aggregators."""
     annotate_nodes: bool = False
     """Annotate suspected nodes for jobs that ask for it; only where the whole cluster is watched."""
+    notices: bool = True
+    """Start successors of workers whose node announces its end; only where the whole cluster is watched."""
+    notice_cordon: bool = True
+    """Take a cordon for such a notice."""
+    notice_taints: Annotated[tuple[str, ...], BeforeValidator(_comma_list)] = ()
+    """Keys of taints that are one, beside the well-known."""
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = "IfNotPresent"
     """Pull policy of those two images."""
     lease_name: str = "backupsync-operator"
@@ -116,6 +123,12 @@ class Settings(BaseModel):
     def notes_nodes(self) -> bool:
         """Whether suspected nodes are annotated for jobs that ask for it."""
         return self.annotate_nodes and self.cluster_wide
+
+    @property
+    def notice_keys(self) -> tuple[str, ...]:
+        """Keys of the taints by which a node announces its end; the cordon, which says least, is the last."""
+        cordon = (CORDON,) if self.notice_cordon else ()
+        return (*WELL_KNOWN, *self.notice_taints, *cordon) if self.notices else ()
 
 
 def _place(location: tuple[int | str, ...]) -> str:

@@ -366,6 +366,12 @@ spec:
           value: ''
         - name: BACKUPSYNC_ANNOTATE_NODES
           value: 'false'
+        - name: BACKUPSYNC_NOTICES
+          value: 'true'
+        - name: BACKUPSYNC_NOTICE_CORDON
+          value: 'true'
+        - name: BACKUPSYNC_NOTICE_TAINTS
+          value: ''
         - name: BACKUPSYNC_KUEUE
           value: 'false'
         - name: BACKUPSYNC_WORKER_IMAGE

@@ -76,6 +76,7 @@ prometheus:
   extraParams: {dedup: "true"}
   headers: {X-Scope-OrgID: team}
 stragglers: {annotateNodes: true}
+notices: {enabled: false, cordon: false, extraTaints: [example.com/retiring]}
 kueue: {enabled: true}
 dashboards: {enabled: true, namespace: team-b, labels: {dashboards: grafana}, annotations: {folder: Training}}
 alerts:

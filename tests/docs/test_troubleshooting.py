@@ -34,6 +34,8 @@ SHARED = (
 )
 CAMEL = re.compile(r"(?:CPU)?[A-Z][a-z0-9]+(?:[A-Z][A-Za-z0-9]*)*")
 NO_REASONS = {
+    # Taints and tolerations.
+    *("ToBeDeletedByClusterAutoscaler", "PreferNoSchedule", "Exists"),
     # Kinds, statuses and severities.
     *(
         "Batches",

@@ -67,6 +67,7 @@ class Life(RuleBasedStateMachine):
             assert made.status.desired.order > (before.desired.order if before.desired else (0, 0))
         assert made.explanation, "every plan says why"
         self.check_step(made.status)
+        self.check_moves(before, made.status)
         self.check_crashes(before, made.status)
         if worth_writing(self.written, made.status):
             self.written = made.status
@@ -91,6 +92,28 @@ class Life(RuleBasedStateMachine):
             sum(s.rank == one.rank for s in status.stragglers.steps) <= limit.per_rank
             for one in status.stragglers.steps
         )
+
+    def check_moves(self, before, status):
+        """A move is of a member, its successor is that one's candidate, and a quota is exceeded by one."""
+        members = {(m.rank, m.attempt): m.candidate for m in status.members}
+        for move in status.moves:
+            assert members[move.rank, move.attempt] is False
+            assert not move.successor or members[move.rank, move.successor]
+            if self.world.quota and move.successor and move not in before.moves:
+                assert len(members) <= self.world.job.spec.aggregation.total + 1
+
+    @precondition(lambda self: self.pods and self.world.alive())
+    @rule(picks=st.sets(PICK, min_size=1, max_size=3), quota=st.booleans())
+    def a_node_gives_notice(self, picks, quota):
+        alive = self.world.alive()
+        self.world.quota = quota
+        self.world.give_notice(*(alive[pick % len(alive)] for pick in picks))
+        self.look(set(), 0.0)
+
+    @precondition(lambda self: self.world.status.moves)
+    @rule()
+    def notices_are_taken_back(self):
+        self.world.give_notice(*self.world.alive(), notice="")
 
     def check_crashes(self, before, status):
         """Crashes are cleared by ten minutes without another, a broken mini-batch or a suspension alone."""
@@ -283,6 +306,8 @@ class Life(RuleBasedStateMachine):
         assert [id_.rank for id_ in world.alive() if id_.role == "worker"] == list(range(total))
         assert [id_ for id_ in world.alive() if id_.role == "aggregator"] == [world.epoch]
         assert world.condition("Ready").status == "True"
+        assert not any(replica.notice for _, replica in world.running("worker")), "all have moved"
+        assert world.status.moves == ()
 
 
 @pytest.mark.hypothesis

@@ -48,6 +48,7 @@ class World:
         self.stop_requested = False
         self.held = ""
         self.evicted = False
+        self.quota = False
         self.pods = False
         self.durable: bool | None = None
         self.rejections: tuple[Rejection, ...] = ()
@@ -85,6 +86,7 @@ class World:
             stop_requested=self.stop_requested,
             held=self.held,
             evicted=self.evicted,
+            quota=self.quota,
             pods=self.pods,
             durable=self.durable,
             rejections=self.rejections,
@@ -230,6 +232,11 @@ class World:
 
     def evict(self, id_: ReplicaId) -> None:
         self.delete(id_, "EvictionByEvictionAPI")
+
+    def give_notice(self, *ids: ReplicaId, notice: str = "spot") -> None:
+        """The node of some pods announces its end; without a `notice` it takes that back."""
+        for id_ in ids:
+            self.replicas[id_] = structs.replace(self.replicas[id_], node="n2", notice=notice)
 
     def silence_node(self, id_: ReplicaId, *, lost: bool = False) -> None:
         """The node of a pod is heard of no more; `lost`: for longer than the grace period."""

@@ -44,6 +44,14 @@ spec:
               value: {{ join "," (.Values.watch.namespaces | uniq) | quote }}
             - name: BACKUPSYNC_ANNOTATE_NODES
               value: {{ .Values.stragglers.annotateNodes | quote }}
+            {{- with .Values.notices }}
+            - name: BACKUPSYNC_NOTICES
+              value: {{ .enabled | quote }}
+            - name: BACKUPSYNC_NOTICE_CORDON
+              value: {{ .cordon | quote }}
+            - name: BACKUPSYNC_NOTICE_TAINTS
+              value: {{ join "," .extraTaints | quote }}
+            {{- end }}
             - name: BACKUPSYNC_KUEUE
               value: {{ .Values.kueue.enabled | quote }}
             - name: BACKUPSYNC_WORKER_IMAGE

@@ -13,6 +13,7 @@ from backupsync.lifecycle.types import JobStatus, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync_operator.defaults import PodDefaults
+from backupsync_operator.notices import Taints
 from backupsync_operator.render.placement import Placement
 
 _NOT_COPIED = (
@@ -50,6 +51,8 @@ class JobContext:
     """The planner's memory as it was written: the aggregator is launched with what it desires."""
     placements: Mapping[str, Placement] = field(default_factory=dict)
     """Where a queue lets pods stand, by role."""
+    leaving: Mapping[str, Taints] = field(default_factory=dict)
+    """Nodes that have announced their end, with their taints."""
 
     @property
     def name(self) -> str:

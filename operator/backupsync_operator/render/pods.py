@@ -11,6 +11,7 @@ from typing import Any
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync_operator.defaults import fill, resources
+from backupsync_operator.notices import open_to
 from backupsync_operator.render.affinity import off_nodes
 from backupsync_operator.render.containers import USER, complete, volumes
 from backupsync_operator.render.context import JobContext, misnamed
@@ -54,7 +55,19 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         "metadata": _metadata(context, replica, template.get("metadata") or {}),
         "spec": spec,
     }
-    return placed(body, context.placements.get(replica.role, Placement()))
+    made = placed(body, context.placements.get(replica.role, Placement()))
+    _keep_off_leaving(context, made["spec"])
+    return made
+
+
+def _keep_off_leaving(context: JobContext, spec: dict[str, Any]) -> None:
+    """Keep a pod off nodes that have announced their end, where their taints do not.
+
+    Never by force, which would outlast the notice; and not without need, since Karpenter may make no node for
+    a pod that names nodes.
+    """
+    if nodes := open_to(spec.get("tolerations"), context.leaving):
+        spec["affinity"] = off_nodes(spec.get("affinity"), nodes, required=False)
 
 
 def _keep_off_suspects(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
@@ -63,7 +76,8 @@ def _keep_off_suspects(context: JobContext, replica: ReplicaId, spec: dict[str, 
     intent = next((m for m in context.status.members if (m.rank, m.attempt) == pair), None)
     if replica.role == "worker" and intent is not None and intent.avoid:
         # Off its predecessor's node by force; the others' guilt is hearsay, and a small cluster has no third.
-        own = 1 if intent.candidate else 0
+        moves = any((move.rank, move.successor) == pair for move in context.status.moves)
+        own = 1 if intent.candidate and not moves else 0
         kept_off = off_nodes(spec.get("affinity"), intent.avoid[:own], required=True)
         spec["affinity"] = off_nodes(kept_off, intent.avoid[own:], required=False)
 

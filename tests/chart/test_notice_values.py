@@ -1,0 +1,26 @@
+"""What the chart says of notices is what the operator heeds."""
+
+import pytest
+from helm import Refused
+
+from backupsync_operator.notices import CORDON, WELL_KNOWN
+from backupsync_operator.settings import Settings
+
+
+@pytest.mark.parametrize(
+    ("values", "keys"),
+    [
+        ({}, (*WELL_KNOWN, CORDON)),
+        ({"cordon": False, "extraTaints": ["example.com/a", "B"]}, (*WELL_KNOWN, "example.com/a", "B")),
+        ({"enabled": False}, ()),
+    ],
+)
+def test_the_operator_is_told(helm, values, keys):
+    (container,) = helm.template({"notices": values}).operator()["spec"]["template"]["spec"]["containers"]
+    environment = {variable["name"]: variable.get("value", "pod") for variable in container["env"]}
+    assert Settings.from_environment(environment).notice_keys == keys
+
+
+def test_a_whole_taint_in_place_of_its_key_is_refused(helm):
+    with pytest.raises(Refused, match="at '/notices/extraTaints/0'"):
+        helm.template({"notices": {"extraTaints": ["example.com/a=b:NoSchedule"]}})
