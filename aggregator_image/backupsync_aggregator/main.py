@@ -1,10 +1,8 @@
 """The aggregator's process: from its launch to its exit code."""
 
 import logging
-import resource
 import socket
 import traceback
-from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -15,6 +13,7 @@ from backupsync import logs
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
 from backupsync.exits import Exit
 from backupsync.launch import AggregatorLaunch
+from backupsync.open_files import TooFewFiles, allow_all_files, require_files
 from backupsync.spec import BackupSyncJob
 from backupsync.stores import StoreError, is_address
 from backupsync.termination import write_last_words
@@ -32,12 +31,12 @@ def main(launch: AggregatorLaunch) -> int:
     """Serve the job until it ends; return the exit code (see `backupsync.exits`)."""
     logs.configure(launch.log_format, "aggregator", job=launch.job, epoch=launch.epoch)
     setproctitle(f"backupsync aggregator {launch.job}")
-    _open_as_many_files_as_allowed()
+    allow_all_files()  # every connection takes one, whoever made it
     try:
         return _serve(launch)
     except Fenced as error:
         return _give_up(Exit.FENCED, error)
-    except CannotBind as error:
+    except (CannotBind, TooFewFiles) as error:
         return _give_up(Exit.CONFIGURATION, error)
     except CannotWrite as error:
         return _give_up(Exit.CANNOT_WRITE, error)
@@ -53,18 +52,10 @@ def main(launch: AggregatorLaunch) -> int:
         return Exit.CRASHED
 
 
-def _open_as_many_files_as_allowed() -> None:
-    """Every connection takes a descriptor, whoever made it, and a checkpoint must still find some.
-
-    The soft limit is 1024 by old habit, for the sake of `select`, which nothing here uses.
-    """
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
 def _serve(launch: AggregatorLaunch) -> int:
     job = _job_of(launch)
+    if not launch.virtual:
+        require_files(job.spec.aggregation.total, each=1)
     torch.set_num_threads(1)  # an update takes launch.threads
     directory, loaded = _take_over(launch, job)
     earlier = None if loaded else read_beginning(job.spec, launch.checkpoint_directory)

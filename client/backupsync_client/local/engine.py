@@ -29,6 +29,7 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Verdict
+from backupsync_client.local.capacity import require_capacity
 from backupsync_client.local.changes import changeable, changes
 from backupsync_client.local.client import Poller
 from backupsync_client.local.events import Event, append_event, event
@@ -159,6 +160,7 @@ class Engine:
         self._signature = signature
         try:
             job = changeable(self._job, self._directory.read_job())
+            require_capacity(job.spec, self._facts.virtual_processes)
         except BackupSyncError as error:
             self._tell(event("Warning", "SpecRefused", f"the job goes on as it was: {error}"))
             return

@@ -22,6 +22,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, ManifestError
 from backupsync.stores import is_address
 from backupsync_client.local import ownership, stored
+from backupsync_client.local.capacity import require_capacity
 from backupsync_client.local.changes import changes
 from backupsync_client.local.earlier import begun_at, with_earlier
 from backupsync_client.local.engine import Engine
@@ -95,6 +96,15 @@ def examine(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) ->
         with_earlier(job, directory, checkpoint_path(job, directory))
         if is_address(address := job.spec.checkpoint.path):
             stored.check(address, job.metadata.name, replace=options.replace)
+    require_capacity(job.spec, _virtual_processes(job, directory, options))
+
+
+def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> int:
+    """How many processes will compute in virtual time; 0 in real time."""
+    if options.virtual:
+        return processes_for(job.spec, options.processes)
+    before = directory.read_facts().virtual_processes if _goes_on(directory, options) else 0
+    return processes_for(job.spec, before) if before else 0
 
 
 def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> Prepared:

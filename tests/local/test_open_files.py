@@ -1,0 +1,22 @@
+"""More workers than a process may open files for."""
+
+
+def test_a_hard_limit_is_named_with_its_remedy_before_anything_starts(job):
+    job.write(aggregation={"workers": 400})
+    assert job.start(shell="ulimit -n 1024; exec RUN").finish() != 0
+    assert "400 workers need 1264 open files, and the limit is 1024" in job.output
+    assert "at most 320 workers" in job.output
+    assert not job.home.exists
+
+
+def test_as_many_as_fit_train_whatever_the_soft_limit_and_are_not_scaled_beyond(job):
+    job.write(
+        aggregation={"workers": 4}, program={"args": {"step_seconds": 0.05}}, training={"iterations": 10**6}
+    )
+    job.start(shell="ulimit -Sn 64; ulimit -Hn 76; exec RUN").wait_for_iteration(11)
+    job.call("scale", job.name, "--workers", "5", "--local")
+    job.wait(lambda: "at most 4 workers" in job.output)
+    assert len(job.status.members) == 4
+    job.interrupt()
+    job.finish()
+    assert job.status.phase == "Suspended", job.explain()
