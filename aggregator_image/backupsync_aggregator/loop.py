@@ -146,6 +146,8 @@ class Loop:
                 self._intake.take(route, frames, self._parts.clock.now(), self._empty_at)
             except (Rejected, FrameError) as error:
                 self._parts.refuser.refuse(route, peer, error)
+            if peer is None:
+                self._parts.link.door.heard(frames[0], joined=self._parts.peers.by_route(route) is not None)
             if self._parts.post.lost:
                 self._drain()
         return False
@@ -207,6 +209,7 @@ class Loop:
         if now - self._ticked < _TICK_SECONDS:
             return
         self._ticked = now
+        parts.link.door.make_room()
         parts.joining.iteration = self._round.iteration
         if look_for_silent:  # what a busy loop has yet to read is not silence
             self._lose_unresponsive(now)

@@ -1,51 +1,49 @@
 """Whoever else connects to a job that trains over tcp."""
 
-import resource
 import socket
 import struct
 import time
 from contextlib import ExitStack, suppress
 
-SOFT_LIMIT = 256
+import pytest
+
+LIMIT = 256
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
 READY = b"\x05READY\x0bSocket-Type" + struct.pack(">I", 6) + b"DEALER"
 EMPTY_MESSAGE = b"\x00\x00"
+PING = b"\x04\x07\x04PING\x00\x00"
 
 
-def test_more_silent_connections_than_the_soft_limit_of_files_cost_no_checkpoint(job, free_port):
+@pytest.mark.parametrize("which", ["-Sn", "-n"], ids=["soft", "hard"])
+def test_more_silent_connections_than_the_limit_of_files_cost_no_model(job, free_port, which):
     port, _ = free_port
     job.write(
         program={"args": {"step_seconds": 0.02}},
         aggregation={"wire": {"transport": "Tcp", "port": port}},
         training={"iterations": 100},
     )
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (SOFT_LIMIT, hard))  # what the job's processes inherit
-    try:
-        job.start()
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    job.wait_for_iteration(1)
+    job.start(shell=f"ulimit {which} {LIMIT}; exec RUN").wait_for_iteration(1)
     with ExitStack() as connections:
-        for _ in range(SOFT_LIMIT + 50):
+        for _ in range(LIMIT + 50):
             connections.enter_context(socket.create_connection(("127.0.0.1", port)))
         assert job.finish() == 0, job.explain()
     assert job.traced_iterations() == 100
 
 
-def flood(port: int) -> None:
+def flood(port: int, word: bytes) -> None:
     """Say what a ZeroMQ socket says, then thousands of empty messages, and be gone."""
     with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as stranger:
         stranger.settimeout(0.05)
         stranger.sendall(GREETING)
         stranger.recv(64)
         stranger.sendall(b"\x04" + bytes([len(READY)]) + READY)
-        stranger.sendall(EMPTY_MESSAGE * 5000)
+        stranger.sendall(word * 5000)
         stranger.recv(64)
 
 
-def test_floods_that_break_off_do_not_end_the_aggregator(job, free_port):
-    """Thousands of unread messages on connections that are gone: there libzmq's heartbeats abort."""
+@pytest.mark.parametrize("word", [EMPTY_MESSAGE, EMPTY_MESSAGE + PING], ids=["messages", "pings"])
+def test_floods_that_break_off_do_not_end_the_aggregator(job, free_port, word):
+    """Thousands of unread messages on connections that are gone: there libzmq's pings and pongs abort."""
     port, _ = free_port
     job.write(
         program={"args": {"step_seconds": 0.05}},
@@ -55,7 +53,7 @@ def test_floods_that_break_off_do_not_end_the_aggregator(job, free_port):
     job.start().wait_for_iteration(1)
     for _ in range(5):
         for _ in range(30):
-            flood(port)
+            flood(port, word)
         time.sleep(1.0)  # a heartbeat of these connections would be due
     assert job.finish() == 0, job.explain()
     assert job.status.aggregator_attempt == 1, job.explain()

@@ -5,8 +5,8 @@ from typing import Final
 SEND_LIMIT: Final = 100_000
 """Messages queued for one peer. By credit a peer has one version of the parameters outstanding, and all peers
 share its bytes; a pipe this full belongs to a peer that is gone."""
-RECEIVE_LIMIT: Final = 64
-"""Messages of one peer waiting to be read; beyond it TCP holds the sender back."""
+RECEIVE_LIMIT: Final = 1024
+"""Messages of a connection that has not joined; beyond it the connection is closed."""
 UNPROVEN_LIMIT: Final = 256
 """Peers between HELLO and PROOF; beyond it the oldest is forgotten."""
 JOIN_SECONDS: Final = 30.0

@@ -1,4 +1,4 @@
-"""The socket: a ROUTER that never blocks on a peer, and whose queues and messages are bounded."""
+"""The socket: a ROUTER that never blocks on a peer, and whose messages are bounded."""
 
 import contextlib
 import socket
@@ -12,7 +12,8 @@ import zmq
 from backupsync.errors import BackupSyncError
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Buffer, largest_message
-from backupsync_aggregator.network.limits import RECEIVE_LIMIT, SEND_LIMIT
+from backupsync_aggregator.network.doorkeeper import Doorkeeper
+from backupsync_aggregator.network.limits import SEND_LIMIT
 
 Part = Buffer | zmq.Frame
 
@@ -39,6 +40,7 @@ class RouterLink:
         self._context = zmq.Context()
         self.socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
         self._configure(wire, curve_secret)
+        self.door = Doorkeeper(self.socket)
         try:
             self._bind(endpoint)
         except BaseException:
@@ -73,6 +75,7 @@ class RouterLink:
 
     def close(self, linger_ms: int = _LINGER_MS) -> None:
         """Close the socket; what is queued may still leave for `linger_ms`."""
+        self.door.close()
         self.socket.close(linger=linger_ms)
         self._context.term()
 
@@ -80,7 +83,9 @@ class RouterLink:
         option = self.socket.setsockopt
         option(zmq.ROUTER_MANDATORY, 1)
         option(zmq.SNDHWM, SEND_LIMIT)
-        option(zmq.RCVHWM, RECEIVE_LIMIT)
+        # No limit: libzmq 4.3.5 aborts when it answers a ping on a connection that broke while it was held
+        # back. A member sends one gradient a ticket, which is kept in these very frames; others are cut off.
+        option(zmq.RCVHWM, 0)
         option(zmq.MAXMSGSIZE, largest_message(wire.chunk_bytes))
         option(zmq.BACKLOG, 1024)
         self._look_for_dead_hosts(wire.timeout_seconds)

@@ -1,0 +1,62 @@
+"""Connections that do not join are closed when they are too many, or say too much; members never."""
+
+import select
+import socket
+from contextlib import ExitStack
+
+import pytest
+import zmq
+from test_endpoints_and_exits import free_port
+
+from backupsync_aggregator.network import doorkeeper
+from backupsync_aggregator.network.limits import RECEIVE_LIMIT
+from backupsync_aggregator.network.transport import RouterLink
+
+PATIENCE_MS = 60_000
+
+
+@pytest.fixture(params=["127.0.0.1", "*"])
+def line(request, small_wire):
+    """A link, its port, and a peer that dials it once."""
+    port = free_port()
+    link = RouterLink(f"tcp://{request.param}:{port}", small_wire, None)
+    context = zmq.Context()
+    peer = context.socket(zmq.DEALER)
+    peer.reconnect_ivl, peer.sndtimeo = -1, PATIENCE_MS
+    peer.connect(f"tcp://127.0.0.1:{port}")
+    yield link, port, peer
+    context.destroy(linger=0)
+    link.close(0)
+
+
+def say(link, peer, *, joined=False) -> None:
+    peer.send(b"word")
+    assert link.socket.poll(PATIENCE_MS)
+    link.door.heard(link.receive()[1][0], joined=joined)
+
+
+def test_who_talks_on_without_joining_is_cut_off(line):
+    link, _, peer = line
+    ends = peer.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+    for _ in range(RECEIVE_LIMIT + 1):
+        say(link, peer)
+    assert ends.poll(PATIENCE_MS)
+    peer.disable_monitor()
+    ends.close()
+
+
+def test_the_oldest_strangers_make_room_and_a_member_stays(line, monkeypatch, caplog):
+    link, port, peer = line
+    monkeypatch.setattr(doorkeeper, "allowed_files", lambda: 100)
+    say(link, peer, joined=True)
+    with ExitStack() as stack:
+        idle = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 20)) for _ in range(20)]
+        assert all(one.recv(64) for one in idle), "all are greeted"
+        link.door.make_room()
+        assert [one.recv(64) for one in idle[:4]] == [b""] * 4
+        rest = select.poll()
+        for one in idle[4:]:
+            rest.register(one, select.POLLIN)
+        assert rest.poll(0) == []
+    say(link, peer)
+    assert "20 connections have not joined, and 100 files" in caplog.text
