@@ -6,6 +6,7 @@ with the least T(N) · (1 + n/N), T(N) being the mean time to the N-th of all gr
 an order statistic in place of the time of an all-reduce).
 """
 
+import math
 from typing import Final
 
 import numpy as np
@@ -25,6 +26,10 @@ _ITERATIONS: Final = 2000
 _STEPS: Final = 200_000
 _PLAYED: Final = 24
 _INSTANT: Final = 1e-9
+
+LOCAL_COST: Final = 1.6
+"""Steps with H = 16 over those with H = 1, to the same loss: the most that small models have needed."""
+_LOCAL_STEPS: Final = (1, 8, 16, 32, 64)
 
 _Floats = NDArray[np.float64]
 
@@ -51,6 +56,18 @@ class Division(Struct, frozen=True, kw_only=True, rename="camel"):
         return f"N = {self.workers}, b = {self.backup_workers}"
 
 
+class Exchanging(Struct, frozen=True, kw_only=True, rename="camel"):
+    """How many steps to make between exchanges."""
+
+    step_seconds: float
+    exchange_seconds: float
+    """What an iteration takes beside its steps."""
+    local_steps: int
+    """H."""
+    speed: float
+    """Of training to a given quality, over that with the job's own H."""
+
+
 class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
     """Every division that is worth a thought."""
 
@@ -61,6 +78,7 @@ class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
     """From b = 0 up to half of the machines, and the one that has run."""
     fewest: int = 1
     """The lowest N that is recommended."""
+    exchanging: Exchanging | None = None
 
     @property
     def best(self) -> Division:
@@ -108,6 +126,27 @@ def advise(shown: Shown, machines: int, noise_scale: float, training: TrainingSp
             for required in tried
         ),
         fewest=fewest,
+    )
+
+
+def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
+    """Return the best H for a job that has run with `steps`; None where its workers have not said their times.
+
+    Each doubling of H is taken to cost the same number of further steps, and an exchange to grow with the
+    machines, whose bytes all pass one link.
+    """
+    if not shown.working_seconds:
+        return None
+    step = shown.working_seconds / steps
+    exchange = max(0.0, shown.iteration_seconds - shown.working_seconds) * machines / len(shown.times)
+
+    def seconds(count: int) -> float:
+        return (step + exchange / count) * (1 + (LOCAL_COST - 1) * math.log2(count) / 4)
+
+    enough = WORTH * min(map(seconds, _LOCAL_STEPS))
+    best = next(count for count in (steps, *_LOCAL_STEPS) if seconds(count) <= enough)
+    return Exchanging(
+        step_seconds=step, exchange_seconds=exchange, local_steps=best, speed=seconds(steps) / seconds(best)
     )
 
 

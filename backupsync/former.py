@@ -32,6 +32,8 @@ _MOVED: Final = {
     "backupsync_aggregator.network.joining": "backupsync_aggregator.joining",
     "backupsync_aggregator.network.refusing": "backupsync_aggregator.refusing",
     "backupsync_aggregator.telemetry.status": "backupsync_aggregator.status",
+    "backupsync_aggregator.tensors.catalogue": "backupsync.optimizing.catalogue",
+    "backupsync_aggregator.tensors.optimizer": "backupsync.optimizing.optimizer",
     "backupsync_client.cli.log_output": "backupsync_client.cli.jobs",
     "backupsync_client.local.progress.figures": "backupsync_client.figures",
     "backupsync_client.plotting.rules": "backupsync_client.plotting.contest",

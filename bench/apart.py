@@ -21,7 +21,13 @@ KEY: Final = "key"
 TRACE: Final = "trace.jsonl"
 
 
-def job(name: str, program: dict[str, Any], aggregation: dict[str, Any]) -> Start:
+def job(
+    name: str,
+    program: dict[str, Any],
+    aggregation: dict[str, Any],
+    profile: dict[str, Any] | None = None,
+    port: int = PORT,
+) -> Start:
     """Worker RANK on machine RANK, and the aggregator on one more; they train until they are ended."""
     model = BackupSyncJob.model_validate(endless(program, aggregation))
     sizes = model.spec.aggregation
@@ -30,7 +36,7 @@ def job(name: str, program: dict[str, Any], aggregation: dict[str, Any]) -> Star
         "uid": secrets.token_hex(8),
         "manifest": model.model_dump(mode="json", by_alias=True),
         "key_file": KEY,
-        "endpoint": f"tcp://{network.address(sizes.total)}:{PORT}",
+        "endpoint": f"tcp://{network.address(sizes.total)}:{port}",
     }
     desired = Desired(
         term=0,
@@ -39,7 +45,7 @@ def job(name: str, program: dict[str, Any], aggregation: dict[str, Any]) -> Star
         workers=sizes.workers,
         backup_workers=sizes.backup_workers,
     )
-    workers = [WorkerLaunch(rank=rank, attempt=1, **common) for rank in range(sizes.total)]
+    workers = [WorkerLaunch(rank=rank, attempt=1, injection=profile, **common) for rank in range(sizes.total)]
     hub = AggregatorLaunch(epoch=1, desired=msgspec.to_builtins(desired), trace_file=TRACE, **common)
     processes = together(
         [_command(machine, launch) for machine, launch in enumerate((*workers, hub))],

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import across
 import cost
 import growth
 import memory
@@ -49,6 +50,7 @@ FIGURES: Final = {
     "options": Figure(options.measure, 7.5, always=False),
     "growth": Figure(growth.measure, 42, always=False),
     "slower": Figure(slower.measure, 13, always=False),
+    "across": Figure(across.measure, 14, always=False),
     "planner": Figure(planner.measure, 1, always=False),
 }
 

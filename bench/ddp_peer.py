@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from runs import LEARNING_RATE, MOMENTUM, WARM_UP, peer_environment, tell
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
@@ -49,6 +50,8 @@ class Task(NamedTuple):
     """None for DDP's default: 25, and a first one of 1."""
     host: str = "127.0.0.1"
     port: int = 0
+    local_steps: int = 1
+    """Above 1: post-local SGD. An iteration is so many steps, and the mean of all parameters."""
 
 
 def run(task: Task) -> dict[str, Any]:
@@ -64,18 +67,22 @@ def run(task: Task) -> dict[str, Any]:
 def train(rank: int, task: Task) -> Iterator[tuple[float, float]]:
     """Yield the seconds and the loss of one iteration after the other."""
     program = load_program(ProgramSpec(**task.program), ".")
-    model = DistributedDataParallel(
-        make_model(program, 0),
-        gradient_as_bucket_view=True,
-        bucket_cap_mb=task.bucket_megabytes,
-        static_graph=True,
-    )
+    model = make_model(program, 0)
+    if task.local_steps == 1:
+        model = DistributedDataParallel(
+            model,
+            gradient_as_bucket_view=True,
+            bucket_cap_mb=task.bucket_megabytes,
+            static_graph=True,
+        )
     if task.dtype == "bfloat16":
         model.register_comm_hook(None, bf16_compress_hook)
     optimizer = torch.optim.SGD(model.parameters(), lr=task.learning_rate, momentum=MOMENTUM, fused=True)
     profile = load_profile(Path(task.profile)) if task.profile else None
     injector = Injector(profile, rank, 1, local_node(rank, 1))
     batches = Batches(program.dataset(), task.batch, seed=0)
+    averager = PeriodicModelAverager(task.local_steps) if task.local_steps > 1 else None
+    spent = 0.0
     for iteration in itertools.count():
         began = time.perf_counter()
         ticket = iteration * task.workers + rank
@@ -86,9 +93,14 @@ def train(rank: int, task: Task) -> Iterator[tuple[float, float]]:
         loss.backward()  # type: ignore[no-untyped-call]
         if not _leaves_out_step(task, iteration):
             optimizer.step()
+        if averager is not None:
+            averager.average_parameters(model.parameters())
         optimizer.zero_grad(set_to_none=True)
         told = loss.item()
-        yield time.perf_counter() - began, told
+        spent += time.perf_counter() - began
+        if not iteration % task.local_steps:
+            yield spent, told
+            spent = 0.0
 
 
 def _leaves_out_step(task: Task, iteration: int) -> bool:

@@ -10,7 +10,7 @@ import json
 import statistics
 import sys
 from functools import cache, partial
-from typing import Final
+from typing import Any, Final
 
 import apart
 import cost
@@ -30,9 +30,9 @@ DRAWS: Final = 2000
 """Iterations whose injected step times tell what the tail costs."""
 
 
-def ddp(workers: int, million: int) -> Start:
-    """DistributedDataParallel, one process on each machine."""
-    task = Task(workers, 0, cost.wide(million), host=network.address(0), port=PORT)
+def ddp(workers: int, million: int, **other: Any) -> Start:
+    """DistributedDataParallel, one process on each machine; `other`: fields of its `Task`."""
+    task = Task(workers, 0, cost.wide(million), host=network.address(0), port=PORT)._replace(**other)
     words = [sys.executable, str(HERE / "ddp_peer.py"), json.dumps(task._asdict())]
     commands = [Command(network.on(rank, [*words, str(rank)]), peer_environment()) for rank in range(workers)]
     return together(commands, partial(told_of, "DDP"))

@@ -221,6 +221,26 @@ spec:
                 again
               fieldPath: .spec.aggregation.maxStaleness
             - rule: >-
+                (has(self.spec.aggregation.localSteps) == has(oldSelf.spec.aggregation.localSteps) &&
+                (!has(self.spec.aggregation.localSteps) || self.spec.aggregation.localSteps ==
+                oldSelf.spec.aggregation.localSteps)) || (has(self.status) && !has(self.status.startTime)
+                && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+                c.status == 'False' && c.reason != 'ManagedBy'))
+              message: >-
+                aggregation.localSteps cannot be changed once the job exists: delete the job and create it
+                again
+              fieldPath: .spec.aggregation.localSteps
+            - rule: >-
+                (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer) &&
+                (!has(self.spec.aggregation.outerOptimizer) || self.spec.aggregation.outerOptimizer ==
+                oldSelf.spec.aggregation.outerOptimizer)) || (has(self.status) && !has(self.status.startTime)
+                && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+                c.status == 'False' && c.reason != 'ManagedBy'))
+              message: >-
+                aggregation.outerOptimizer cannot be changed once the job exists: delete the job and create it
+                again
+              fieldPath: .spec.aggregation.outerOptimizer
+            - rule: >-
                 (has(self.spec.runPolicy.managedBy) == has(oldSelf.spec.runPolicy.managedBy) &&
                 (!has(self.spec.runPolicy.managedBy) || self.spec.runPolicy.managedBy ==
                 oldSelf.spec.runPolicy.managedBy)) || (has(self.status) && !has(self.status.startTime) &&
@@ -271,6 +291,12 @@ spec:
                     training.evaluation.everyIterations or everyEpochs
                 - rule: "!(has(self.training.initFrom) && has(self.checkpoint.from))"
                   message: "training.initFrom and checkpoint.from each say what to begin with: set one"
+                - rule: >-
+                    !has(self.aggregation.localSteps) || self.aggregation.localSteps == 1 ||
+                    self.training.scaling == 'None'
+                  message: >-
+                    training.scaling follows N, and with localSteps a step has one worker's mini-batch: set it
+                    to None
                 # Here, not in `stragglers`: a rule beside a default would be held to the default as it stands.
                 - rule: self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
                   message: >-
@@ -360,6 +386,16 @@ spec:
                         'choose %s makes backup workers, and mode %s takes none: set mode to BackupSync, or
                         choose to Never'.format([self.choose, self.mode])
                       fieldPath: .choose
+                    - rule: "!has(self.localSteps) || self.localSteps == 1 || self.mode != 'Async'"
+                      message: >-
+                        localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync
+                    - rule: "!has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)"
+                      message: "outerOptimizer steps after local steps: set localSteps above 1, or leave it out"
+                    - rule: >-
+                        !has(self.wire.compression) || self.wire.compression == 'None' || self.wire.dtype ==
+                        'float32'
+                      message: "compression Int8 rounds float32: set dtype to float32, or compression to None"
+                      fieldPath: .wire
                     - rule: self.belowQuorum.minimum <= self.workers
                       message: belowQuorum.minimum must not exceed workers
                       messageExpression: >-
@@ -382,6 +418,17 @@ spec:
                         'stallSeconds %s must be at least timeoutSeconds %s: a worker that computes says
                         less than one that lives'.format([self.wire.stallSeconds, self.wire.timeoutSeconds])
                       fieldPath: .wire
+                  properties:
+                    outerOptimizer:
+                      properties:
+                        groups:
+                          x-kubernetes-list-type: atomic
+                          items:
+                            properties:
+                              match:
+                                x-kubernetes-list-type: atomic
+                              name:
+                                nullable: true
                 training:
                   x-kubernetes-validations:
                     - rule: has(self.iterations) || has(self.examples) || has(self.epochs)

@@ -88,6 +88,22 @@ CROSS_FIELD = {
         {"training": {"initFrom": "s3://a/b"}, "checkpoint": {"from": {"job": "a"}}},
         {"training": {"initFrom": "s3://a/b"}},
     ),
+    "local steps in Async": Twins(
+        {"aggregation": {"mode": "Async", "backupWorkers": 0, "localSteps": 2}},
+        {"aggregation": {"mode": "Async", "backupWorkers": 0, "localSteps": 1}},
+    ),
+    "an outer optimizer alone": Twins(
+        {"aggregation": {"outerOptimizer": {"lr": 1}}},
+        {"aggregation": {"outerOptimizer": {"lr": 1}, "localSteps": 2}},
+    ),
+    "scaled local steps": Twins(
+        {"aggregation": {"localSteps": 2}, "training": {"scaling": "Linear"}},
+        {"aggregation": {"localSteps": 1}, "training": {"scaling": "Linear"}},
+    ),
+    "8 bits of 16": Twins(
+        {"aggregation": {"wire": {"compression": "Int8", "dtype": "bfloat16"}}},
+        {"aggregation": {"wire": {"compression": "Int8"}}},
+    ),
     "minimum above N": Twins(
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 5}}},
         {"aggregation": {"belowQuorum": {"policy": "Shrink", "minimum": 4}}},
@@ -147,6 +163,8 @@ FIXED: dict[str, Object] = {
     "aggregation.belowQuorum": {"aggregation": {"belowQuorum": {"policy": "Fail"}}},
     "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
     "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
+    "aggregation.localSteps": {"aggregation": {"localSteps": 2}},
+    "aggregation.outerOptimizer": {"aggregation": {"localSteps": 2, "outerOptimizer": {"lr": 1}}},
     "aggregation.maxRequeues": {"aggregation": {"maxRequeues": 4}},
     "aggregation.abandonLate": {"aggregation": {"abandonLate": False}},
     "aggregation.nonFiniteLimit": {"aggregation": {"nonFiniteLimit": 3}},

@@ -64,7 +64,11 @@ data:
         def evaluate(self, model: nn.Module) -> dict[str, float]:
             device = next(model.parameters()).device
             images, labels = (tensor.to(device) for tensor in self.test.tensors)
-            return {"accuracy": (model(images).argmax(1) == labels).float().mean().item()}
+            logits = model(images)
+            return {
+                "accuracy": (logits.argmax(1) == labels).float().mean().item(),
+                "test_loss": nn.functional.cross_entropy(logits, labels).item(),
+            }
 
 
     def read_digits() -> tuple[torch.Tensor, torch.Tensor]:

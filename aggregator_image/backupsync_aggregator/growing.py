@@ -39,5 +39,5 @@ def tell_layout(peer: Peer, model: ModelState, post: Post, dtype: str) -> bool:
     if peer.memory is not None:
         peer.memory = SharedMemory(shared_buffers(model.schema, ITEM_BYTES[dtype])[1])
     post.send(peer, wire.Layout(model.schema.entries, peer.memory.region if peer.memory else None))
-    peer.layout, peer.frozen_sent = model.schema.hash, False
+    peer.layout, peer.frozen_sent, peer.version = model.schema.hash, False, None
     return True

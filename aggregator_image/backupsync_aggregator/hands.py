@@ -185,31 +185,19 @@ class RoundHands:
         told = self._tell_layout(peer, model)
         gradients.expect(effect.member, effect.iteration, effect.ticket, peer.memory)
         if effect.send_parameters or told:
-            self._send_frozen(peer, model)
-            self._send_moving(peer, effect.iteration, model)
+            self._post.send_frozen(peer, model)
+            self._post.send_moving(peer, effect.iteration, model)
         elif peer.maps and model.shared_memory is not None:  # it may have returned them, and reads them again
             peer.leases = [LentParameters(model.shared_memory, model.published())]
-        epoch = peer.challenge.epoch
+        epoch, rates = peer.challenge.epoch, model.rate.local() or UNSET
         self._post.send(
             peer,
-            wire.Assign(epoch, effect.iteration, effect.ticket, effect.next_ticket, effect.to_the_end),
+            wire.Assign(epoch, effect.iteration, effect.ticket, effect.next_ticket, effect.to_the_end, rates),
         )
         self.busy.handed(effect.member, effect.ticket, self.clock.now())
 
     def _tell_layout(self, peer: Peer, model: ModelState) -> bool:
         return tell_layout(peer, model, self._post, model.spec.aggregation.wire.dtype.value)
-
-    def _send_frozen(self, peer: Peer, model: ModelState) -> None:
-        if not peer.frozen_sent:
-            peer.frozen_sent = True
-            self._post.send_section(peer, "frozen", 0, model.frozen_section())
-
-    def _send_moving(self, peer: Peer, iteration: int, model: ModelState) -> None:
-        memory = model.shared_memory
-        if peer.maps and memory is not None:
-            self._post.lend(peer, iteration, model.published(), memory)
-        else:
-            self._post.send_section(peer, "moving", iteration, model.published())
 
     def _tell(self, effect: effects.TellOutcome) -> None:
         accepted = effect.outcome is wire.Outcome.ACCEPTED
@@ -284,8 +272,8 @@ class RoundHands:
         if model is None or not peer.looks_on or peer.hello.protocol < wire.RESULTS:
             return UNSET
         self._tell_layout(peer, model)
-        self._send_frozen(peer, model)
-        self._send_moving(peer, model.updates, model)
+        self._post.send_frozen(peer, model)
+        self._post.send_moving(peer, model.updates, model, exact=True)
         return model.updates
 
     def _evaluate(self, effect: effects.HaveEvaluated) -> None:
@@ -294,7 +282,7 @@ class RoundHands:
             return
         model, _ = self._tensors()
         self._tell_layout(peer, model)
-        self._send_frozen(peer, model)
+        self._post.send_frozen(peer, model)
         section = model.evaluation_section()
         self._saver.best.hold(model, section)
         self._post.send_section(peer, "ema", effect.iteration, section)

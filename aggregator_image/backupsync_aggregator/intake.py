@@ -99,7 +99,7 @@ class Intake:
         return message, payload
 
     def _on_ready(self, peer: Peer, message: wire.Ready, _: Buffer | None) -> None:
-        peer.maps = message.maps
+        peer.maps, peer.own_frozen = message.maps, message.frozen or None
         if peer.in_round:
             self._feed(events.MemberReady(peer.member, message.holds, message.batches_per_epoch))
         else:

@@ -39,7 +39,7 @@ class Pacing:
         training, self._rate = model.spec.training, model.rate
         if self._gradients is None:
             self._gradients = math.ceil(self._examples / training.batch_size)
-        model.rate.noise = self._noise
+        model.rate.noise, model.rate.examples = self._noise, self._examples
         model.rate.worth = self._worth or self._gradients / model.spec.reference_workers
         if self._replayed is not None:
             paces = paces_of(read_trace(self._replayed))

@@ -14,6 +14,7 @@ from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.exits import Exit
 from backupsync.inject import Profile
 from backupsync.launch import AggregatorLaunch, control_token, pod_storage
+from backupsync.optimizing.former_names import has_former_names
 from backupsync.remarks import Account
 from backupsync.report.history import History
 from backupsync.spec import BackupSyncJob, JobSpec, Mode, Transport
@@ -49,7 +50,6 @@ from backupsync_aggregator.telemetry.metrics import AggregatorMetrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.trace_file import TraceFile
 from backupsync_aggregator.telemetry.windows import WindowMaker
-from backupsync_aggregator.tensors.former_names import has_former_names
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.wake import StopSignal, Wake
 
@@ -304,7 +304,7 @@ class Service:
 def shares_memory(endpoint: str, spec: JobSpec) -> bool:
     """Whether workers read and write tensors where the aggregator has them: on one host, unless forbidden."""
     wanted = spec.aggregation.wire.transport is Transport.AUTO and spec.security.encryption != "Curve"
-    return wanted and endpoint.startswith("ipc://") and AVAILABLE
+    return wanted and not spec.aggregation.wire.packs and endpoint.startswith("ipc://") and AVAILABLE
 
 
 def _skipped(loaded: Loaded, at: float) -> Noticed:

@@ -53,3 +53,14 @@ class Injector:
         base = self._profile.base_seconds(step.rank, iteration)
         seconds = None if base is None else base * factor + effect.seconds
         return InjectedStep(seconds, factor, effect.seconds, self._profile.resource, effect.kill)
+
+    def steps(self, iteration: int, ticket: int, count: int) -> InjectedStep:
+        """Return the slowness of a ticket's local steps together; to the rules each is an iteration."""
+        each = [self.step(iteration * count + at, ticket * count + at) for at in range(count)]
+        return InjectedStep(
+            None if each[0].seconds is None else sum(step.seconds or 0.0 for step in each),
+            sum(step.factor for step in each) / count,
+            sum(step.extra_seconds for step in each),
+            each[0].resource,
+            any(step.kill for step in each),
+        )

@@ -30,6 +30,8 @@ class Shown(Struct, frozen=True, kw_only=True):
     """Mean time to the first gradient of an iteration, the second, ... up to N."""
     finishing: float = 0.0
     """Share of late mini-batches that are computed to their end."""
+    working_seconds: float = 0.0
+    """Of an iteration, what its slowest accepted worker reads and computes; 0 where nobody says."""
 
 
 class StepWatch:
@@ -42,6 +44,7 @@ class StepWatch:
         self._times: dict[int, tuple[int, deque[float]]] = {}
         """Of each rank: its newest attempt, which may stand on another machine, and the times of that."""
         self._running: list[float] = []
+        self._longest = 0.0
         self._warm = False
         """The first iteration is over: it waits for programs that start."""
         self.begin_anew()
@@ -49,6 +52,7 @@ class StepWatch:
     def begin_anew(self) -> None:
         """Forget the arrivals."""
         self._iterations, self._seconds, self._arrivals = 0, 0.0, [0.0] * self.workers
+        self._working = 0.0
 
     def on(self, line: Line) -> None:
         """Take note of a line of the trace."""
@@ -88,11 +92,13 @@ class StepWatch:
             iteration_seconds=self._seconds / self._iterations,
             arrivals=[seconds / self._iterations for seconds in self._arrivals],
             finishing=1 / FULL_BATCH_SHARE if self._abandons else 1.0,
+            working_seconds=self._working / self._iterations,
         )
 
     def _gradient(self, line: Gradient) -> None:
         if line.outcome == "accepted":
             self._running.append(line.arrival_seconds or 0.0)
+            self._longest = max(self._longest, (line.compute_seconds or 0.0) + (line.data_seconds or 0.0))
         uncensored = line.to_the_end or not self._abandons or self.workers == self.machines
         if not (self._warm and uncensored and line.busy_seconds and line.reason in (None, "late")):
             return
@@ -106,8 +112,9 @@ class StepWatch:
         if self._warm and len(self._running) == self.workers and line.live >= self.machines:
             self._iterations += 1
             self._seconds += line.seconds
+            self._working += self._longest
             self._arrivals = [so_far + new for so_far, new in zip(self._arrivals, self._running, strict=True)]
-        self._running, self._warm = [], True
+        self._running, self._longest, self._warm = [], 0.0, True
 
 
 class Seen(NamedTuple):
@@ -117,6 +124,7 @@ class Seen(NamedTuple):
     shown: Shown
     noise_scale: float | None
     """Over all its updates; None where none of them was looked at."""
+    virtual: bool = False
 
 
 def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> Seen:
@@ -142,7 +150,7 @@ def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = N
         tuned_for = newest.spec.training.reference_workers or job.spec.reference_workers
         training = newest.spec.training.model_copy(update={"reference_workers": tuned_for})
         job = newest.model_copy(update={"spec": newest.spec.model_copy(update={"training": training})})
-    return Seen(job, watch.shown(), over_training(samples))
+    return Seen(job, watch.shown(), over_training(samples), header.virtual is True)
 
 
 def require_waiting(job: BackupSyncJob, source: str) -> None:

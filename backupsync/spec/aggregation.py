@@ -1,11 +1,12 @@
 """How gradients are gathered: N, b, the mode, what happens below N, and the wire they travel on."""
 
 from enum import StrEnum
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 from pydantic import Field, model_validator
 
 from backupsync.spec.base import SpecModel
+from backupsync.spec.training import OptimizerSpec
 
 MOST_WORKERS: Final = 1000
 """N + b at most: every rank has its place in the status of the job, which is one object on a cluster."""
@@ -66,6 +67,9 @@ class WireSpec(SpecModel):
 
     dtype: WireDtype = WireDtype.FLOAT32
     """Element type of gradients on the wire. `float64` is for models in double precision."""
+    compression: Literal["None", "Int8"] | None = None
+    """Int8 sends a quarter of the bytes both ways: gradients rounded without bias, and parameters as their
+    changes. It needs dtype float32, and shares no memory. Unset: None."""
     chunk_bytes: int = Field(default=4 * 1024 * 1024, ge=4096, le=64 * 1024 * 1024, multiple_of=64)
     """Largest payload of one message, in bytes: a gradient leaves in chunks of this size."""
     transport: Transport = Transport.AUTO
@@ -80,6 +84,17 @@ class WireSpec(SpecModel):
     stall_seconds: float = Field(default=600.0, gt=0)
     """A worker whose program passes no boundary (chunk, micro-batch, wait) for this long hangs: not live.
     For as long a worker waits for an aggregator that says nothing, as while it writes a checkpoint."""
+
+    @property
+    def packs(self) -> bool:
+        """Whether numbers travel in 8 bits."""
+        return self.compression == "Int8"
+
+    @model_validator(mode="after")
+    def _packs_float32(self) -> Self:
+        if self.compression == "Int8" and self.dtype is not WireDtype.FLOAT32:
+            raise ValueError("compression Int8 rounds float32: set dtype to float32, or compression to None")
+        return self
 
     @model_validator(mode="after")
     def _timeout_exceeds_heartbeat(self) -> Self:
@@ -121,6 +136,12 @@ class AggregationSpec(SpecModel):
     choose: Choose | None = None
     """Recommend says at the close of a window (`stragglers.window`) which split of the same workers would
     be at least 5 % faster; Adapt moves N there, by one a window and never below half. Unset: Never."""
+    local_steps: int | None = Field(default=None, ge=1, le=1000)
+    """H: steps that each worker makes by itself, with `training.optimizer`, between two exchanges. An
+    iteration then averages how far N workers have come. Unset: 1, which averages gradients."""
+    outer_optimizer: OptimizerSpec | None = None
+    """With localSteps: steps by the mean of parameters received − parameters reached. Unset: SGD with lr 1
+    and Nesterov momentum 0.5."""
     max_staleness: int | None = Field(default=None, ge=0)
     """Async only: gradients computed on parameters older than this many updates are dropped."""
     below_quorum: QuorumSpec = QuorumSpec()
@@ -144,6 +165,11 @@ class AggregationSpec(SpecModel):
         if self.dropped_batches is None:
             return every_example
         return self.dropped_batches is DroppedBatches.REQUEUE
+
+    @property
+    def steps(self) -> int:
+        """H: mini-batches of a ticket."""
+        return self.local_steps or 1
 
     @property
     def chooses(self) -> bool:
@@ -196,6 +222,22 @@ class AggregationSpec(SpecModel):
             raise ValueError(
                 f"choose {self.choose} makes backup workers, and mode {self.mode} takes none: set mode to "
                 "BackupSync, or choose to Never"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _steps_fit(self) -> Self:
+        if (self.local_steps or 1) > 1 and self.mode is Mode.ASYNC:
+            raise ValueError(
+                "localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _outer_fits(self) -> Self:
+        if self.outer_optimizer is not None and (self.local_steps or 1) == 1:
+            raise ValueError(
+                "outerOptimizer steps after local steps: set localSteps above 1, or leave it out"
             )
         return self
 

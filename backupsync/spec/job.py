@@ -9,7 +9,7 @@ from backupsync.best import Direction
 from backupsync.spec.aggregation import AggregationSpec
 from backupsync.spec.base import SpecModel
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
-from backupsync.spec.training import TrainingSpec
+from backupsync.spec.training import OptimizerSpec, Scaling, TrainingSpec
 from backupsync.stores import address_problem, is_address
 
 API_VERSION = "backupsync.dev/v1alpha1"
@@ -28,6 +28,8 @@ SERVER_METADATA: Final = frozenset(
         "generation", "managedFields", "ownerReferences", "resourceVersion", "selfLink", "uid",
     }
 )  # fmt: skip
+
+_OUTER: Final = OptimizerSpec.model_validate({"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True})
 
 
 class ProgramSpec(SpecModel):
@@ -196,6 +198,18 @@ class JobSpec(SpecModel):
         return self.training.reference_workers or self.aggregation.workers
 
     @property
+    def ticket_size(self) -> int:
+        """Examples of a ticket."""
+        return self.training.batch_size * self.aggregation.steps
+
+    @property
+    def central_optimizer(self) -> OptimizerSpec:
+        """What the aggregator steps with."""
+        if self.aggregation.steps == 1:
+            return self.training.optimizer
+        return self.aggregation.outer_optimizer or _OUTER
+
+    @property
     def watched(self) -> dict[str, str]:
         """The metrics that evaluations must return, by the field that asks for each."""
         rules = {"training.stopWhen": self.training.stop_when, "checkpoint.best": self.checkpoint.best}
@@ -218,6 +232,15 @@ class JobSpec(SpecModel):
             raise ValueError(
                 "training.stopWhen and checkpoint.best need evaluations: set "
                 "training.evaluation.everyIterations or everyEpochs"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _own_steps(self) -> Self:
+        if self.aggregation.steps > 1 and self.training.scaling is not Scaling.NONE:
+            raise ValueError(
+                "training.scaling follows N, and with localSteps a step has one worker's mini-batch: set "
+                "it to None"
             )
         return self
 

@@ -165,7 +165,7 @@ class TrainingSpec(SpecModel):
     seed: int = Field(default=0, ge=0, lt=2**63)
     """Every random number of the job is a function of this and the ticket."""
     optimizer: OptimizerSpec
-    """The optimizer; it runs in the aggregator."""
+    """The optimizer; it runs in the aggregator, or with `aggregation.localSteps` in each worker."""
     schedule: ScheduleSpec | None = None
     """The learning-rate schedule; it ends with the job."""
     warmup: WarmupSpec | None = None

@@ -1,4 +1,4 @@
-"""Every message of the wire, as a tagged struct: the header of a frame sequence. Protocol version 3.
+"""Every message of the wire, as a tagged struct: the header of a frame sequence. Protocol version 4.
 
 A message is a header (this module, msgpack) followed by zero or one payload frame of raw tensor bytes. On one
 host tensors need not travel: then a message names the memory they lie in.
@@ -13,9 +13,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-PROTOCOL: Final = 3
+PROTOCOL: Final = 4
 """The version that this side speaks best."""
-SPOKEN: Final = (2, PROTOCOL)
+SPOKEN: Final = (2, 3, PROTOCOL)
 """Every version that it speaks, oldest first. HELLO says which one a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a gradient has a weight of its own."""
@@ -32,6 +32,8 @@ RESULTS: Final = 3
 
 ROLES: Final = 3
 """First version in which the roles of tensors can grow while a job runs."""
+OWN_FROZEN: Final = 4
+"""First version in which frozen parameters that a worker has already are not sent."""
 
 Index = Annotated[int, Meta(ge=0, le=2**62)]
 Rank = Annotated[int, Meta(ge=0, lt=2000)]
@@ -40,6 +42,7 @@ Detail = Annotated[str, Meta(max_length=4096)]
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Mac = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
+Keywords = tuple[dict[str, float | tuple[float, ...]], ...]
 
 
 class _Message(Struct, frozen=True, tag_field="op", forbid_unknown_fields=True):
@@ -182,6 +185,8 @@ class Ready(_Message, tag="ready", frozen=True):
     batches_per_epoch: Index | None = None
     maps: bool = False
     """It can map the aggregator's memory: parameters need not be sent."""
+    frozen: Digest | UnsetType = UNSET
+    """SHA-256 of the frozen section that its program has made. Since version 4."""
 
 
 class Chunk(_Message, tag="chunk", frozen=True):
@@ -368,6 +373,9 @@ class Parameters(_Message, tag="parameters", frozen=True):
     """Bytes of the whole section: the section is complete when they have all come."""
     memory: Region | None = None
     """Where the whole section lies, instead of a payload."""
+    form: Literal["change", "own"] | UnsetType = UNSET
+    """`change`: the payload is in 8 bits, and added to this chunk of the iteration before. `own`: there is
+    none, as the worker's own frozen section is the job's. Since version 4."""
 
 
 class Layout(_Message, tag="layout", frozen=True):
@@ -388,6 +396,8 @@ class Assign(_Message, tag="assign", frozen=True):
     """The worker's next ticket, for prefetching; a hint."""
     to_the_end: bool
     """Run to the end even when late (an uncensored sample of the compute time)."""
+    rates: tuple[Keywords, ...] | UnsetType = UNSET
+    """With local steps: what the optimizer's groups are set to for each. Since version 4."""
 
 
 class Verdict(_Message, tag="verdict", frozen=True):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync_client.plotting.sheet import write
-from paper import dropping, models, planning, rates, staleness
+from paper import dropping, models, planning, rates, staleness, steps
 from paper.lab import EXAMPLES, Lab
 
 FIGURES: Final = {
@@ -20,23 +20,24 @@ FIGURES: Final = {
     "dropping": dropping.find,
     "models": models.find,
     "staleness": staleness.find,
+    "steps": steps.find,
 }
 PAGE: Final = EXAMPLES.parent / "docs" / "does-it-pay.md"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--figures", nargs="+", choices=FIGURES, default=list(FIGURES))
+    parser.add_argument("--figures", nargs="+", choices=FIGURES)
     parser.add_argument("--seeds", type=int, default=5, help="of each point (5)")
     parser.add_argument("--out", type=Path, default=EXAMPLES.parent / "out" / "paper")
     tier = parser.add_mutually_exclusive_group()
     tier.add_argument("--quick", action="store_true", help="fewer points, shorter runs, no tuning")
-    tier.add_argument("--publish", action="store_true", help=f"also into docs/{PAGE.name}")
+    tier.add_argument("--publish", action="store_true", help="also into the manual")
     asked = parser.parse_args()
     if asked.seeds < 2:
         parser.error(f"--seeds {asked.seeds}: an interval needs at least 2")
     with closing(Lab(asked.out / "runs", asked.seeds, quick=asked.quick)) as lab:
-        for name in asked.figures:
+        for name in asked.figures or [name for name in FIGURES if not (asked.quick and name == "steps")]:
             print(f"## {name}\n", flush=True)
             found = FIGURES[name](lab)
             text = "\n".join(found.lines).strip() + "\n"
@@ -45,9 +46,10 @@ def main() -> None:
             print(f"{text}\n{asked.out / name}.png\n", flush=True)
             if asked.publish:
                 write(found.picture, PAGE.parent / "images" / f"paper-{name}.png")
-                page = PAGE.read_text(encoding="utf-8")
+                place = PAGE.with_name("performance.md") if name == "steps" else PAGE
+                page = place.read_text(encoding="utf-8")
                 page = re.sub(rf"(?s)(<!-- {name} -->\n).*?(<!-- end -->)", rf"\g<1>{text}\n\g<2>", page)
-                PAGE.write_text(page, encoding="utf-8")
+                place.write_text(page, encoding="utf-8")
 
 
 if __name__ == "__main__":

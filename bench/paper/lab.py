@@ -48,6 +48,8 @@ class Setup(NamedTuple):
     aggregation: dict[str, Any]
     training: dict[str, Any]
     profile: Profile = TAIL
+    args: dict[str, Any] | None = None
+    """Of the program, in place of the example's."""
 
     def trained(self, **training: Any) -> "Setup":
         """Return it with other fields of `training`."""
@@ -74,9 +76,10 @@ class Setup(NamedTuple):
     def job(self, seed: int) -> tuple[BackupSyncJob, RunOptions]:
         """Return what is run; the seed is that of the model, the data and the cluster."""
         document = load_manifest(self.manifest).model_dump(mode="json", by_alias=True)
+        wire = self.aggregation.get("wire", {}) | {"timeoutSeconds": 300}  # the machine is busy
         document["spec"] = {
-            "program": document["spec"]["program"],
-            "aggregation": self.aggregation | {"wire": {"timeoutSeconds": 300}},  # the machine is busy
+            "program": document["spec"]["program"] | ({"args": self.args} if self.args else {}),
+            "aggregation": self.aggregation | {"wire": wire},
             "training": self.training | {"seed": seed},
             "checkpoint": {"everyIterations": 2**31},
         }

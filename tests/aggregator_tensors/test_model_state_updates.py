@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from backupsync.errors import BackupSyncError
+from backupsync.optimizing.optimizer import ELEMENTWISE
 from backupsync.spec import ManifestError
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors import sections
 from backupsync_aggregator.tensors.model_state import ModelState
-from backupsync_aggregator.tensors.optimizer import ELEMENTWISE
 
 from .gradients import weighted
 

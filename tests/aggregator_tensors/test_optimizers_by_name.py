@@ -3,10 +3,10 @@
 import pytest
 import torch
 
+from backupsync.optimizing.optimizer import optimizer_classes
 from backupsync.spec import ManifestError, OptimizerSpec
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.model_state import ModelState
-from backupsync_aggregator.tensors.optimizer import optimizer_classes
 from backupsync_aggregator.tensors.optimizer_checks import optimizer_problems
 
 from .gradients import joined, weighted

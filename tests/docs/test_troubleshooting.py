@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync_aggregator.tensors.optimizer import ELEMENTWISE
+from backupsync.optimizing.optimizer import ELEMENTWISE
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "how-to" / "troubleshooting.md"

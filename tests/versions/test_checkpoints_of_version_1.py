@@ -13,10 +13,10 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_activation_checkpointing
 
+from backupsync.optimizing.optimizer import assign_groups
 from backupsync.spec import JobSpec
 from backupsync_aggregator.checkpoints.checkpoint import STATE, CheckpointDirectory
 from backupsync_aggregator.checkpoints.renaming import renamed
-from backupsync_aggregator.tensors.optimizer import assign_groups
 from backupsync_worker.tensors.flat_model import FlatModel
 
 CHECKPOINT = Path(__file__).parent / "data" / "checkpoint-00000020-epoch-00000001"

@@ -16,8 +16,9 @@ def with_teacher():
 
 
 def refuse_version_3(aggregator):
-    assert aggregator.receive(Hello).protocol == 3
-    aggregator.say(Refused(RefusalCode.PROTOCOL, "this aggregator speaks protocol 2, the worker 3"))
+    for version in (4, 3):
+        assert aggregator.receive(Hello).protocol == version
+        aggregator.say(Refused(RefusalCode.PROTOCOL, "this aggregator speaks protocol 2"))
 
 
 def test_a_worker_that_is_refused_for_its_version_joins_by_the_one_before(aggregator, start):

@@ -116,8 +116,9 @@ def test_a_program_judges_anew_where_what_it_has_seen_is_lost(aggregator, start,
 
 def test_an_aggregator_of_version_2_cannot_be_asked_to_end_the_job(aggregator, start, line):
     worker = start(model=line, body=ends_when(0, line))
-    aggregator.receive(Hello)
-    aggregator.say(Refused(RefusalCode.PROTOCOL, "this aggregator speaks protocol 2"))
+    for _ in (4, 3):
+        aggregator.receive(Hello)
+        aggregator.say(Refused(RefusalCode.PROTOCOL, "this aggregator speaks protocol 2"))
     aggregator.welcome()
     aggregator.one_iteration(0, 0)
     with pytest.raises(ProgramError, match="of an older version"):

@@ -26,7 +26,8 @@ _log = logging.getLogger(__name__)
 class Pacer:
     """Makes this worker as slow as its injection profile says; without one it does nothing."""
 
-    def __init__(self, launch: WorkerLaunch) -> None:
+    def __init__(self, launch: WorkerLaunch, steps: int = 1) -> None:
+        self._steps = steps
         self._injector = (
             Injector(launch.injection, launch.rank, launch.attempt, launch.node, launch.start)
             if launch.injection is not None
@@ -37,7 +38,7 @@ class Pacer:
         """Return the slowness of a step, None for none. Kills this process if the profile says so."""
         if self._injector is None:
             return None
-        step = self._injector.step(iteration, ticket)
+        step = self._injector.steps(iteration, ticket, self._steps)
         if step.kill:
             _log.warning("killed by the injection profile at iteration %d", iteration)
             os.kill(os.getpid(), signal.SIGKILL)

@@ -54,7 +54,7 @@ class Iteration(NamedTuple):
     ticket: int
     """The mini-batch and every random number are a function of the job's seed and this."""
     micro_batch: int = 0
-    """Which of the `accumulate` micro-batches of the mini-batch, from 0."""
+    """Which of the ticket's micro-batches, from 0: there are `accumulate` times `localSteps`."""
 
 
 class Session:
@@ -153,7 +153,9 @@ class Session:
         mention_evaluation(model)
         install()
         self._leftovers = Leftovers(model, self._spec.aggregation.workers, training.accumulate, self.notice)
-        self._flat = flat = FlatModel(model, wire.dtype, wire.chunk_bytes)
+        self._flat = flat = FlatModel(
+            model, wire.dtype, wire.chunk_bytes, steps=self._spec.aggregation.steps > 1
+        )
         tell_of_rounding(model, wire.dtype, self.notice)
         if flat.changes is not None:
             flat.changes.looks_on = self.looks_on
@@ -163,7 +165,9 @@ class Session:
         if dataset is not None:
             turns.use(dataset)
         try:
-            self._member.join(Model(flat.schema, flat.initial, lambda: turns.batches_per_epoch))
+            self._member.join(
+                Model(flat.schema, flat.initial, lambda: turns.batches_per_epoch, flat.frozen())
+            )
         except Stopped:
             turns.stop()
             raise SystemExit(Exit.SUCCESS) from None

@@ -17,6 +17,7 @@ from backupsync_worker.connection.membership import LastingMembership
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.evaluation import Evaluator, Interrupted
 from backupsync_worker.leaving import LastWord, LeftEarly
+from backupsync_worker.local_work import LocalWork
 from backupsync_worker.own_loaders import same_everywhere
 from backupsync_worker.pacing import Pacer
 from backupsync_worker.signals import Stopped
@@ -43,7 +44,9 @@ class Turns:
     ) -> None:
         self._launch, self._spec, self._member = launch, spec, member
         self._flat, self._evaluator, self._collate = flat, evaluator, collate
-        self._pacer = Pacer(launch)
+        self._steps = spec.aggregation.steps
+        self._pacer = Pacer(launch, self._steps)
+        self._new_work = Work if self._steps == 1 else LocalWork
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._frozen_of: tuple[int, bytes] | None = None
@@ -74,7 +77,7 @@ class Turns:
             training.seed,
             self._collate,
             training.loader,
-            self._flat.device,
+            self._flat.device if self._steps == 1 else None,
             training.accumulate,
             rank,
             max(self._spec.aggregation.total, rank + 1),
@@ -82,6 +85,7 @@ class Turns:
             progress=lambda: self._member.enter("data"),
             notice=self._member.notice,
             reading="all" if launch.virtual else "first" if first else "again",
+            steps=self._steps,
         )
         self._dataset = dataset
 
@@ -222,7 +226,7 @@ class Turns:
         """Read the ticket's mini-batch and make the model ready for it; None at the end of the data."""
         self._seen = assign.iteration
         injected = self._pacer.begin(assign.iteration, assign.ticket)
-        work = Work(self._member, self._spec, self._launch.attempt, assign, injected)
+        work = self._new_work(self._member, self._spec, self._launch.attempt, assign, injected)
         if self._batches is not None:
             try:
                 self.fetch(work)

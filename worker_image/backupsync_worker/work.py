@@ -3,12 +3,14 @@
 import math
 from typing import Any
 
+import numpy as np
 from msgspec import UNSET, UnsetType
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync.inject import InjectedStep
 from backupsync.spec import JobSpec
+from backupsync.wire.eight_bits import pack
 from backupsync.wire.messages import BUFFERS_APART, ROLES, WEIGHTS, Abandoned, Assign, Chunk, Commit
 from backupsync.wire.schema import Schema
 from backupsync_worker.connection.link import ConnectionLost
@@ -48,7 +50,8 @@ class Work:
         self.batches: list[MicroBatch] | None = None
         """The mini-batch; None while the program has not asked for it."""
         self._member, self._attempt, self._injected = member, attempt, injected
-        self._training = spec.training
+        self._training, self._steps = spec.training, spec.aggregation.steps
+        self._packs = spec.aggregation.wire.packs
         self._making: Accumulation | None = None
         self._weights: Weights | None = None
         """None where the program gives none."""
@@ -58,8 +61,8 @@ class Work:
 
     @property
     def count(self) -> int:
-        """Micro-batches of the mini-batch."""
-        return self._training.accumulate if self.batches is None else len(self.batches)
+        """Micro-batches of the ticket."""
+        return self._training.accumulate * self._steps if self.batches is None else len(self.batches)
 
     @property
     def pushed(self) -> int:
@@ -85,6 +88,7 @@ class Work:
             self._send_chunk,
             self.check,
             half=self._training.autocast == "float16",
+            local=self._steps > 1,
         )
         self._member.enter("compute")
 
@@ -133,8 +137,22 @@ class Work:
         self._pushed += 1
         last = self._pushed == self.count
         if last:
-            hold_before_backward(self._injected, self.watch, self._member.wait, self.check)
-        examples, share = self._training.batch_size // self.count, 1 / self.count
+            self._hold(before_backward=True)
+        self._backward(loss, weight, last=last)
+        if not last:
+            self._put_aside()
+            return False
+        self._hold(before_backward=False)
+        computed = self._making.finish()
+        self._member.enter("push")
+        self._commit(computed, metrics, returns)
+        return True
+
+    def _backward(self, loss: Tensor, weight: float | None, *, last: bool) -> None:
+        """Add the gradient of the micro-batch at hand, maybe the `last` of its mini-batch."""
+        assert self._making is not None
+        parts = self._training.accumulate
+        examples, share = self._training.batch_size // parts, 1 / parts
         if self.batches is not None:
             micro = self.batches[self._pushed - 1]
             examples, share = micro.examples, micro.weight
@@ -143,19 +161,18 @@ class Work:
         else:
             self._weights = self._weights or Weights()
             self._weights.add(self._making, loss, examples, weight, last)
-        if not last:
-            self._put_aside()
-            return False
-        hold_after_backward(self._injected, self.watch, self._member.wait, self.check)
-        computed = self._making.finish()
-        self._member.enter("push")
-        self._commit(computed, metrics, returns)
-        return True
+
+    def _hold(self, *, before_backward: bool) -> None:
+        hold = hold_before_backward if before_backward else hold_after_backward
+        hold(self._injected, self.watch, self._member.wait, self.check)
 
     def _send_chunk(self, offset: int, data: memoryview) -> None:
         if self._flat.gradient.shared:
             return
         with self.watch.measure("push"):
+            if self._packs:
+                seed = (self._training.seed, self.assign.ticket, offset)
+                data = memoryview(pack(np.frombuffer(data, np.float32), seed))
             self._member.send(Chunk(self.assign.iteration, self.assign.ticket, 0, offset), data)
 
     def _grow(self, schema: Schema) -> None:
@@ -175,7 +192,7 @@ class Work:
             attempt=self._attempt,
             iteration=self.assign.iteration,
             ticket=self.assign.ticket,
-            scale=clip_scale(computed.norm, self._training.clip_norm),
+            scale=clip_scale(computed.norm, self._training.clip_norm if self._steps == 1 else None),
             examples=computed.examples,
             finite=computed.finite and math.isfinite(computed.loss),
             norm=computed.norm,

@@ -9,7 +9,7 @@ import torch
 from backupsync.errors import CheckpointError
 from backupsync.trace import Noticed
 from backupsync_aggregator.checkpoints.earlier import ROLES, Earlier
-from backupsync_aggregator.checkpoints.snapshot import describe, restore, tensors_of
+from backupsync_aggregator.checkpoints.snapshot import describe, optimizer_of, restore, tensors_of
 from backupsync_aggregator.tensors.model_state import ModelState
 
 _log = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ def _value(key: str, kept: torch.Tensor, earlier: Earlier) -> torch.Tensor:
 
 
 def _misfit(model: ModelState, earlier: Earlier) -> str:
-    wanted = model.spec.training.optimizer.name
+    wanted = optimizer_of(model.spec)
     if earlier.optimizer != wanted:
         return f"{earlier.path} is of {earlier.optimizer}" if earlier.optimizer else "a model has none"
     trained = {entry.name for entry in model.schema.trainable}

@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 
 from backupsync.checkpoint_names import MODEL, PARTS, STATE, CheckpointKey, whole_among
 from backupsync.errors import CheckpointError
+from backupsync.optimizing.former_names import name_today
 from backupsync.spec import JobSpec
 from backupsync.stores import ObjectStore, is_address
 from backupsync_aggregator.checkpoints.checkpoint import Damaged, verified
-from backupsync_aggregator.tensors.former_names import name_today
 
 FIELD: Final = "spec.checkpoint.from"
 DEEPEST: Final = 4

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import msgspec
 
+from backupsync.optimizing.former_names import name_today
 from backupsync.trace import Noticed
 from backupsync.wire.frames import Buffer
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.snapshot import describe, restore, tensors_of
-from backupsync_aggregator.tensors.former_names import name_today
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.sections import copy_in, slot_view
 

@@ -12,8 +12,10 @@ from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.model_state import ModelState
+from backupsync_aggregator.tensors.sections import copy_in
 
 FORMAT: Final = 1
+_COARSE: Final = "sent.moving"
 
 
 def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
@@ -28,7 +30,13 @@ def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
         | _named("buffer", schema.buffers, state.buffer_tensors())
         | _named("frozen", frozen, state.frozen_tensors())
         | {f"optimizer.{name}": tensor for name, tensor in named.items()}
+        | ({_COARSE: copy_in(state.coarse.section())} if state.coarse else {})
     )
+
+
+def optimizer_of(spec: JobSpec) -> str:
+    """Return whose state a checkpoint holds: an outer optimizer's is of no use to any other."""
+    return spec.central_optimizer.name + (" (outer)" if spec.aggregation.steps > 1 else "")
 
 
 def describe(state: ModelState) -> dict[str, Any]:
@@ -37,7 +45,7 @@ def describe(state: ModelState) -> dict[str, Any]:
     return {
         "format": FORMAT,
         "backupsync": __version__,
-        "optimizer": state.spec.training.optimizer.name,
+        "optimizer": optimizer_of(state.spec),
         "reference_workers": state.spec.reference_workers,
         "updates": state.updates,
         "schema_hash": state.schema.hash.hex(),
@@ -66,7 +74,8 @@ def restore(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, to
     named = {
         n.removeprefix("optimizer."): t.clone() for n, t in tensors.items() if n.startswith("optimizer.")
     }
-    state.restore(document["updates"], named, document["optimizer_scalars"])
+    coarse = tensors[_COARSE].numpy().data if _COARSE in tensors else None
+    state.restore(document["updates"], named, document["optimizer_scalars"], coarse)
     state.earlier_schemas = tuple(document.get("earlier_schemas", ()))
     return state
 
@@ -82,7 +91,7 @@ def _checked(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
     if document.get("format") != FORMAT:
         raise CheckpointError(f"checkpoint: format {document.get('format')}, this version reads {FORMAT}")
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
-    wanted = spec.training.optimizer.name
+    wanted = optimizer_of(spec)
     if document["optimizer"] != wanted:
         raise CheckpointError(
             f"checkpoint: was written with optimizer {document['optimizer']}, spec.training.optimizer.name "

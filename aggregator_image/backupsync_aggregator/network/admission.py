@@ -25,7 +25,7 @@ class Rejected(Exception):  # noqa: N818 -- the protocol's own word
 def check_hello(hello: Hello, uid: str) -> None:
     """Turn away who speaks another protocol or belongs to another job. Raises Rejected."""
     if hello.protocol not in SPOKEN:
-        spoken = " and ".join(map(str, SPOKEN))
+        spoken = f"{SPOKEN[0]} to {SPOKEN[-1]}"
         detail = f"this aggregator speaks protocol {spoken}, the worker {hello.protocol}: use one version"
         raise Rejected(RefusalCode.PROTOCOL, detail)
     if hello.job != uid:

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from backupsync.spec import WireSpec
+from backupsync.wire.eight_bits import unpack
 from backupsync.wire.frames import Buffer, largest_message
 from backupsync.wire.memory import SharedMemory
 from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
@@ -113,6 +114,11 @@ class Gradients:
         if inbox is None or (inbox.iteration, inbox.ticket) != (chunk.iteration, chunk.ticket):
             self.discarded += 1
             return
+        if self._wire.packs and payload is not None:
+            try:
+                payload = unpack(payload).view("uint8").data
+            except ValueError as error:
+                raise Rejected(RefusalCode.MALFORMED, str(error)) from error
         inbox.assembly.put(chunk.offset, payload)
         if inbox.finite and payload is not None:
             inbox.finite = all_finite(self._tensor(payload))

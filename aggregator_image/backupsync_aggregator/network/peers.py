@@ -40,6 +40,10 @@ class Peer:
     lost: bool = False
     """A message could not be delivered: nothing more is sent."""
     frozen_sent: bool = False
+    own_frozen: bytes | None = None
+    """SHA-256 of the frozen section that it has by itself."""
+    version: int | None = None
+    """Iteration of the rounded parameters that it was sent last."""
     memory: SharedMemory | None = None
     """Where it may write its gradients; None for one that must send them."""
     maps: bool = False

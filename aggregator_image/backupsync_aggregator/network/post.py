@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 import zmq
+from msgspec import UNSET
 
 from backupsync.wire.frames import encode
 from backupsync.wire.memory import SharedMemory
@@ -12,6 +13,7 @@ from backupsync.wire.messages import FromAggregator, Parameters, Refused
 from backupsync.wire.schema import chunks
 from backupsync_aggregator.network.peers import LentParameters, Peer
 from backupsync_aggregator.network.transport import Part, PeerUnreachable, RouterLink
+from backupsync_aggregator.tensors.model_state import ModelState
 
 Section = Literal["moving", "frozen", "ema"]
 
@@ -42,6 +44,36 @@ class Post:
         """Send a section of the parameters in chunks; none of its bytes is copied for this peer."""
         for frames in self._frames(section, iteration, data):
             self._send(peer, frames)
+
+    def send_frozen(self, peer: Peer, model: ModelState) -> None:
+        """Send the frozen section once, unless the peer has the same by itself."""
+        if peer.frozen_sent:
+            return
+        peer.frozen_sent, data = True, model.frozen_section()
+        if (
+            peer.own_frozen
+            and peer.layout == peer.hello.schema_hash
+            and peer.own_frozen == model.frozen_digest
+        ):
+            self.send(peer, Parameters(self._epoch, 0, "frozen", 0, len(data), form="own"))
+        else:
+            self.send_section(peer, "frozen", 0, data)
+
+    def send_moving(self, peer: Peer, iteration: int, model: ModelState, *, exact: bool = False) -> None:
+        """Let a peer have the newest parameters in the cheapest way: lent, as changes, or in full."""
+        if peer.maps and model.shared_memory is not None:
+            self.lend(peer, iteration, model.published(), model.shared_memory)
+        elif exact or model.coarse is None:
+            self.send_section(peer, "moving", iteration, model.published())
+        else:
+            versions = model.coarse.versions(None if peer.version is None else iteration - peer.version)
+            peer.version, total = iteration, len(model.published())
+            for number, version in enumerate(versions, iteration - len(versions) + 1):
+                for offset, data, is_change in version:
+                    header = Parameters(
+                        self._epoch, number, "moving", offset, total, form="change" if is_change else UNSET
+                    )
+                    self._send(peer, [*encode(header), zmq.Frame(data)])
 
     def lend(self, peer: Peer, iteration: int, data: memoryview, memory: SharedMemory) -> None:
         """Tell a peer on this host where the newest parameters lie."""

@@ -62,6 +62,12 @@ def compare_batch(state: State, commit: Commit) -> None:
     if state.batches_per_epoch == 1 and commit.examples < size:
         fact = f"batchSize is {size}, and the data set has {commit.examples} examples: each mini-batch is all"
         _notice(state, "BatchOfAllData", fact, "lower training.batchSize")
+    elif state.batches_per_epoch == 1 and commit.examples <= state.spec.ticket_size - size:
+        fact = (
+            f"localSteps is {state.spec.aggregation.steps}, and a pass over the data has "
+            f"{-(-commit.examples // size)} mini-batches: workers make only so many steps between exchanges"
+        )
+        _notice(state, "StepsBeyondData", fact, "lower aggregation.localSteps or training.batchSize")
 
 
 def _notice(state: State, reason: str, fact: str, remedy: str) -> None:

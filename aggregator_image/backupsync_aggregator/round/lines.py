@@ -77,7 +77,7 @@ def left_out_line(state: State, ticket: int, why: str) -> LeftOut:
         at=state.now,
         iteration=state.iteration,
         ticket=ticket,
-        examples=state.spec.training.batch_size,
+        examples=state.spec.ticket_size,
         error=why.removeprefix("said goodbye: "),
     )
 

@@ -32,7 +32,7 @@ def examples_total(state: State) -> int | None:
 
 
 def _examples_per_iteration(state: State) -> float:
-    return float(state.quorum.required * state.spec.training.batch_size)
+    return float(state.quorum.required * state.spec.ticket_size)
 
 
 def _tickets_left(state: State) -> int | None:

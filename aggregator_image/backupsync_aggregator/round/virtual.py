@@ -154,7 +154,8 @@ class VirtualRound(Round):
         for effect in super().on(event, self.now):
             match effect:
                 case AssignTicket(member, iteration, ticket):
-                    self._start(effect, self._injectors[member.rank].step(iteration, ticket).due(0.0))
+                    count = self._state.spec.aggregation.steps
+                    self._start(effect, self._injectors[member.rank].steps(iteration, ticket, count).due(0.0))
                 case HaveEvaluated():
                     self._start(effect, 0.0)
                 case NoticeStale(member):

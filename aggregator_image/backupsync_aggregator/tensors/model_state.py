@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 import torch
@@ -22,8 +23,9 @@ from backupsync.wire.memory import SharedMemory
 from backupsync.wire.schema import FLOATING, Schema, Slot
 from backupsync_aggregator.tensors.averaging import GradientMean, Room, WeightedGradient, sum_type
 from backupsync_aggregator.tensors.buffers import BufferMean
+from backupsync_aggregator.tensors.coarse import CoarseCopy
 from backupsync_aggregator.tensors.pages import Page, Recycler
-from backupsync_aggregator.tensors.schedule import LearningRate
+from backupsync_aggregator.tensors.schedule import LearningRate, Rates
 from backupsync_aggregator.tensors.sections import MasterStore, copy_in, read_only, slot_view
 from backupsync_aggregator.tensors.stepping import Scalar, Scalars, SteppedPart, Stepper
 from backupsync_aggregator.tensors.validation import check_training
@@ -52,7 +54,9 @@ class ModelState:
     """Everything an update changes. Made by `initial`, or by a checkpoint through `restore`."""
 
     def __init__(self, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> None:
-        check_training(spec.training, schema)
+        check_training(spec.training, schema, spec.aggregation.outer_optimizer)
+        self._local = spec.aggregation.steps > 1
+        """Workers follow the schedule and clip; what is averaged here are their differences."""
         self.schema = schema
         self.spec = spec
         self.earlier_schemas: tuple[str, ...] = ()
@@ -71,12 +75,14 @@ class ModelState:
         if self.average is not None:
             self.average.copy_from(self.masters)
         self._buffer_mean = BufferMean(schema)
-        self._stepper = Stepper(spec.training.optimizer, schema.trainable, self.masters)
-        self.rate = LearningRate(spec.training, spec.reference_workers)
+        self._stepper = Stepper(spec.central_optimizer, schema.trainable, self.masters)
+        self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
         self._memory = Recycler(self._split + self._buffers.numel())
         self._rooms: list[Room] = []
         """One for each thread."""
         self._publish_next()
+        self.coarse = self._coarse(None)
+        """What workers have of the parameters; None where they have them exactly."""
 
     @classmethod
     def initial(cls, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> "ModelState":
@@ -121,6 +127,11 @@ class ModelState:
         """Return the `frozen` section."""
         return read_only(self._frozen)
 
+    @cached_property
+    def frozen_digest(self) -> bytes:
+        """The SHA-256 of that section."""
+        return hashlib.sha256(self.frozen_section()).digest()
+
     def evaluation_section(self) -> memoryview:
         """Return the `moving` section to evaluate: the average where one is kept, and the current buffers."""
         if self.average is None:
@@ -144,9 +155,11 @@ class ModelState:
         norm = self._norm(mean) if self._needs_norm(gradients) else None
         if (noise := _noise(gradients, norm)) is not None:
             self.rate.noise.add(noise)
-        rates = self.rate.at(examples_before, len(gradients))
-        self._stepper.set(rates.groups)
-        scale = self._clip(mean, norm)
+        if self._local:
+            rates, scale = Rates(self.rate.local()[-1]), 1.0
+        else:
+            rates, scale = self.rate.at(examples_before, len(gradients)), self._clip(mean, norm)
+            self._stepper.set(rates.groups)
         decay = self._decay()
 
         def change(step: SteppedPart, room: Room) -> None:
@@ -158,8 +171,10 @@ class ModelState:
 
         self._publish_next(change)
         self.updates += 1
-        self.rate.applied(len(gradients))
+        if self.coarse is not None:
+            self.coarse.follow(self._published)
         examples = sum(gradient.examples for gradient in gradients)
+        self.rate.applied(len(gradients), examples)
         return Applied(rates.base, examples, scale, noise)
 
     def _needs_norm(self, gradients: Sequence[WeightedGradient]) -> bool:
@@ -213,15 +228,22 @@ class ModelState:
         updates: int,
         named: Mapping[str, torch.Tensor],
         scalars: Scalars,
+        coarse: Buffer | None = None,
     ) -> None:
         """Put back the count of updates and the optimizer's state, and publish the masters as they are now.
 
         Raises CheckpointError when the optimizer as it is specified needs another state.
         """
-        self._stepper.set(self.rate.at(0, 1).groups)  # a schedule of momentum decides what state there is
+        if not self._local:  # a schedule of momentum decides what state there is
+            self._stepper.set(self.rate.at(0, 1).groups)
         self._stepper.restore(named, scalars)
         self.updates = self.rate.updates = updates
         self._publish_next()
+        self.coarse = self._coarse(coarse)
+
+    def _coarse(self, kept: Buffer | None) -> CoarseCopy | None:
+        wire = self.spec.aggregation.wire
+        return CoarseCopy(self.schema, wire.chunk_bytes, kept or self._published) if wire.packs else None
 
     @property
     def buffer_bytes(self) -> torch.Tensor:

@@ -6,12 +6,9 @@ from typing import Any, Final
 
 import torch
 
-from backupsync.spec import OptimizerSpec, Problem
-from backupsync.spec.text import mistyped_number
-from backupsync.wire.messages import TensorEntry
-from backupsync_aggregator.tensors.catalogue import keyword_problems, name_problem, number
-from backupsync_aggregator.tensors.mixed import KIND
-from backupsync_aggregator.tensors.optimizer import (
+from backupsync.optimizing.catalogue import keyword_problems, name_problem, number
+from backupsync.optimizing.mixed import KIND
+from backupsync.optimizing.optimizer import (
     Group,
     assign_groups,
     build,
@@ -19,6 +16,9 @@ from backupsync_aggregator.tensors.optimizer import (
     optimizer_classes,
     trial_step,
 )
+from backupsync.spec import OptimizerSpec, Problem
+from backupsync.spec.text import mistyped_number
+from backupsync.wire.messages import TensorEntry
 
 FIELD: Final = "spec.training.optimizer"
 

@@ -19,7 +19,10 @@ Paces = list[tuple[int, Pace | None]]
 def pace_of(spec: JobSpec, workers: int, batches_per_epoch: int | None) -> Pace:
     """Return the pace of a job that began with `workers`."""
     each = 1 if spec.aggregation.mode is Mode.ASYNC else workers
-    return pace_by(spec.training, spec.reference_workers, each, batches_per_epoch)
+    steps = spec.aggregation.steps  # a ticket has so many mini-batches
+    return pace_by(
+        spec.training, spec.reference_workers, each * steps, batches_per_epoch and batches_per_epoch * steps
+    )
 
 
 def pace_by(

@@ -14,9 +14,10 @@ from typing import Any, Final
 import torch
 
 from backupsync.noise import NoiseMeter, rate_factor, worth
+from backupsync.optimizing.optimizer import Group, assign_groups, build
 from backupsync.spec import OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec
 from backupsync.trace import Pace
-from backupsync_aggregator.tensors.optimizer import Group, assign_groups, build
+from backupsync.wire.messages import Keywords
 from backupsync_aggregator.tensors.pace import Paces, pace_by
 from backupsync_aggregator.tensors.schedule_making import Made, make, takes_length, words_of
 
@@ -41,10 +42,16 @@ class Rates:
 class LearningRate:
     """Rates of one update after the other; unless told otherwise, in a job of `reference_workers`."""
 
-    def __init__(self, training: TrainingSpec, reference_workers: int) -> None:
+    def __init__(self, training: TrainingSpec, reference_workers: int, local_steps: int = 1) -> None:
+        self._local_steps = local_steps
+        self._local: tuple[Keywords, ...] = ()
+        self._ahead: dict[tuple[int | None, int], list[dict[str, Any]]] = {}
+        """By length and step, what local steps have asked of the schedule, which is slow to go back."""
+        self.examples = 0
+        """Applied."""
         self._training = training
         self._reference = reference_workers
-        self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers))]
+        self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
         self._schedule = Schedule(training.optimizer, training.schedule)
         self.updates = 0
         """Updates made."""
@@ -60,20 +67,53 @@ class LearningRate:
     def follow(self, paces: Paces, updates: int = 0, gradients: int = 0) -> None:
         """Take over how the schedule follows the job, and how far the job is."""
         self._paces, self.updates, self.gradients = paces, updates, gradients
+        self._local = ()
 
-    def applied(self, gradients: int) -> None:
+    def applied(self, gradients: int, examples: int = 0) -> None:
         """Count an update."""
         self.updates += 1
-        self.gradients += gradients
+        self.examples += examples
+        self.gradients += gradients * self._local_steps
+        if (
+            self._local_steps > 1 and self._training.examples is not None
+        ):  # the last ticket of a pass is short
+            self.gradients = self.examples // self._training.batch_size
+        self._local = ()
         self.worth += worth(gradients, self._reference, self.noise.guess)
 
     def at(self, examples: int, accepted: int) -> Rates:
         """Return the rates of the next update: after `examples`, for a mean over `accepted` (k) gradients."""
-        pace = next(pace for begin, pace in reversed(self._paces) if begin <= self.updates)
+        pace = self._pace()
         self._schedule.advance(self._steps(pace, examples), pace.steps if pace else None)
         factors = (self._warmup(examples) * self._scaling(accepted, name) for name in self._classes)
         groups = zip(self._schedule.groups(), factors, strict=True)
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
+
+    def local(self) -> tuple[Keywords, ...]:
+        """Return the rates of each local step of the next update; nothing where there are none.
+
+        The schedule goes on through them as if N gradients were applied after each.
+        """
+        if self._local_steps == 1 or self._local:
+            return self._local
+        pace = self._pace() or Pace()
+        first, made = self._steps(pace, self.examples), []
+        workers = pace.gradients // self._local_steps if pace.gradients else self._reference
+        self._ahead = {key: groups for key, groups in self._ahead.items() if key[1] >= first}
+        for index in range(self._local_steps):
+            step = first + index * workers // self._reference
+            if (pace.steps, step) not in self._ahead:
+                self._schedule.advance(step, pace.steps)
+                self._ahead[pace.steps, step] = self._schedule.groups()
+            factor = self._warmup(self.examples + index * workers * self._training.batch_size)
+            made.append(
+                tuple(group | {"lr": group["lr"] * factor} for group in self._ahead[pace.steps, step])
+            )
+        self._local = tuple(made)
+        return self._local
+
+    def _pace(self) -> Pace | None:
+        return next(pace for begin, pace in reversed(self._paces) if begin <= self.updates)
 
     def _steps(self, pace: Pace | None, examples: int) -> int:
         if self._training.scaling is Scaling.ADAPTIVE and not self._schedule.fitted:

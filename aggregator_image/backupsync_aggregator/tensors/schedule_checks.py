@@ -3,14 +3,14 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec
-from backupsync_aggregator.tensors.catalogue import (
+from backupsync.optimizing.catalogue import (
     is_rate,
     keyword_problems,
     missing_problems,
     name_problem,
     number,
 )
+from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec
 from backupsync_aggregator.tensors.optimizer_checks import mistyped_problems
 from backupsync_aggregator.tensors.schedule import Schedule
 from backupsync_aggregator.tensors.schedule_making import (

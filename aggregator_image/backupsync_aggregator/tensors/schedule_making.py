@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.optim import lr_scheduler
 
+from backupsync.optimizing.catalogue import number, numbers, subclasses
 from backupsync.spec import ScheduleSpec
-from backupsync_aggregator.tensors.catalogue import number, numbers, subclasses
 from backupsync_aggregator.tensors.warmed_schedules import WARMED
 
 COMBINED: Final = ("ChainedScheduler", "SequentialLR")

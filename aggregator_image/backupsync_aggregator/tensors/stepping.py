@@ -7,9 +7,7 @@ from typing import Any
 import torch
 
 from backupsync.errors import CheckpointError
-from backupsync.spec import OptimizerSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync_aggregator.tensors.optimizer import (
+from backupsync.optimizing.optimizer import (
     Group,
     assign_groups,
     build,
@@ -17,6 +15,8 @@ from backupsync_aggregator.tensors.optimizer import (
     step,
     steps_elementwise,
 )
+from backupsync.spec import OptimizerSpec
+from backupsync.wire.messages import TensorEntry
 from backupsync_aggregator.tensors.sections import MasterStore, Part, Piece
 
 Scalar = bool | int | float | str | None

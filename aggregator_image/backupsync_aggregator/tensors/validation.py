@@ -1,16 +1,23 @@
 """What is wrong with `spec.training`, as far as only torch can say: asked for before anything is started."""
 
-from backupsync.spec import JobSpec, ManifestError, Problem, TrainingSpec
+from backupsync.spec import JobSpec, ManifestError, OptimizerSpec, Problem, TrainingSpec
 from backupsync.wire.schema import FLOATING, Schema
-from backupsync_aggregator.tensors.optimizer_checks import group_problems, optimizer_problems
+from backupsync_aggregator.tensors.optimizer_checks import FIELD, group_problems, optimizer_problems
 from backupsync_aggregator.tensors.pace import pace_of
 from backupsync_aggregator.tensors.rate_checks import doubt
 from backupsync_aggregator.tensors.schedule_checks import schedule_problems
 
 
-def validate_training(training: TrainingSpec) -> list[Problem]:
+def validate_training(training: TrainingSpec, outer: OptimizerSpec | None = None) -> list[Problem]:
     """Return every problem of optimizer and schedule that shows without a model."""
-    return optimizer_problems(training.optimizer) or schedule_problems(training.optimizer, training.schedule)
+    inner = optimizer_problems(training.optimizer) or schedule_problems(training.optimizer, training.schedule)
+    return inner + _of_outer(optimizer_problems(outer) if outer else [])
+
+
+def _of_outer(problems: list[Problem]) -> list[Problem]:
+    return [
+        Problem(*(part.replace(FIELD, "spec.aggregation.outerOptimizer") for part in one)) for one in problems
+    ]
 
 
 def training_remarks(spec: JobSpec) -> list[str]:
@@ -20,14 +27,15 @@ def training_remarks(spec: JobSpec) -> list[str]:
     return [f"{found[0]}; {found[1]}"] if found else []
 
 
-def check_training(training: TrainingSpec, schema: Schema) -> None:
+def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec | None = None) -> None:
     """Check optimizer, groups and schedule against the model's tensors.
 
     Raises ManifestError with every problem in it.
     """
-    problems = _model_problems(schema) or validate_training(training)
+    problems = _model_problems(schema) or validate_training(training, outer)
     frozen = [entry for entry in schema.entries if entry.role == "frozen"]
     problems = problems or group_problems(training.optimizer, schema.trainable, frozen)
+    problems = problems or _of_outer(group_problems(outer, schema.trainable, frozen) if outer else [])
     if problems:
         raise ManifestError("manifest", problems)
 

@@ -204,6 +204,25 @@ spec:
             it again
           fieldPath: .spec.aggregation.maxStaleness
         - rule: >-
+            (has(self.spec.aggregation.localSteps) == has(oldSelf.spec.aggregation.localSteps) && (!has(self.spec.aggregation.localSteps)
+            || self.spec.aggregation.localSteps == oldSelf.spec.aggregation.localSteps)) || (has(self.status)
+            && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.localSteps cannot be changed once the job exists: delete the job and create it
+            again
+          fieldPath: .spec.aggregation.localSteps
+        - rule: >-
+            (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer)
+            && (!has(self.spec.aggregation.outerOptimizer) || self.spec.aggregation.outerOptimizer ==
+            oldSelf.spec.aggregation.outerOptimizer)) || (has(self.status) && !has(self.status.startTime)
+            && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+            c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.outerOptimizer cannot be changed once the job exists: delete the job and create
+            it again
+          fieldPath: .spec.aggregation.outerOptimizer
+        - rule: >-
             (has(self.spec.runPolicy.managedBy) == has(oldSelf.spec.runPolicy.managedBy) && (!has(self.spec.runPolicy.managedBy)
             || self.spec.runPolicy.managedBy == oldSelf.spec.runPolicy.managedBy)) || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
@@ -258,6 +277,12 @@ spec:
             - rule: '!(has(self.training.initFrom) && has(self.checkpoint.from))'
               message: >-
                 training.initFrom and checkpoint.from each say what to begin with: set one
+            - rule: >-
+                !has(self.aggregation.localSteps) || self.aggregation.localSteps == 1 || self.training.scaling
+                == 'None'
+              message: >-
+                training.scaling follows N, and with localSteps a step has one worker's mini-batch: set
+                it to None
             - rule: >-
                 self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
               message: >-
@@ -373,6 +398,19 @@ spec:
                     'choose %s makes backup workers, and mode %s takes none: set mode to BackupSync, or
                     choose to Never'.format([self.choose, self.mode])
                   fieldPath: .choose
+                - rule: '!has(self.localSteps) || self.localSteps == 1 || self.mode != ''Async'''
+                  message: >-
+                    localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync
+                - rule: >-
+                    !has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)
+                  message: >-
+                    outerOptimizer steps after local steps: set localSteps above 1, or leave it out
+                - rule: >-
+                    !has(self.wire.compression) || self.wire.compression == 'None' || self.wire.dtype
+                    == 'float32'
+                  message: >-
+                    compression Int8 rounds float32: set dtype to float32, or compression to None
+                  fieldPath: .wire
                 - rule: self.belowQuorum.minimum <= self.workers
                   message: belowQuorum.minimum must not exceed workers
                   messageExpression: >-
@@ -426,6 +464,65 @@ spec:
                     - Never
                     - Recommend
                     - Adapt
+                  localSteps:
+                    description: >-
+                      H: steps that each worker makes by itself, with `training.optimizer`, between two
+                      exchanges. An iteration then averages how far N workers have come. Unset: 1, which
+                      averages gradients.
+                    type: integer
+                    minimum: 1
+                    maximum: 1000
+                  outerOptimizer:
+                    description: >-
+                      With localSteps: steps by the mean of parameters received − parameters reached.
+                      Unset: SGD with lr 1 and Nesterov momentum 0.5.
+                    type: object
+                    required:
+                    - lr
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      name:
+                        description: Class name in `torch.optim`, such as SGD, AdamW or RMSprop.
+                        type: string
+                        maxLength: 128
+                        default: SGD
+                      lr:
+                        description: Learning rate at the reference number of workers.
+                        type: number
+                        minimum: 0
+                        exclusiveMinimum: true
+                      groups:
+                        description: >-
+                          Overrides by parameter name, such as no weight decay on norms and biases.
+                        type: array
+                        maxItems: 1000
+                        default: []
+                        x-kubernetes-list-type: atomic
+                        items:
+                          description: >-
+                            Overrides of optimizer keywords for the parameters whose name matches; the
+                            first match wins.
+                          type: object
+                          required:
+                          - match
+                          x-kubernetes-preserve-unknown-fields: true
+                          properties:
+                            match:
+                              description: Shell patterns over parameter names, such as `*.bias` or `norm*`.
+                              type: array
+                              minItems: 1
+                              maxItems: 1000
+                              x-kubernetes-list-type: atomic
+                              items:
+                                type: string
+                                maxLength: 1024
+                            name:
+                              description: >-
+                                Another class of `torch.optim` for them, such as AdamW beside Muon, which
+                                trains matrices alone. It has keywords of its own.
+                              type: string
+                              maxLength: 128
+                              nullable: true
                   maxStaleness:
                     description: >-
                       Async only: gradients computed on parameters older than this many updates are dropped.
@@ -502,6 +599,15 @@ spec:
                         - float32
                         - bfloat16
                         default: float32
+                      compression:
+                        description: >-
+                          Int8 sends a quarter of the bytes both ways: gradients rounded without bias,
+                          and parameters as their changes. It needs dtype float32, and shares no memory.
+                          Unset: None.
+                        type: string
+                        enum:
+                        - None
+                        - Int8
                       chunkBytes:
                         description: >-
                           Largest payload of one message, in bytes: a gradient leaves in chunks of this
@@ -657,7 +763,9 @@ spec:
                     format: int64
                     default: 0
                   optimizer:
-                    description: The optimizer; it runs in the aggregator.
+                    description: >-
+                      The optimizer; it runs in the aggregator, or with `aggregation.localSteps` in each
+                      worker.
                     type: object
                     required:
                     - lr

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.noise import ENDLESS
@@ -88,7 +89,7 @@ def _try(manifest: Path, changes: SaidBeside, virtual: Path | None) -> Seen:
 
 def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | None, output: Output) -> None:
     # They need numpy, which is no part of what every command needs.
-    from backupsync.dividing import advise  # noqa: PLC0415
+    from backupsync.dividing import advise, exchanging  # noqa: PLC0415
     from backupsync_client.cli.plan_view import advice_in_words  # noqa: PLC0415
 
     if machines < 2:
@@ -103,6 +104,12 @@ def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | N
     spec = seen.job.spec
     advice = advise(seen.shown, machines, noise, spec.training, spec.reference_workers)
     advice = advice.from_(spec.aggregation.below_quorum.minimum)
+    steps = spec.aggregation.steps
+    if not seen.virtual:  # there an exchange takes no time
+        advice = structs.replace(advice, exchanging=exchanging(seen.shown, machines, steps))
+    if steps > 1:  # a local step is one worker's, whatever N is
+        same = (structs.replace(each, learning_rate=spec.training.optimizer.lr) for each in advice.divisions)
+        advice = structs.replace(advice, divisions=tuple(same))
     if plot is not None:
         from backupsync_client.plotting.dividing import plot as draw  # noqa: PLC0415
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from backupsync.dividing import WORTH, Advice, Division
+from backupsync.dividing import WORTH, Advice, Division, Exchanging
 from backupsync.noise import ENDLESS
 from backupsync.report.shown import Seen
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
@@ -37,6 +37,17 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
         yield f"The job's own {now.split} is within 5 % of that: leave it."
     else:
         yield f"  {_changes(best, seen.job.spec)}"
+    if (found := advice.exchanging) is not None:
+        yield from _local_steps(found, seen.job.spec)
+
+
+def _local_steps(found: Exchanging, spec: JobSpec) -> Iterator[str]:
+    times = f"\nA step takes {seconds(found.step_seconds)} and an exchange {seconds(found.exchange_seconds)}"
+    if found.local_steps == spec.aggregation.steps:
+        yield f"{times}: leave aggregation.localSteps at {found.local_steps}."
+        return
+    yield f"{times}: try aggregation.localSteps: {found.local_steps}, for about {found.speed:.1f} times the speed."
+    yield "An iteration then has so many steps, and the learning rate needs tuning anew."
 
 
 def _changes(best: Division, spec: JobSpec) -> str:
@@ -49,7 +60,9 @@ def _changes(best: Division, spec: JobSpec) -> str:
     follows = spec.training.scaling is Scaling.ADAPTIVE or _has_further_rates(spec.training)
     if follows or spec.training.schedule is not None:  # a step of the schedule stays as many examples
         fields["training.referenceWorkers"] = spec.reference_workers
-    if follows:
+    if spec.aggregation.steps > 1:
+        pass  # the rate does not depend on N
+    elif follows:
         fields["training.scaling"] = Scaling.ADAPTIVE.value
     else:
         fields["training.optimizer.lr"] = f"{best.learning_rate:.3g}"

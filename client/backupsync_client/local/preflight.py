@@ -18,7 +18,10 @@ def torch_problems(job: BackupSyncJob) -> list[Problem]:
         validation = import_module("backupsync_aggregator.tensors.validation")
     except ImportError:
         return []
-    return [Problem(*problem) for problem in validation.validate_training(job.spec.training)]
+    return [
+        Problem(*problem)
+        for problem in validation.validate_training(job.spec.training, job.spec.aggregation.outer_optimizer)
+    ]
 
 
 def torch_remarks(job: BackupSyncJob) -> list[str]:

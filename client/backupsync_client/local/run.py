@@ -205,6 +205,7 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
     _examine_clock(job, facts, options)
     if kept:
         _examine_seed(job, directory)
+        _examine_steps(job, directory)
     if kept and job.spec.training.epochs is not None:
         _examine_epochs(job, directory)
 
@@ -229,6 +230,16 @@ def _examine_seed(job: BackupSyncJob, directory: JobDirectory) -> None:
         raise BackupSyncError(
             f"spec.training.seed = {seed}: job {job.metadata.name} was stopped with {before}, by which its "
             f"data is shuffled; set {before} to go on, or start anew with --replace"
+        )
+
+
+def _examine_steps(job: BackupSyncJob, directory: JobDirectory) -> None:
+    """Tickets and the schedule are counted by them."""
+    steps, before = job.spec.aggregation.steps, directory.read_job().spec.aggregation.steps
+    if steps != before:
+        raise BackupSyncError(
+            f"spec.aggregation.localSteps = {steps}: job {job.metadata.name} was stopped with {before}; set "
+            f"{before} to go on, or begin another job with its weights: training.initFrom"
         )
 
 

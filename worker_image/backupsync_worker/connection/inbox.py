@@ -6,6 +6,7 @@ Pure: messages in, state to look at. Whatever is of another epoch, repeated or o
 from collections.abc import Sequence
 from typing import Literal
 
+from backupsync.wire.eight_bits import changed
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     AbortEvaluation,
@@ -31,6 +32,8 @@ class Section:
     def __init__(self, expected: int) -> None:
         self._expected = expected
         self._parts: list[Buffer] = []
+        self._before: list[Buffer] = []
+        """Chunks of the iteration before, which the changes that are arriving belong to."""
         self._filled = 0
         self._arriving = -1
         self.iteration = -1
@@ -38,12 +41,19 @@ class Section:
 
     def take(self, message: Parameters, payload: Buffer) -> None:
         """Add a chunk; one that cannot belong to what is arriving is ignored."""
-        if message.total != self._expected or message.offset + len(payload) > message.total:
+        size = 0 if message.form == "change" else len(payload)
+        if message.total != self._expected or message.offset + size > message.total:
             return
         if message.offset == 0:
+            follows = message.form == "change" and message.iteration == self.iteration + 1
+            self._before = list(self._parts) if follows else []
             self._begin(message.iteration)
         if message.iteration != self._arriving or message.offset != self._filled:
             return
+        if message.form == "change":
+            if not self._before:
+                return
+            payload = changed(self._before.pop(0), payload)
         self._parts.append(payload)
         self._filled += len(payload)
         if self._filled == message.total:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from mmap import mmap
 
-from msgspec import structs
+from msgspec import UNSET, UnsetType, structs
 
 from backupsync.errors import Refused as RefusedError
 from backupsync.exits import Exit
@@ -24,6 +24,7 @@ from backupsync.wire.memory import Lent
 from backupsync.wire.messages import (
     BUFFERS_APART,
     NOTICES,
+    OWN_FROZEN,
     Assign,
     Buffers,
     Commit,
@@ -71,12 +72,23 @@ class Model:
         schema: Schema,
         initial: Callable[[], tuple[memoryview, memoryview]],
         batches_per_epoch: Callable[[], int | None],
+        frozen: Buffer = b"",
     ) -> None:
+        self.frozen = frozen
+        """That section as the program has made it, until the job's is seen to be another."""
+        self.frozen_digest: bytes | UnsetType = hashlib.sha256(frozen).digest() if len(frozen) else UNSET
         self.schema = schema
         self.initial = initial
         self.batches_per_epoch = batches_per_epoch
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
+
+    def frozen_by(self, message: Parameters, payload: Buffer | None) -> Buffer | None:
+        """Return the bytes that a message of the frozen section stands for."""
+        if message.form == "own":
+            return self.frozen
+        self.frozen, self.frozen_digest = b"", UNSET
+        return payload
 
 
 class LastingMembership:
@@ -95,7 +107,7 @@ class LastingMembership:
         self._silence = 0.0
         self._asked = False
         """HELLO was the last word until the aggregator says something: more would wait there unread, and with
-        64 unread messages libzmq answers no heartbeat any more."""
+        64 unread messages an older aggregator answers no heartbeat any more."""
         self._beaten = 0.0
         self._readied = 0.0
         self._noticed: list[Noticed] = []
@@ -199,7 +211,8 @@ class LastingMembership:
             assert self._model is not None
             self._trained = self._trained or self.inbox.holds >= 0
             maps = self._mappings.gradient is not None
-            self.send(Ready(self.inbox.holds, self._model.batches_per_epoch(), maps))
+            frozen = self._model.frozen_digest if self.protocol >= OWN_FROZEN else UNSET
+            self.send(Ready(self.inbox.holds, self._model.batches_per_epoch(), maps, frozen))
             self._readied = now
 
     def notice(self, reason: str, fact: str, remedy: str) -> None:
@@ -273,6 +286,8 @@ class LastingMembership:
                     for _ in range(_SLICES):  # LEAVE may be what follows, and its sender gone by now
                         link.wait(1.0)
                     continue
+            if isinstance(message, Parameters) and message.section == "frozen" and self._model is not None:
+                payload = self._model.frozen_by(message, payload)
             self.inbox.take(message, payload)
         if unmapped is not None:
             raise unmapped

@@ -81,13 +81,16 @@ class Batches:
         progress: Callable[[], None] = lambda: None,
         notice: Callable[[str, str, str], None] = lambda *_: None,
         reading: Reading = "again",
+        steps: int = 1,
     ) -> None:
+        """With local `steps` a ticket has so many mini-batches."""
+        self._step_size, batch_size = batch_size, batch_size * steps
         self._batch_size, self._seed, self._progress, self._notice = batch_size, seed, progress, notice
         self._told: set[str] = set()
         self._dataset = dataset
         self._loader, self._device = loader or LoaderSpec(), device or torch.device("cpu")
         custom = None if collate is default_collate else collate
-        self._collator = Collator(custom, seed, micro_batches)
+        self._collator = Collator(custom, seed, micro_batches, self._step_size)
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         self._share: Share | None = None
         self._read: Callable[[Any], list[Any] | None]
@@ -107,7 +110,7 @@ class Batches:
             )
         elif not self.batches_per_epoch:
             raise ProgramError(
-                f"spec.training.batchSize = {batch_size}: the data set has {self._length} examples, and "
+                f"spec.training.batchSize = {self._step_size}: the data set has {self._length} examples, and "
                 "loader.dropLast leaves out what is less than a mini-batch; lower batchSize"
             )
         else:
@@ -127,11 +130,13 @@ class Batches:
 
     @property
     def batches_per_epoch(self) -> int | None:
-        """Mini-batches of one pass over the data; None for a stream."""
+        """Tickets of one pass over the data; None for a stream."""
         if self._length is None:
             return None
-        whole, left = divmod(self._length, self._batch_size)
-        return whole + (left > 0 and not self._loader.drop_last)
+        return -(-self._used(self._length) // self._batch_size)
+
+    def _used(self, length: int) -> int:
+        return length - length % self._step_size if self._loader.drop_last else length
 
     def indices(self, ticket: int) -> list[int]:
         """Return the examples of the mini-batch of `ticket`, in order (map-style data only)."""
@@ -155,10 +160,9 @@ class Batches:
             raise EndOfData
         self._reads = True
         self._unreadable.clear()
-        examples = sum(micro.examples for micro in joined)
         return [
-            MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, count / examples)
-            for data, count in joined
+            MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share)
+            for data, count, share in joined
         ]
 
     def bearable(self, ticket: int, error: Exception) -> bool:
@@ -294,4 +298,4 @@ class Batches:
     def _permutation(self, epoch: int) -> torch.Tensor:
         generator = torch.Generator().manual_seed(stream_seed(self._seed, "permutation", epoch))
         assert self._length is not None
-        return torch.randperm(self._length, generator=generator)
+        return torch.randperm(self._length, generator=generator)[: self._used(self._length)]

@@ -20,6 +20,8 @@ class Collated(NamedTuple):
 
     data: Any
     examples: int
+    share: float = 1.0
+    """Of the examples of its mini-batch."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,8 @@ class Collator:
     collate: Collate | None
     seed: int
     parts: int
+    step_size: int | None = None
+    """Examples of one local step, each of which has so many parts; None where a ticket is one mini-batch."""
 
     def __call__(self, ticket: int, read: Sequence[list[Any] | None]) -> list[Collated] | None:
         """Return the micro-batches of a ticket whose examples were read in some parts; None if not yet.
@@ -41,7 +45,13 @@ class Collator:
         if self.collate is not None:  # torch's own draws nothing
             seed_everything(self.seed, "collate", ticket)
         collate = self.collate or _default
-        return [Collated(collate(part), len(part)) for part in split(examples, self.parts)]
+        size = self.step_size or len(examples) or 1
+        steps = (examples[at : at + size] for at in range(0, len(examples), size))
+        return [
+            Collated(collate(part), len(part), len(part) / len(step))
+            for step in steps
+            for part in split(step, self.parts)
+        ]
 
 
 def split(examples: list[Any], parts: int) -> list[list[Any]]:

@@ -45,7 +45,9 @@ _log = logging.getLogger(__name__)
 class ModelWatch:
     """Looks at the model around every backward."""
 
-    def __init__(self, flat: "FlatModel") -> None:
+    def __init__(self, flat: "FlatModel", *, steps: bool = False) -> None:
+        """`steps`: the worker steps by itself, so whatever changes a trainable parameter travels anyway."""
+        self._steps = steps
         self._owner = weakref.ref(flat)
         self._watch = WatchedParameters()
         self._strangers = Strangers()
@@ -86,7 +88,9 @@ class ModelWatch:
             if entry.role in ("frozen", "written") and entry.dtype in FLOATING
         }
         self._quiet = {
-            "moving": self._tensors([slot for slot in flat.schema.moving if slot.entry.role == "trainable"]),
+            "moving": self._tensors(
+                [slot for slot in flat.schema.moving if slot.entry.role == "trainable" and not self._steps]
+            ),
             "frozen": self._tensors(flat.schema.frozen),
         }
         for section, (slots, tensors) in self._quiet.items():

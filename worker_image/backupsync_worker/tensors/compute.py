@@ -51,14 +51,20 @@ class Accumulation:
         check: Callable[[], None],
         *,
         half: bool = False,
+        local: bool = False,
     ) -> None:
-        """`half`: forward runs in float16, so the loss is scaled for backward, and no chunk leaves early."""
+        """`half`: forward runs in float16, so the loss is scaled for backward, and no chunk leaves early.
+
+        `local`: gradients stay here, for steps of the worker's own.
+        """
         assert flat.changes is not None, "this model is only looked at"
         self._flat, self._on_chunk, self._check = flat, on_chunk, check
         self._changes = flat.changes
         self._loss: Tensor | None = None
         self._examples = 0
-        self._half = half
+        self._half, self._local = half, local
+        self._stepped = 0
+        """Examples of the local steps so far."""
         self._flat.prepare()
         seed_everything(seed, "compute", ticket)
 
@@ -80,7 +86,7 @@ class Accumulation:
         if self._half:
             backward_scaled(weighted, list(self._flat.model.parameters()), _backward)
             let_go(loss)
-        if last:
+        if last and not self._local:
             self._flat.gradient.begin(self._deliver)
         if not self._half:
             _backward(weighted)
@@ -96,8 +102,20 @@ class Accumulation:
         """Leave out a micro-batch that has no part in the mean: its loss may be NaN."""
         self._check()
         self._examples += examples
-        if last:
+        if last and not self._local:
             self._flat.gradient.begin(self._deliver)
+
+    def close_step(self) -> tuple[float, int]:
+        """End the mini-batch of a local step; return its loss and its examples. Raises as `finish`."""
+        self._require_trained(any(parameter.grad is not None for parameter in self._flat.trainable))
+        told = 0.0 if self._loss is None else float(self._loss), self._examples - self._stepped
+        self._loss, self._stepped = None, self._examples
+        return told
+
+    def finish_steps(self) -> Computed:
+        """Hand out what the local steps have left in place of the gradients."""
+        self._flat.gradient.begin(self._deliver)
+        return self.finish()
 
     def finish(self) -> Computed:
         """Hand out the chunks that are left and sum up.
@@ -107,11 +125,7 @@ class Accumulation:
         """
         self._changes.refuse_additions()
         summary = self._flat.gradient.finish()
-        if self._loss is not None and len(summary.absent) == len(self._flat.schema.trainable):
-            raise ProgramError(
-                "loss: depends on no trainable parameter of the attached model; compute it from that model, "
-                "not from a copy or from another module"
-            )
+        self._require_trained(len(summary.absent) < len(self._flat.schema.trainable))
         self._changes.settle(summary.absent)
         loss = 0.0 if self._loss is None else float(self._loss)
         return Computed(summary.norm, summary.finite, summary.absent, loss, self._examples)
@@ -120,6 +134,13 @@ class Accumulation:
         """Discard partial gradients and what the forward passes did to the buffers."""
         self._flat.gradient.abort()
         self._flat.reset_buffers()
+
+    def _require_trained(self, trained: bool) -> None:
+        if self._loss is not None and not trained:
+            raise ProgramError(
+                "loss: depends on no trainable parameter of the attached model; compute it from that model, "
+                "not from a copy or from another module"
+            )
 
     def _deliver(self, offset: int, chunk: memoryview) -> None:
         self._on_chunk(offset, chunk)

@@ -37,8 +37,10 @@ class FlatModel:
     meta tensors, element types the wire lacks, tensors that share memory without being one.
     """
 
-    def __init__(self, model: nn.Module, wire_dtype: str, chunk_bytes: int, *, trains: bool = True) -> None:
-        """`trains`: gradients are computed with it, and so it may change."""
+    def __init__(
+        self, model: nn.Module, wire_dtype: str, chunk_bytes: int, *, trains: bool = True, steps: bool = False
+    ) -> None:
+        """`trains`: gradients are computed with it, and so it may change. `steps`: it makes local steps."""
         self.model = model
         self._wire_dtype, self._chunk_bytes = str(wire_dtype), chunk_bytes
         refuse_modules(model)
@@ -55,7 +57,7 @@ class FlatModel:
         self._arrange(Schema(tuple(place.entry() for place in self.places.values())))
         self.first_schema = self.schema
         """What the job begins with, and what it is joined with."""
-        self.changes = ModelWatch(self) if trains else None
+        self.changes = ModelWatch(self, steps=steps) if trains else None
 
     @property
     def device(self) -> torch.device:
@@ -73,6 +75,10 @@ class FlatModel:
     def initial(self) -> tuple[memoryview, memoryview]:
         """Return the sections (moving, frozen) of the present state; buffers of their own, safe to send."""
         return _public(self._read(self.schema.moving)), _public(self._read(self.schema.frozen))
+
+    def frozen(self) -> memoryview:
+        """Return the frozen section alone."""
+        return _public(self._read(self.schema.frozen))
 
     def buffers(self, *, whole: bool = False) -> memoryview | None:
         """Return the payload of a COMMIT (layout `buffer_section`), or None for a model without buffers.

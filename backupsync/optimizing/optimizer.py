@@ -1,7 +1,4 @@
-"""The optimizer: a class of `torch.optim` by name, with parameter groups by name pattern.
-
-It runs in the aggregator alone, so there is one optimizer state wherever workers come and go.
-"""
+"""The optimizer: a class of `torch.optim` by name, with parameter groups by name pattern."""
 
 import functools
 import inspect
@@ -12,12 +9,12 @@ from typing import Any, Final
 
 import torch
 
+from backupsync.optimizing.catalogue import number, numbers, subclasses
+from backupsync.optimizing.former_names import name_today
+from backupsync.optimizing.mixed import KIND, Mixed
 from backupsync.spec import OptimizerSpec
 from backupsync.spec.training import ParameterGroup
 from backupsync.wire.messages import TensorEntry
-from backupsync_aggregator.tensors.catalogue import number, numbers, subclasses
-from backupsync_aggregator.tensors.former_names import name_today
-from backupsync_aggregator.tensors.mixed import KIND, Mixed
 
 IMPLEMENTATION: Final = ("foreach", "fused")
 """Keywords that choose how a step is computed, for the whole optimizer."""

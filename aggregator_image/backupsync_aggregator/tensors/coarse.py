@@ -1,0 +1,65 @@
+"""The parameters as workers have them where changes travel in 8 bits (`wire.compression`).
+
+Each change is the exact parameters minus what workers have, so what one rounding loses the next brings
+(EF21-P). That error lives here alone: a new worker gets what the others have, in full.
+"""
+
+from collections import deque
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from backupsync.wire.eight_bits import changed, pack
+from backupsync.wire.frames import Buffer
+from backupsync.wire.schema import Schema, chunks
+
+_KEPT: Final = 3
+"""Changes for workers that are behind: four would be as large as the parameters."""
+
+
+class SentChunk(NamedTuple):
+    """Part of the `moving` section, or of its change."""
+
+    offset: int
+    data: Buffer
+    is_change: bool = False
+
+
+class CoarseCopy:
+    """Follows the `moving` section. Its leading float32 parameters are rounded, and the rest is exact."""
+
+    def __init__(self, schema: Schema, chunk_bytes: int, moving: Buffer) -> None:
+        trainable = schema.moving[: len(schema.trainable)]
+        self._rounded = schema.section_bytes(
+            tuple(takewhile(lambda s: s.entry.dtype == "float32", trainable))
+        )
+        rest = ((self._rounded + at, size) for at, size in chunks(len(moving) - self._rounded, chunk_bytes))
+        cuts = (*chunks(self._rounded, chunk_bytes), *rest)
+        self._whole = [SentChunk(at, bytes(moving[at : at + size])) for at, size in cuts]
+        self._changes: deque[list[SentChunk]] = deque(maxlen=_KEPT)
+
+    def follow(self, moving: Buffer) -> None:
+        """Make the next version, as near to `moving` as one change comes."""
+        whole, change = [], []
+        for at, before, _ in self._whole:
+            exact = moving[at : at + len(before)]
+            if at < self._rounded:
+                packed = pack(np.frombuffer(exact, np.float32) - np.frombuffer(before, np.float32))
+                whole.append(SentChunk(at, changed(before, packed)))
+                change.append(SentChunk(at, packed, is_change=True))
+            else:
+                whole.append(SentChunk(at, bytes(exact)))
+                change.append(whole[-1])
+        self._whole = whole
+        self._changes.append(change)
+
+    def versions(self, behind: int | None) -> list[list[SentChunk]]:
+        """Return what a worker needs that is so many versions behind (None: has none), the oldest first."""
+        if behind is None or not 0 < behind <= len(self._changes):
+            return [self._whole]
+        return list(self._changes)[-behind:]
+
+    def section(self) -> bytes:
+        """Return the newest version in one piece."""
+        return b"".join(chunk.data for chunk in self._whole)

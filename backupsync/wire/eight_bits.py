@@ -1,0 +1,51 @@
+"""float32 numbers in a quarter of their bytes: blocks of 256, each with a scale, and 8 bits a number.
+
+A payload is the float32 scales of all blocks, then the numbers as int8.
+"""
+
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from backupsync.wire.frames import Buffer
+
+BLOCK: Final = 256
+_LEVELS: Final = np.float32(127)
+
+Floats = NDArray[np.float32]
+
+
+def pack(values: Floats, seed: tuple[int, ...] | None = None) -> bytes:
+    """Round to the nearest level; with `seed` up or down by chance, so that the mean is right.
+
+    A block with NaN or infinity comes back as not finite.
+    """
+    blocks = np.zeros((-(-len(values) // BLOCK), BLOCK), np.float32)
+    blocks.reshape(-1)[: len(values)] = values
+    with np.errstate(all="ignore"):
+        scales = np.abs(blocks).max(axis=1, keepdims=True) / _LEVELS
+        blocks /= np.where(scales > 0, scales, np.float32(1))
+        blocks += 0.5 if seed is None else np.random.default_rng(seed).random(blocks.shape, np.float32)
+        levels = np.floor(blocks, out=blocks).clip(-_LEVELS, _LEVELS, out=blocks).astype(np.int8)
+    return b"".join((scales.data, levels.reshape(-1)[: len(values)].data))
+
+
+def unpack(payload: Buffer) -> Floats:
+    """Return the numbers. Raises ValueError for a payload of a length that `pack` never makes."""
+    blocks = -(-len(payload) // (BLOCK + 4))
+    count = len(payload) - 4 * blocks
+    if count <= (blocks - 1) * BLOCK:
+        raise ValueError(f"{len(payload)} bytes are no blocks of {BLOCK} numbers in 8 bits")
+    values = np.zeros((blocks, BLOCK), np.float32)
+    values.reshape(-1)[:count] = np.frombuffer(payload, np.int8, count, 4 * blocks)
+    with np.errstate(all="ignore"):
+        values *= np.frombuffer(payload, np.float32, blocks)[:, None]
+    return values.reshape(-1)[:count]
+
+
+def changed(before: Buffer, change: Buffer) -> memoryview:
+    """Return new float32 bytes: `before` plus a packed `change`, the same bits on every machine."""
+    values = unpack(change)
+    values += np.frombuffer(before, np.float32)
+    return values.view(np.uint8).data

@@ -1,0 +1,106 @@
+"""Rules of local steps that the product has, beside those that it has not: a plain loop plays all workers.
+
+`PYTHONPATH=bench python -m paper.rules` prints the held-out loss of each after as many exchanges.
+"""
+
+import copy
+import math
+import random
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from typing import Final, NamedTuple
+
+import torch
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
+from torch.utils.data import default_collate
+
+from backupsync.spec import ProgramSpec
+from backupsync_worker.program import load_program, make_model
+from paper.evidence import Mean, table
+from paper.lab import EXAMPLES
+
+PROGRAM: Final = ProgramSpec(entrypoint="charlm:CharacterModel", args={"length": 32, "layers": 1})
+WORKERS, STEPS, EXCHANGES, BATCH = 6, 16, 32, 8
+
+
+class Rule(NamedTuple):
+    """How workers step, and what is made of it."""
+
+    rate: float = 0.005
+    outer_rate: float = 1.0
+    momentum: float = 0.5
+    keeps_state: bool = False
+    late_steps: int = 0
+    """That each of two late workers has made, and commits."""
+    varies: bool = False
+    """From 3 to 6 workers take part in an exchange."""
+    restores_norm: bool = False
+
+
+RULES: Final = {
+    "the product's": Rule(),
+    "Adam's averages kept from ticket to ticket": Rule(keeps_state=True),
+    "the same, with plain averaging (rate 0.015)": Rule(0.015, momentum=0, keeps_state=True),
+    "the papers' outer rate 0.7 and momentum 0.9 (rate 0.0025)": Rule(0.0025, 0.7, 0.9),
+    "two late workers commit 12 of their 16 steps": Rule(late_steps=12),
+    "3 to 6 workers in an exchange": Rule(varies=True),
+    "the same, with the norm restored (rate 0.0025)": Rule(0.0025, varies=True, restores_norm=True),
+}
+
+
+def train(rule: Rule, seed: int) -> float:
+    torch.set_num_threads(1)
+    program, draw = load_program(PROGRAM, EXAMPLES), random.Random(seed)
+    model, data = make_model(program, seed), program.dataset()
+    shared = parameters_to_vector(model.parameters()).detach()
+    outer = torch.optim.SGD([shared], rule.outer_rate, rule.momentum, nesterov=rule.momentum > 0)
+    twins = [copy.deepcopy(model) for _ in range(WORKERS + 2)]
+    inner = [torch.optim.AdamW(twin.parameters(), fused=True) for twin in twins]
+
+    def difference(worker: int, first: int, steps: int) -> torch.Tensor:
+        twin, optimizer = twins[worker], inner[worker]
+        vector_to_parameters(shared.clone(), twin.parameters())
+        if not rule.keeps_state:
+            optimizer.state.clear()
+        for step in range(first, first + steps):
+            cosine = (1 + math.cos(math.pi * step / (STEPS * EXCHANGES))) / 2
+            optimizer.param_groups[0]["lr"] = rule.rate * min(1, (step + 1) / 32) * cosine
+            chosen = random.Random(f"{seed} {worker} {step}").sample(range(len(data)), BATCH)
+            program.loss(twin, default_collate([data[index] for index in chosen])).backward()
+            clip_grad_norm_(twin.parameters(), 1.0, foreach=True)
+            optimizer.step()
+            optimizer.zero_grad()
+        return shared - parameters_to_vector(twin.parameters()).detach()
+
+    for first in range(0, STEPS * EXCHANGES, STEPS):
+        steps = dict.fromkeys(
+            draw.sample(range(WORKERS), draw.randint(3, 6) if rule.varies else WORKERS), STEPS
+        )
+        steps |= dict.fromkeys((WORKERS, WORKERS + 1) if rule.late_steps else (), rule.late_steps)
+        made = torch.stack([difference(worker, first, count) for worker, count in steps.items()])
+        weights = torch.tensor([*steps.values()]) / sum(steps.values())
+        shared.grad = weights @ made
+        if rule.restores_norm:
+            shared.grad *= (weights @ made.norm(dim=1)) / shared.grad.norm()
+        outer.step()
+    vector_to_parameters(shared, model.parameters())
+    return float(
+        program.loss(model, default_collate([program.held_out[index] for index in range(512)])).detach()
+    )
+
+
+def main(seeds: int = 3) -> None:
+    with ProcessPoolExecutor() as pool:
+        begun = {name: pool.map(partial(train, rule), range(1, seeds + 1)) for name, rule in RULES.items()}
+        losses = {name: list(found) for name, found in begun.items()}
+    ours = next(iter(losses.values()))
+    rows = [
+        (name, f"{sum(found) / seeds:.3f}", Mean.of(a - b for a, b in zip(found, ours, strict=True)))
+        for name, found in losses.items()
+    ]
+    print("\n".join(table(("rule", "held-out loss", "over the first"), rows)))
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))

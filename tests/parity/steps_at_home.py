@@ -1,0 +1,44 @@
+"""Local steps as one writes them at home."""
+
+import copy
+import math
+
+import torch
+from at_home import made, take_mean
+from torch.utils.data import default_collate
+
+from backupsync_worker.data.batches import Batches
+from backupsync_worker.tensors.seeding import seed_everything
+
+ITERATIONS, STEPS, BATCH = 4, 3, 4
+
+
+def at_home(program, tickets, training, out):
+    torch.set_num_threads(1)
+    seed_everything(0, "init")
+    model, data = program.model().train(), program.dataset()
+    collate = getattr(program, "collate", None) or default_collate
+    outer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5, nesterov=True)
+    for update, accepted in enumerate(tickets):
+        twins = [copy.deepcopy(model) for _ in accepted]
+        for twin, ticket in zip(twins, accepted, strict=True):
+            inner = made(torch.optim, training["optimizer"], twin.parameters())
+            examples = torch.tensor(Batches(data, BATCH * STEPS, seed=0).indices(ticket))
+            seed_everything(0, "compute", ticket)
+            for step, batch in enumerate(examples.split(BATCH), update * STEPS):
+                cosine = (1 + math.cos(math.pi * step / (ITERATIONS * STEPS))) / 2
+                inner.param_groups[0]["lr"] = training["optimizer"]["lr"] * cosine
+                for part in batch.tensor_split(training.get("accumulate", 1)):
+                    (program.loss(twin, collate([data[i] for i in part])) * len(part) / BATCH).backward()
+                torch.nn.utils.clip_grad_norm_(twin.parameters(), training.get("clipNorm", 1e9))
+                inner.step()
+                inner.zero_grad()
+            for received, reached in zip(model.parameters(), twin.parameters(), strict=True):
+                reached.grad = (received - reached).detach()
+        take_mean(twins)
+        for ours, mean in zip(model.parameters(), twins[0].parameters(), strict=True):
+            ours.grad = mean.grad
+        for ours, mean in zip(model.buffers(), twins[0].buffers(), strict=True):
+            ours.copy_(mean)
+        outer.step()
+    torch.save(model.state_dict(), out)

@@ -1,0 +1,41 @@
+"""Local steps equal a plain PyTorch loop in which each worker has a copy of the model and an optimizer."""
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from steps_at_home import BATCH, ITERATIONS, STEPS, at_home
+
+from backupsync.trace import Gradient
+from backupsync_client.local.forking import start_process
+
+pytest.importorskip("timm")
+from parity_zoo import Zoo
+
+SGD = {"name": "SGD", "lr": 0.02, "momentum": 0.9}
+ADAMW = {"name": "AdamW", "lr": 0.003, "eps": 1e-4}  # a gradient that is rounding alone takes no full step
+
+
+@pytest.mark.parametrize(
+    ("architecture", "aggregation", "training"),
+    [
+        ("gpt2", {"workers": 2}, {"optimizer": ADAMW, "accumulate": 2, "clipNorm": 0.5}),
+        ("lora", {"workers": 2, "wire": {"transport": "Tcp"}}, {"optimizer": ADAMW}),
+        ("efficientnet", {"workers": 1, "backupWorkers": 1}, {"optimizer": SGD | {"lr": 1e-4}}),
+    ],
+)
+def test_local_steps_train_as_a_plain_loop_does(architecture, aggregation, training, job):
+    job.write(
+        program={"entrypoint": "parity_zoo:Zoo", "args": {"architecture": architecture}},
+        aggregation=aggregation | {"localSteps": STEPS},
+        training=training
+        | {"iterations": ITERATIONS, "batchSize": BATCH, "schedule": {"name": "CosineAnnealingLR"}},
+        runPolicy={"backoffLimit": 0},
+    )
+    assert job.run() == 0, job.explain()
+    accepted = [g for g in job.lines(Gradient) if g.outcome == "accepted"]
+    tickets = [[g.ticket for g in accepted if g.iteration == update] for update in range(ITERATIONS)]
+    out = job.directory / "home.pt"
+    start_process(at_home, (Zoo(architecture), tickets, training, out), "at home").join()
+    torch.testing.assert_close(
+        load_file(job.home.checkpoints / "model.safetensors"), torch.load(out), atol=2e-5, rtol=2e-5
+    )

@@ -1,0 +1,57 @@
+"""Numbers in 8 bits, and parameters that travel as their changes."""
+
+import numpy as np
+import pytest
+
+from backupsync.wire.eight_bits import pack, unpack
+from backupsync.wire.messages import Parameters, TensorEntry
+from backupsync.wire.schema import Schema
+from backupsync_aggregator.tensors.coarse import CoarseCopy
+from backupsync_worker.connection.inbox import Section
+
+
+def drawn(count, seed=0):
+    return np.random.default_rng(seed).standard_normal(count, np.float32)
+
+
+@pytest.mark.parametrize("count", [1, 255, 256, 257, 1000])
+def test_rounding_by_chance_has_no_bias(count):
+    values = drawn(count)
+    level = np.abs(values).max() / 127
+    assert np.abs(unpack(pack(values)) - values).max() <= 0.501 * level
+    mean = np.mean([unpack(pack(values, (seed,))) for seed in range(400)], axis=0)
+    assert np.abs(mean - values).max() < 0.12 * level
+
+
+def test_zeros_stay_zeros_and_what_is_not_finite_is_not_hidden():
+    assert not unpack(pack(np.zeros(300, np.float32), (1,))).any()
+    for bad in (np.nan, np.inf):
+        assert not np.isfinite(unpack(pack(np.array([1, bad], np.float32)))).all()
+
+
+@pytest.mark.parametrize("size", [1, 4, 261, 264])
+def test_a_length_that_nobody_packs_is_refused(size):
+    with pytest.raises(ValueError, match="no blocks"):
+        unpack(bytes(size))
+
+
+@pytest.mark.parametrize("every", [1, 3, 4])
+def test_a_worker_has_the_aggregators_bits_however_seldom_it_asks_and_no_error_adds_up(every):
+    schema = Schema(
+        (TensorEntry("w", "float32", (2000,), "trainable"), TensorEntry("b", "float32", (16,), "buffer"))
+    )
+    exact = drawn(2016)
+    ours, theirs = CoarseCopy(schema, 4096, exact.tobytes()), Section(exact.nbytes)
+    for iteration in range(120):
+        if not iteration % every:
+            versions = ours.versions(every if iteration else None)
+            for number, version in enumerate(versions, iteration - len(versions) + 1):
+                for offset, data, is_change in version:
+                    form = {"form": "change"} if is_change else {}
+                    theirs.take(Parameters(1, number, "moving", offset, exact.nbytes, **form), data)
+            assert b"".join(theirs.parts_of(iteration)) == ours.section()
+        exact += drawn(2016, iteration)
+        ours.follow(exact.tobytes())
+    error = np.abs(np.frombuffer(ours.section(), np.float32) - exact)
+    assert 0 < error.max() < 5 / 127 / 2
+    assert not error[2000:].any()
