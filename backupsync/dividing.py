@@ -130,7 +130,7 @@ def advise(shown: Shown, machines: int, noise_scale: float, training: TrainingSp
 
 
 def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
-    """Return the best H for a job that has run with `steps`; None where its workers have not said their times.
+    """Return the best H for a job that has run with `steps`; None where no worker has said its times.
 
     Each doubling of H is taken to cost the same number of further steps, and an exchange to grow with the
     machines, whose bytes all pass one link.

@@ -79,14 +79,16 @@ def run_example(
     document = parse_manifest_file((EXAMPLES / f"{name}.yaml").read_text()).document
     spec = document["spec"]
     document["metadata"]["name"] = job.name
-    spec["aggregation"].update(workers=workers, backupWorkers=backups, wire={"dtype": dtype})
+    spec["aggregation"].update(workers=workers, backupWorkers=backups)
+    spec["aggregation"].setdefault("wire", {})["dtype"] = dtype
     if ENDS & training.keys():
         spec["training"] = {key: value for key, value in spec["training"].items() if key not in ENDS}
     spec["training"] |= {"threads": 1, **training}
     spec["program"]["args"] = spec["program"].get("args", {}) | (args or {})
     spec["checkpoint"]["path"] = str(job.directory / "out")
     job.manifest.write_text(yaml.safe_dump(document))
-    (job.directory / f"{name}.py").symlink_to(EXAMPLES / f"{name}.py")
+    program = f"{name.removesuffix('_across')}.py"
+    (job.directory / program).symlink_to(EXAMPLES / program)
     result = CliRunner().invoke(app, ["run", str(job.manifest), "--state-dir", str(job.state)])
     assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
     return Trained(job, spec["program"].get("entrypoint", ""), spec["program"]["args"])
@@ -210,6 +212,12 @@ def test_inception_v3_trains_on_the_sizes_of_the_paper(train: Callable[..., Trai
     whole = train("inception_v3", workers=1, backups=0, args={"classes": 2}, **options)
     assert len(whole.job.updates()) == 4
     assert whole.loss() < 3.0
+
+
+def test_the_language_model_learns_in_ten_exchanges(train: Callable[..., Trained]) -> None:
+    report = train("charlm_across", backups=0, examples=2560).job.report
+    assert report["iterations"] == 10
+    assert report["final"]["test_loss"] < 2.8
 
 
 def test_every_example_has_a_test() -> None:

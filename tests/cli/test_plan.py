@@ -104,3 +104,14 @@ def test_what_cannot_be_planned_is_said(monkeypatch, tmp_path, words, said):
     answer = call(*words)
     assert answer.exit_code == 2
     assert said in answer.stderr
+
+
+@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.4, 16), (3.0, 64)])
+def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):
+    def timed(line):
+        if isinstance(line, Gradient):
+            return structs.replace(line, compute_seconds=0.1, data_seconds=0.0)
+        return structs.replace(line, seconds=0.1 + exchange) if isinstance(line, Iteration) else line
+
+    said = f"try aggregation.localSteps: {steps}," if steps > 1 else "leave aggregation.localSteps at 1."
+    assert said in call("--trace", trace(timed)).stdout

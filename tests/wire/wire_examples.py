@@ -71,6 +71,7 @@ FROM_WORKER: dict[str, FromWorker] = {
     "initial-done/no-length": InitialDone(digest=digest(160), batches_per_epoch=None),
     "ready": Ready(holds=-1),
     "ready/again": Ready(holds=7, batches_per_epoch=45),
+    "ready/frozen": Ready(holds=-1, frozen=bytes(32)),
     "ready/maps": Ready(holds=7, batches_per_epoch=45, maps=True),
     "chunk": Chunk(iteration=7, ticket=42, shard=0, offset=2097152),
     "commit": Commit(
@@ -107,6 +108,8 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "parameters/memory": Parameters(
         epoch=2, iteration=7, section="moving", offset=0, total=8192, memory=REGION
     ),
+    "parameters/change": Parameters(2, 7, "moving", 0, 8192, form="change"),
+    "assign/rates": Assign(2, 7, 42, 48, False, (({"lr": 0.5, "betas": (0.5, 0.75)},),)),
     "assign": Assign(epoch=2, iteration=7, ticket=42, next_ticket=48, to_the_end=False),
     "assign/last": Assign(epoch=2, iteration=7, ticket=42, next_ticket=None, to_the_end=True),
     "verdict/accepted": Verdict(iteration=7, ticket=42, outcome=Outcome.ACCEPTED, place=2),

@@ -46,7 +46,7 @@ def _local_steps(found: Exchanging, spec: JobSpec) -> Iterator[str]:
     if found.local_steps == spec.aggregation.steps:
         yield f"{times}: leave aggregation.localSteps at {found.local_steps}."
         return
-    yield f"{times}: try aggregation.localSteps: {found.local_steps}, for about {found.speed:.1f} times the speed."
+    yield f"{times}: try aggregation.localSteps: {found.local_steps}, some {found.speed:.1f} times as fast."
     yield "An iteration then has so many steps, and the learning rate needs tuning anew."
 
 

@@ -1,0 +1,37 @@
+"""Several steps between exchanges: the example, and pods that go while workers step by themselves."""
+
+from pathlib import Path
+
+import pytest
+
+from support.api import name_of
+from support.manifest import endless, merged
+from support.space import Space
+
+pytestmark = pytest.mark.full
+
+
+def test_the_example_is_applied_and_learns(space: Space) -> None:
+    example = Path(__file__).parents[1] / "examples" / "charlm_across.yaml"
+    space.api.kubectl("--namespace", space.name, "apply", "-f", str(example))
+    job = space.job("charlm-across")
+    job.wait_until_succeeded()
+    assert job.status["progress"]["iteration"] == 20
+    assert job.status["progress"]["evaluation"]["test_loss"] < 2.7
+
+
+def test_a_worker_is_replaced_and_the_aggregator_lost_between_exchanges(space: Space) -> None:
+    steps = {"aggregation": {"backupWorkers": 0, "localSteps": 4, "wire": {"compression": "Int8"}}}
+    job = space.start_durable("local", **merged(endless(), steps))
+    job.wait_for_iteration(6)
+
+    for pod in (job.wait(lambda: job.worker(0)), job.wait(job.aggregator)):
+        before = job.iteration
+        space.api.kubectl(
+            "--namespace", space.name, "delete", "pod", name_of(pod), "--force", "--grace-period=0"
+        )
+        job.wait_until_replaced(pod)
+        job.wait_for_iteration(before + 15)  # which takes every worker
+
+    job.wait(lambda: job.status["aggregator"]["epoch"] == 2)
+    job.wait(lambda: job.status["progress"].get("loss", 1) < 0.1)
