@@ -13,7 +13,12 @@ def everything(schema):
 
 def test_every_field_teaches(everything):
     dumb = {path for path, told in everything.items() if not told.get("description")}
-    assert dumb == {"metadata", "metadata.name", "spec.training.optimizer.groups[].match[]"}
+    assert dumb == {
+        "metadata",
+        "metadata.name",
+        "spec.training.optimizer.groups[].match[]",
+        "spec.aggregation.outerOptimizer.groups[].match[]",
+    }
 
 
 def test_a_status_is_bounded(everything):

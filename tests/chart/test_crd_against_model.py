@@ -16,6 +16,7 @@ MODEL = dict(nodes(model_schema()["properties"]["spec"]))
 TEMPLATES = {"checkpoint.volumeClaimTemplate", "worker.template", "aggregator.template"}
 """The model takes any mapping with these two keys; the CRD spells them out, and passes what is inside."""
 OPEN = {"program.args", "training.optimizer", "training.optimizer.groups[]", "training.schedule"}
+OPEN |= {"aggregation.outerOptimizer", "aggregation.outerOptimizer.groups[]"}
 """Where keywords of the user's own, or of torch's classes, stand."""
 SMALLEST = """
 apiVersion: backupsync.dev/v1alpha1
@@ -51,7 +52,7 @@ def test_a_field_is_described_bounded_and_defaulted_alike(path, spec):
         assert theirs.pop("names") == ["metadata", "spec"]
         assert ours.pop("names") == []
     assert theirs == ours
-    assert theirs["description"] or path == "training.optimizer.groups[].match[]"
+    assert theirs["description"] or path.endswith(".groups[].match[]")
 
 
 @pytest.mark.parametrize("path", MODEL)

@@ -22,6 +22,7 @@ SOURCES = (
     "aggregator_image/backupsync_aggregator",
     "backupsync/stragglers",
     "backupsync/remarks",
+    "backupsync/optimizing",
 )
 SHARED = (
     "backupsync/control.py",

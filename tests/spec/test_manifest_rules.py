@@ -90,10 +90,10 @@ RULES = [
     ({"spec.checkpoint": {"keep": 0}}, "spec.checkpoint.keep = 0: must be greater than or equal to 1"),
     ({"spec.checkpoint": {"path": ""}}, "spec.checkpoint.path = '': must have at least 1 character"),
     (
-        {"spec.checkpoint": {"path": "s3://bucket/digits"}},
-        "spec: checkpoint.path s3://bucket/digits is an address, and must be a directory",
+        {"spec.checkpoint": {"path": "s3://bucket/../a"}},
+        "spec: checkpoint.path s3://bucket/../a is no plain address",
     ),
-    ({"spec.checkpoint": {"from": {"path": "gs://a"}}}, "spec: checkpoint.from.path gs://a is an address"),
+    ({"spec.checkpoint": {"from": {"path": "file://a"}}}, "spec: checkpoint.from.path file://a is in no store"),
     # stragglers
     ({f"{S}.mode": "Auto"}, f"{S}.mode = 'Auto': must be 'Observe', 'DryRun' or 'Enforce'"),
     (
@@ -206,7 +206,7 @@ def test_a_run_without_an_end_is_refused(problems, absent):
         ("spec.aggregation.backup_worker", 2, "did you mean backupWorkers?"),
         ("spec.aggregation.backup_workers", 2, "did you mean backupWorkers?"),
         ("spec.training.batchsize", 2, "did you mean batchSize?"),
-        ("spec.training.learningRate", 2, "valid here: iterations, examples, epochs, batchSize"),
+        ("spec.training.learningRate", 2, "valid here: iterations, examples, epochs, stopWhen"),
         ("spec.aggregation.wire.dtypes", 2, "did you mean dtype?"),
         ("spec.agregation", {}, "did you mean aggregation?"),
         ("metadata.owner", "x", "valid here: name, namespace, labels, annotations"),

@@ -12,7 +12,11 @@ ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 LINTERS = {Requirement(text).name.lower() for text in EXTRAS["lint"]}
-NEWEST = {Requirement(text).name for extra in ("operator", "dashboards", "models") for text in EXTRAS[extra]}
+NEWEST = {
+    Requirement(text).name
+    for extra in ("operator", "dashboards", "models", "s3", "servers")
+    for text in EXTRAS[extra]
+}
 NEWEST -= {Requirement(text).name for text in EXTRAS["local"]}
 """Their lowest version is the one of the development environment: the lowest row goes without them."""
 
