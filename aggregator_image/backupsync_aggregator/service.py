@@ -232,6 +232,8 @@ class Service:
             pace=self._pacing.pace,
         )
         self._recorder.open(None if self._recorder.exists else self._header(), line)
+        if lost := self._saver.best.lost(loaded.progress.get("unwritten_best"), line.at):
+            self._recorder.write(lost)
         if loaded.skipped:
             self._recorder.write(_skipped(loaded, line.at))
         _log.info("epoch %d goes on from iteration %d", self._launch.epoch, loaded.iteration)
@@ -266,12 +268,14 @@ class Service:
 
     def _progress(self) -> dict[str, Any]:
         """What a checkpoint holds beside tensors."""
+        waiting = self._saver.best.unwritten
         return {
             "iteration": self._round.iteration,
             "examples": self._round.examples,
             "next_ticket": self._round.next_ticket,
             "returned": list(self._round.returned),
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
+            "unwritten_best": msgspec.to_builtins(waiting.best) if waiting else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
             "epoch": self._launch.epoch,
             "started": self._real.started,

@@ -4,13 +4,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, Self
 
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from backupsync.best import Best
 from backupsync.report.model import Report, lower_is_better
 
 _OWN: Final = ("spec.checkpoint.path",)
 """What every run has of its own."""
+
+
+def told_apart(evaluation: Mapping[str, float], logged: Mapping[str, float]) -> dict[str, float]:
+    """Return an evaluation under names that neither the training loss nor anything logged has."""
+    return {
+        f"evaluation/{name}" if name == "loss" or name in logged else name: value
+        for name, value in evaluation.items()
+    }
 
 
 class Result(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -27,11 +35,16 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     @classmethod
     def of_report(cls, report: Report) -> Self:
         """Return what a report says of it."""
+        logged = {name: value for point in report.logged for name, value in point.metrics.items()}
+        evaluated = report.evaluations[-1].metrics if report.evaluations else {}
+        own = {name: value for name, value in report.final.items() if name not in evaluated}
+        training = replace(report, evaluations=[], final=logged | own).steady
+        rate = report.examples_per_second
         return cls(
             outcome=report.outcome,
             iterations=report.iterations,
-            wall_seconds=report.wall_seconds,
-            metrics=report.steady,
+            wall_seconds=report.examples / rate if report.resumes and rate else report.wall_seconds,
+            metrics=training | told_apart(evaluated, logged),
             best=report.best,
         )
 
@@ -71,7 +84,7 @@ def best(runs: Sequence[Compared], metric: str) -> float | None:
 
 
 def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, dict) and value:
+    if isinstance(value, dict):
         for key, item in value.items():
             yield from _leaves(item, f"{path}.{key}")
     else:

@@ -36,7 +36,7 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
     header, ended, sums = summing.header, summing.ended, summing.sums()
     told: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode, length = str(told.get("mode", "BackupSync")), header.batches_per_epoch
-    statistics = [] if mode == "Async" else ideal_of(header, sums)
+    statistics = [] if mode == "Async" or (told.get("localSteps") or 1) > 1 else ideal_of(header, sums)
     ideal = [asked[n - 1] for n, asked in statistics]
     examples, wall = (sums.last.examples, sums.last.at - sums.start) if sums.last else (0, 0.0)
     trained = (sums.seconds.mean() or 0.0) * sums.updates if sums.resumes else wall

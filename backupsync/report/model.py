@@ -132,7 +132,7 @@ class Report(Struct, frozen=True, kw_only=True):
     iteration_seconds: Quantiles | None
     """None when there was no iteration."""
     ideal_seconds: Quantiles | None
-    """N-th order statistic of the injected step times; None where they are not absolute, and for Async."""
+    """N-th order statistic of the injected step times; None unless absolute, and for Async or local steps."""
     iteration_quantiles: list[float]
     """101 quantiles of the iteration time, from 0 % to 100 %."""
     ideal_quantiles: list[float]

@@ -54,12 +54,13 @@ def test_a_run_reaches_tensorboard_and_spreadsheets(call, tmp_path):
     roots = [event.value for event in events.Scalars("logged/root")]
     assert roots == pytest.approx([loss**0.5 for loss in losses])
 
-    assert call("--csv", "run.csv").exit_code == 0
+    assert call("--csv", "run.csv", "--tensorboard", "runs", "--follow").exit_code == 0
     with (tmp_path / "run.csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
     assert not any(name.startswith(("=", "+", "-", "@")) for name in rows[0]), "a sheet would compute it"
     assert [float(row["train/loss"]) for row in rows if row["train/loss"]] == pytest.approx(losses)
-    assert {row["logged/=1+1"] for row in rows} == {"2.0", ""}
+    assert {row["logged/=1+1"] for row in rows} == {"2.0"}
+    assert [row["iteration"] for row in rows if row["evaluation/mse"]] == ["2", "4", "5"]
 
 
 def test_what_cannot_be_exported_is_refused_with_the_remedy(call):

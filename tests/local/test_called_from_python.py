@@ -40,7 +40,7 @@ def test_what_the_program_raises_is_raised(job):
     assert raised.value.reason == "ProgramBroken"
 
 
-def test_an_interrupt_leaves_a_checkpoint_that_the_next_call_goes_on_from(job, monkeypatch):
+def test_an_interrupt_leaves_a_checkpoint_that_the_next_call_goes_on_from(job, monkeypatch, capsys):
     class Impatient(Silent):
         def show(self, snapshot):
             if snapshot.aggregator and snapshot.aggregator.iteration:
@@ -49,8 +49,10 @@ def test_an_interrupt_leaves_a_checkpoint_that_the_next_call_goes_on_from(job, m
     monkeypatch.setattr(caller, "progress_here", Impatient)
     with pytest.raises(KeyboardInterrupt):
         backupsync.run(job.write(training={"iterations": 10**6}).manifest, state_dir=job.state)
+    monkeypatch.undo()
     end = {"training.iterations": np.int64(job.traced_iterations() + 3)}
-    report = backupsync.run(job.manifest, settings=end, state_dir=job.state, quiet=True)
+    report = backupsync.run(job.manifest, settings=end, state_dir=job.state)
+    assert "goes on from its checkpoint, with" in capsys.readouterr().err
     assert (report.resumes, job.traced_iterations()) == (1, *end.values())
     assert report.series().keys() == {
         "train/loss",

@@ -54,6 +54,7 @@ def test_a_successor_counts_on():
     second = watching(PATIENT, Origin(plateau=first.round.plateau))
     scores(second, 2)
     assert second.heard.finish == ("Succeeded", "StoppedEarly")
+    scores(watching(PATIENT, Origin(plateau=second.round.plateau)), 2, 2)  # who resumes that has new patience
 
 
 @pytest.mark.parametrize(("figures", "remedy"), [({"b": 1, "a": 2}, "name one of a, b"), ({}, "`evaluate`")])
@@ -86,3 +87,9 @@ def test_it_evaluates_after_the_update_that_completes_each_epoch():
 def test_a_stream_has_no_epochs_to_evaluate_by():
     job = Job(2, training={"evaluation": {"everyEpochs": 1}})
     assert job.on(events.DataLength(None)).finish == ("Failed", "EpochsUnknown")
+
+
+def test_an_evaluation_that_raises_says_what_depended_on_it():
+    job = watching(PATIENT)
+    job.push(0)
+    assert job.evaluated(0, error="KeyError").lines(Noticed)[0].fact.startswith("training.stopWhen could not")

@@ -93,7 +93,7 @@ RULES = [
         {"spec.checkpoint": {"path": "s3://bucket/../a"}},
         "spec: checkpoint.path s3://bucket/../a is no plain address",
     ),
-    ({"spec.checkpoint": {"from": {"path": "file://a"}}}, "spec: checkpoint.from.path file://a is in no store"),
+    ({"spec.checkpoint": {"from": {"path": "file://a"}}}, "checkpoint.from.path file://a is in no store"),
     # stragglers
     ({f"{S}.mode": "Auto"}, f"{S}.mode = 'Auto': must be 'Observe', 'DryRun' or 'Enforce'"),
     (

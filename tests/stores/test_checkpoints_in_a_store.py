@@ -153,9 +153,12 @@ def test_a_best_model_that_was_refused_is_written_with_the_next_checkpoint(s3, a
     s3.before = lambda _: "AccessDenied"
     assert not evaluate(saver, 1)
     assert not evaluate(saver, 2)
+    waiting = saver.best.unwritten.best
+    assert "wer 1 at iteration 1 could not be written" in saver.best.lost(waiting, 0).fact
     s3.before = lambda _: None
     saver.save_when_due(1, model(9))
     assert weight_at(f"{address}/model-best.safetensors") == 1
+    assert saver.best.lost(waiting, 0) is None
 
 
 def test_a_slow_store_is_named(address, monkeypatch):
@@ -197,6 +200,14 @@ def test_a_job_outlasts_its_aggregator_and_another_begins_with_its_best(address,
 
     assert job.call("get-model", "tiny", "--best").returncode == 0
     assert load_file(tmp_path / "model-best.safetensors")["weight"][0, 2] == pytest.approx(3, abs=0.01)
+    assert read_beginning(spec(initFrom=str(tmp_path)), None).tensors["weight"][0, 2] == pytest.approx(
+        3, abs=0.01
+    )
+    assert "is no directory" in job.call("get-model", "tiny", "--out", "job.yaml").stderr
+    for setting in ("checkpoint.best.direction=Maximize", "training.initFrom=model-best.safetensors"):
+        assert job.run("--set", setting) == 2
+    assert "has a best model by Minimize mse" in job.output
+    assert "has begun with its own weights" in job.output
     other = LocalJob(tmp_path, "other").write(checkpoint={"path": address})
     assert other.run("--replace") == 2
     assert "holds the checkpoints of job tiny" in other.output

@@ -13,7 +13,7 @@ import msgspec
 from backupsync.best import Best
 from backupsync.checkpoint_names import BEST
 from backupsync.spec.job import BestSpec
-from backupsync.trace import Evaluation
+from backupsync.trace import Evaluation, Noticed
 from backupsync_aggregator.checkpoints.model_files import named_tensors
 from backupsync_aggregator.checkpoints.tensor_files import write_tensors
 from backupsync_aggregator.tensors.model_state import ModelState
@@ -59,6 +59,15 @@ class BestKeeper:
         now = Best(wanted.metric, wanted.direction, line.metrics[wanted.metric], line.iteration)
         if now.beats(self.unwritten.best if self.unwritten else self.written):
             self.unwritten = BestModel(now, *held)
+
+    def lost(self, unwritten: object, at: float) -> Noticed | None:
+        """Say so where a predecessor has ended with a better model, `unwritten`, than the file has."""
+        best = msgspec.convert(unwritten, Best | None)
+        if best is None or self._wanted is None or not best.beats(self.written):
+            return None
+        fact = f"the model with {best} could not be written before its aggregator ended"
+        remedy = f"nothing brings it back; {BEST} is the best of the others"
+        return Noticed(at=at, iteration=best.iteration, reason="BestModelLost", fact=fact, remedy=remedy)
 
 
 def _said_in(head: bytes) -> Best | None:

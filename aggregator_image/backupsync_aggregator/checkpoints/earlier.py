@@ -14,7 +14,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from backupsync.checkpoint_names import MODEL, PARTS, STATE, CheckpointKey, whole_among
+from backupsync.checkpoint_names import BEST, MODEL, PARTS, STATE, CheckpointKey, whole_among
 from backupsync.errors import CheckpointError
 from backupsync.optimizing.former_names import name_today
 from backupsync.spec import JobSpec
@@ -64,7 +64,7 @@ def _fetch(store: ObjectStore, field: str) -> Earlier:
     """Read the file at an address; else the newest checkpoint there, or the model."""
     names = store.names()
     wanted = [f"{key.name}/{part}" for key in whole_among(names)[:1] for part in PARTS]
-    wanted = wanted or [name for name in ("", MODEL, *PARTS) if name in names]
+    wanted = wanted or [name for name in ("", MODEL, BEST, *PARTS) if name in names]
     if not wanted:
         raise CheckpointError(
             f"{store.said}: is no file, and holds no checkpoint and no {MODEL}; check the address"
@@ -116,7 +116,8 @@ def _candidates(place: Path, own: Path | None) -> list[Path]:
         keys = [(key, path) for path in inside if (key := CheckpointKey.of(path.name))]
         newest = max((path.stat().st_mtime for _, path in keys), default=0.0)
         found += [(True, newest, key, path) for key, path in keys]
-        found += [(False, p.stat().st_mtime, CheckpointKey(0, 0), p) for p in inside if p.name == MODEL]
+        model = MODEL if folder / MODEL in inside else BEST
+        found += [(False, p.stat().st_mtime, CheckpointKey(0, 0), p) for p in inside if p.name == model]
     return [path for *_, path in sorted(found, reverse=True)]
 
 

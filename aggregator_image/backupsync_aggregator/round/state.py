@@ -68,7 +68,11 @@ class State:
         )
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = Evaluations(spec.training.evaluation)
-        self.plateau = origin.plateau
+        rule = spec.training.stop_when
+        spent = (
+            rule is not None and origin.plateau.evaluations == rule.no_better_for
+        )  # and resumed on purpose
+        self.plateau = Plateau(origin.plateau.best) if spent else origin.plateau
         self.metrics_seen: set[str] = set()
         """Those of `JobSpec.watched` that an evaluation has returned."""
         self.evaluated_tickets = origin.next_ticket - len(origin.returned)

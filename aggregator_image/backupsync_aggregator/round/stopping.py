@@ -16,7 +16,12 @@ def evaluated(state: State, event: events.EvaluationDone) -> None:
     awaited = state.evaluations.is_from(event.member, event.iteration)
     evaluating.evaluated(state, event)
     figures = dict.fromkeys(event.not_finite, math.nan) | event.metrics
-    if not awaited or (event.error is not None and not figures):
+    if not awaited:
+        return
+    if event.error is not None and not figures:
+        if fields := " and ".join(state.spec.watched):
+            fact = f"{fields} could not go by the evaluation at iteration {event.iteration}, which has failed"
+            state.record(noticed_line(state, "NothingToGoBy", fact, "mend `evaluate`: see its worker's log"))
         return
     _require_metrics(state, figures)
     rule = state.spec.training.stop_when

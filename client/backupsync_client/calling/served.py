@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
+from backupsync_client.local.events import event
 from backupsync_client.local.home import JobDirectory
 from backupsync_client.local.observer import Silent
 from backupsync_client.local.outputs import Outputs
@@ -50,6 +51,10 @@ def _run(prepared: Prepared, options: RunOptions, line: Connection) -> Ending:
         def tell(self, event: object) -> None:
             self.show(event)
 
+    if prepared.resumed_from is not None and not options.resume:  # its program may have been edited meanwhile
+        changed = f", with {prepared.changes}" if prepared.changes else ""
+        said = f"job {prepared.directory.name} was interrupted, and goes on from its checkpoint{changed}"
+        line.send(event("Warning", "Resumed", f"{said}; replace=True starts it anew"))
     engine, outputs = start(prepared, Telling(), options), Outputs(prepared.directory, None, None)
     status = engine.run()
     outputs.finish()

@@ -8,6 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync.control import AggregatorStatus, Phase
+from backupsync.report.comparison import told_apart
 from backupsync_client.cluster.types import Event, Job, Member
 from backupsync_client.figures import clock, count, figures, number
 from backupsync_client.local.progress.view import PHASE_STYLES, figure_line, progress_bar
@@ -74,7 +75,7 @@ def job_line(job: Job) -> str:
         f"iteration {count(done.iteration)}{total}",
         f"{done.iterations_per_second:.3g} it/s" if job.state == "Running" else "",
         f"loss {number(done.loss)}" if done.loss is not None else "",
-        figures(done.evaluation),
+        figures(told_apart(done.evaluation, {})),
         f"live {job.workers.live} of {job.workers.desired}" if not job.finished else "",
         f"eta {clock(done.eta_seconds)}" if done.eta_seconds is not None and job.state == "Running" else "",
     ]

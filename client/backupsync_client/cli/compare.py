@@ -13,7 +13,7 @@ from rich.text import Text
 from backupsync.best import Best
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
-from backupsync.report.comparison import Compared, Result, best, compare
+from backupsync.report.comparison import Compared, Result, best, compare, told_apart
 from backupsync.trace import TraceError, read_trace
 from backupsync_client.cli.answers import give
 from backupsync_client.cli.jobs import CommandResult
@@ -72,7 +72,7 @@ def _as_last_seen(status: JobStatus) -> Result:
         outcome=None if status.active else status.phase,
         iterations=seen.iteration if seen else 0,
         wall_seconds=seen.virtual.seconds if seen and seen.virtual else status.active_seconds,
-        metrics={**loss, **seen.metrics, **seen.evaluation} if seen else {},
+        metrics={**loss, **seen.metrics, **told_apart(seen.evaluation, seen.metrics)} if seen else {},
         best=seen.best if seen else None,
     )
 

@@ -3,7 +3,7 @@
 import csv
 import time
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -43,17 +43,19 @@ def export(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the job ends.")] = False,
 ) -> None:
     """Write loss, learning rate, gradient norm, and what the program logged and evaluated."""
-    if (tensorboard is None) == (table is None):
+    if tensorboard is None and table is None:
         raise BackupSyncError("export: say where to: --tensorboard DIRECTORY or --csv FILE")
-    traces = _traces(jobs, job, follow)
-    traces = chain([next(traces)], traces)  # nothing is written of a job that has none
-    if table is not None:
-        for trace in traces:
-            _write_table(trace, table)
-        typer.echo(str(table))
-    elif tensorboard is not None:
-        _write_events(traces, tensorboard / job)
-        typer.echo(str(tensorboard / job))
+    with ExitStack() as opened:
+        writer, told = None, dict[str, int]()
+        for trace in _traces(jobs, job, follow):
+            if table is not None:
+                _write_table(trace, table)
+            if tensorboard is not None:
+                writer = writer or opened.enter_context(closing(_event_writer(tensorboard / job)))
+                _add(writer, _started(trace), moments(read_trace(trace)), told)
+                writer.flush()
+    for place in filter(None, (table, tensorboard and tensorboard / job)):
+        typer.echo(str(place))
 
 
 def _traces(jobs: Jobs, job: str, follow: bool) -> Iterator[Path]:
@@ -61,7 +63,7 @@ def _traces(jobs: Jobs, job: str, follow: bool) -> Iterator[Path]:
     while follow and jobs.begins(job):
         time.sleep(1.0)
     if follow:
-        say(f"job {job}: its figures are written until it ends")
+        say(f"job {job}: its figures are written until it ends or is stopped")
     while True:
         began = time.monotonic()
         with jobs.trace(job) as (trace, runs):
@@ -72,22 +74,26 @@ def _traces(jobs: Jobs, job: str, follow: bool) -> Iterator[Path]:
 
 
 def _write_table(trace: Path, path: Path) -> None:
-    """Write a line for each update and each evaluation, as they happened."""
-    told = list(moments(read_trace(trace)))
-    names = dict.fromkeys(name for moment in told for name, _ in moment.named())
+    """Write a line for each iteration, with the evaluation of its parameters."""
+    rows: dict[int, dict[str, object]] = {}
+    for moment in moments(read_trace(trace)):
+        place = {
+            "iteration": moment.iteration,
+            "examples": moment.examples,
+            "seconds": f"{moment.seconds:.3f}",
+        }
+        rows.setdefault(moment.iteration, dict(place)).update(moment.named())
     try:
         with path.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.DictWriter(file, ["iteration", "examples", "seconds", *names])
+            writer = csv.DictWriter(file, list(dict.fromkeys(name for row in rows.values() for name in row)))
             writer.writeheader()
-            for moment in told:
-                place = {"iteration": moment.iteration, "examples": moment.examples}
-                writer.writerow(place | {"seconds": f"{moment.seconds:.3f}"} | dict(moment.named()))
+            writer.writerows(rows.values())
     except OSError as error:
         raise BackupSyncError(f"--csv {path}: cannot be written: {error.strerror}") from error
 
 
-def _write_events(traces: Iterable[Path], place: Path) -> None:
-    """Write what is new in each of the traces, as TensorBoard reads it."""
+def _event_writer(place: Path) -> "EventFileWriter":
+    """Begin an event file, in place of those of earlier exports."""
     try:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter  # noqa: PLC0415
     except ImportError as error:
@@ -98,16 +104,9 @@ def _write_events(traces: Iterable[Path], place: Path) -> None:
         place.mkdir(parents=True, exist_ok=True)
         for earlier in place.glob(f"events.out.tfevents.*{_SUFFIX}"):
             earlier.unlink()
-        writer = EventFileWriter(str(place), filename_suffix=_SUFFIX)
+        return EventFileWriter(str(place), filename_suffix=_SUFFIX)
     except OSError as error:
         raise BackupSyncError(f"--tensorboard {place}: cannot be written: {error.strerror}") from error
-    told: dict[str, int] = {}
-    try:
-        for trace in traces:
-            _add(writer, _started(trace), moments(read_trace(trace)), told)
-            writer.flush()
-    finally:
-        writer.close()
 
 
 def _add(writer: "EventFileWriter", started: float, told: Iterable[Moment], until: dict[str, int]) -> None:

@@ -1,5 +1,6 @@
 """`backupsync get-model`: a job's model, from wherever it lies to a directory or a store."""
 
+import os
 import signal
 import tempfile
 from pathlib import Path
@@ -57,6 +58,11 @@ def get_model(
 
 def _store_at(out: str) -> ObjectStore | None:
     if not is_address(out):
+        there = next(
+            place for place in (Path(out).absolute(), *Path(out).absolute().parents) if os.path.lexists(place)
+        )
+        if not there.is_dir() or not os.access(there, os.W_OK):
+            raise BackupSyncError(f"--out {out}: {there} is no directory that can be written; name one")
         return None
     if problem := address_problem(out):
         raise BackupSyncError(f"--out {problem}")

@@ -177,6 +177,8 @@ def _job_of(job: BackupSyncJob, history: History) -> BackupSyncJob:
     spec = document["spec"]
     traced = BackupSyncJob.model_validate(history.header.manifest)
     spec["training"]["referenceWorkers"] = traced.spec.reference_workers
+    weights = traced.spec.training.init_from  # the manifest may say where they have moved to
+    spec["training"]["initFrom"] = weights and (job.spec.training.init_from or weights)
     spec["training"]["threads"] = history.header.threads
     spec["training"] |= {"evaluation": {}, "stopWhen": None}
     if spec["aggregation"]["mode"] == "BackupSync":

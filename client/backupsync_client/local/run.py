@@ -206,6 +206,7 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
     if kept:
         _examine_seed(job, directory)
         _examine_steps(job, directory)
+        _examine_weights(job, directory, status)
     if kept and job.spec.training.epochs is not None:
         _examine_epochs(job, directory)
 
@@ -240,6 +241,22 @@ def _examine_steps(job: BackupSyncJob, directory: JobDirectory) -> None:
         raise BackupSyncError(
             f"spec.aggregation.localSteps = {steps}: job {job.metadata.name} was stopped with {before}; set "
             f"{before} to go on, or begin another job with its weights: training.initFrom"
+        )
+
+
+def _examine_weights(job: BackupSyncJob, directory: JobDirectory, status: JobStatus) -> None:
+    """The best model would be replaced by any other, and other first weights would be ignored."""
+    name, wanted, kept = job.metadata.name, job.spec.checkpoint.best, status.progress and status.progress.best
+    if wanted and kept and (wanted.metric, wanted.direction) != (kept.metric, kept.direction):
+        raise BackupSyncError(
+            f"spec.checkpoint.best = {wanted.direction} {wanted.metric}: job {name} has a best model by "
+            f"{kept.direction} {kept.metric}; set that to go on, or begin another job: checkpoint.from"
+        )
+    weights, before = job.spec.training.init_from, directory.read_job().spec.training.init_from
+    if weights is not None and before not in (weights, str(Path(weights).expanduser().absolute())):
+        raise BackupSyncError(
+            f"spec.training.initFrom = {weights!r}: job {name} has begun with {before or 'its own weights'}; "
+            "leave the field out to go on, or start anew with --replace"
         )
 
 

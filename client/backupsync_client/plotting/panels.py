@@ -4,6 +4,7 @@ from bisect import bisect
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
@@ -42,6 +43,19 @@ class DrawnReport(NamedTuple):
         if r.resized_to is not None:
             size += " → N={}, b={}".format(*r.resized_to)
         return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''})"
+
+
+def made_logarithmic(axes: Axes) -> bool:
+    """Where a curve explodes and would flatten the others, take a logarithmic scale; say whether."""
+    curves = [values for line in axes.lines if len(values := np.asarray(line.get_ydata()))]
+    if (
+        not curves
+        or min(map(np.min, curves)) <= 0
+        or max(map(np.max, curves)) < 100 * min(map(np.median, curves))
+    ):
+        return False
+    axes.set_yscale("log")
+    return True
 
 
 def swatch(run: DrawnReport) -> Patch:
@@ -126,7 +140,9 @@ def losses(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         axes.plot(at, _running_mean(values), color=run.colour, linewidth=1.8)
     axes.set(title=f"Training loss against {_time(runs)}", xlabel="seconds", ylabel="training loss")
     axes.set_xlim(left=0)
-    if all(p.loss is None or p.loss >= 0 for run in runs for p in run.report.curve):
+    if not made_logarithmic(axes) and all(
+        p.loss is None or p.loss >= 0 for run in runs for p in run.report.curve
+    ):
         axes.set_ylim(bottom=0)
     styles = [
         Line2D([], [], color="0.3", alpha=0.35, linewidth=0.8, label="every update"),
@@ -136,14 +152,15 @@ def losses(axes: Axes, runs: Sequence[DrawnReport]) -> None:
 
 
 def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
-    """The first metric that every run evaluated (accuracy before others) or, if none, logged."""
+    """The first metric that every run evaluated (the best model's, then accuracy) or, if none, logged."""
     evaluated = [_series(run.report.evaluations) for run in runs]
     logged = [_series(run.report.logged) for run in runs]
     for word, series in (("evaluated", evaluated), ("logged", logged)):
         shared = set.intersection(*map(set, series))
         if not shared:
             continue
-        metric = "accuracy" if "accuracy" in shared else min(shared)
+        wanted = [*(run.report.best.metric for run in runs if run.report.best), "accuracy", min(shared)]
+        metric = next(name for name in wanted if name in shared)
         for run, known in zip(runs, series, strict=True):
             at, values = zip(*known[metric], strict=True)
             marker = "o" if len(values) <= _MARKED else ""
@@ -151,6 +168,7 @@ def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         title = "Evaluation" if word == "evaluated" else "What the program logged"
         axes.set(title=f"{title} against {_time(runs)}", xlabel="seconds")
         axes.set_ylabel(f"{word} {metric}", parse_math=False)
+        made_logarithmic(axes)
         axes.set_xlim(left=0)
         return
     axes.set_title(f"Evaluation against {_time(runs)}")

@@ -7,7 +7,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
 from backupsync.report import Report
-from backupsync_client.plotting.panels import DrawnReport
+from backupsync_client.plotting.panels import DrawnReport, made_logarithmic
 
 _MARKED: Final = 60
 """Points of a curve up to which each has a mark."""
@@ -34,7 +34,9 @@ def series(axes: Axes, runs: Sequence[DrawnReport], name: str) -> None:
                 markeredgecolor="white",
                 zorder=3,
             )
-    axes.set_title(name[:60], parse_math=False)
+    made_logarithmic(axes)
+    starred = any(line.get_marker() == "*" for line in axes.lines)
+    axes.set_title(name[:50] + ("  (★ best model)" if starred else ""), parse_math=False)
     axes.set_xlabel("iteration")
     axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
     axes.set_xlim(left=0)

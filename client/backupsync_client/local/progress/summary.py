@@ -113,6 +113,8 @@ def _places(ending: Ending) -> Iterator[tuple[str, str]]:
     for name in (MODEL, AVERAGED):
         if (checkpoints / name).exists():
             yield "model", str(checkpoints / name)
+    if is_address(ending.checkpoints) and ending.status.phase == "Succeeded":
+        yield "model", f"{ending.checkpoints}/{MODEL}"
     if (progress := ending.status.progress) and progress.best:
         yield "best", f"{ending.checkpoints}/{BEST}  ({progress.best})"
     if is_address(ending.checkpoints):

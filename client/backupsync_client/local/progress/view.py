@@ -11,6 +11,7 @@ from rich.text import Text
 
 from backupsync.control import AggregatorStatus, MemberStatus
 from backupsync.lifecycle.types import JobStatus
+from backupsync.report.comparison import told_apart
 from backupsync.spec import BackupSyncJob
 from backupsync_client.figures import clock, count, number, seconds, share_done, slowness
 from backupsync_client.local.observer import Snapshot
@@ -154,7 +155,7 @@ def figure_line(status: AggregatorStatus) -> RenderableType:
     pairs |= {key: number(figure) for key, figure in sorted(status.metrics.items())}
     for name, said in pairs.items():
         flow.add(name, said)
-    for name, value in sorted(status.evaluation.items()):
+    for name, value in sorted(told_apart(status.evaluation, status.metrics).items()):
         flow.add(name, number(value), "bold green")
     if status.best is not None:
         flow.add("best", str(status.best), "bold green")
