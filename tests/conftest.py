@@ -1,7 +1,9 @@
 """What holds for every test: how much it draws, that none is timed, and which of them can run here."""
 
+import gc
 import random
 import sys
+from collections.abc import Generator
 from importlib.util import find_spec
 
 import pytest
@@ -23,6 +25,18 @@ EXTRAS = {
 }
 MISSING = [folder for folder, module in EXTRAS.items() if find_spec(module) is None]
 collect_ignore = MISSING
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector off what is imported: it stays, and each look through it takes long."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -18,9 +18,21 @@ if SAFE_PATH in os.environ.items():
 # what this process has started.
 os.setpgrp()
 prepare_for_torch()
+gc.disable()  # nearly all that imports make stays: collections would look through it again and again
 for _module in ("torch", *ROLE_MODULES.values()):
     # A role that cannot be imported says so in its own log, where people look.
     with suppress(Exception):
         import_module(_module)
 # Collections in a child neither look through all of this nor copy the memory it lies in (see gc.freeze).
 gc.freeze()
+gc.enable()
+_SERVER = os.getpid()
+
+
+def _freeze_later_imports() -> None:
+    """The same for modules that are preloaded after this one; not where a program forks in its turn."""
+    if os.getpid() == _SERVER:
+        gc.freeze()
+
+
+os.register_at_fork(before=_freeze_later_imports)
