@@ -6,6 +6,14 @@ from pathlib import Path
 import pytest
 from engine_job import EngineJob, copy_programs, make_job
 
+from backupsync_client.local.forking import begin_to_import_torch
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _data_imported() -> None:
+    """Unless a forkserver runs already, begin one that has what each worker of the examples would import."""
+    begin_to_import_torch(also=["sklearn.datasets"])
+
 
 class Jobs:
     """Makes jobs, each of its own name in a directory of its own, and clears up after them."""

@@ -1,13 +1,18 @@
 """Jobs of the local engine that are gone when the test is over."""
 
 import socket
+import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 from local_job import LocalJob
+from typer.testing import CliRunner
+
+from backupsync_client.cli.app import app
 
 
 @pytest.fixture
@@ -29,6 +34,30 @@ def jobs(tmp_path: Path) -> Iterator[Callable[..., LocalJob]]:
 @pytest.fixture
 def job(jobs: Callable[..., LocalJob]) -> LocalJob:
     return jobs()
+
+
+@pytest.fixture
+def _commands_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have `run` and `call` enter the command line here, where one forkserver imports torch for all jobs.
+
+    Workers and aggregator are real processes as ever, and `start` still begins an interpreter.
+    """
+
+    def call(job: LocalJob, *arguments: str) -> subprocess.CompletedProcess[str]:
+        with chdir(job.directory):
+            done = CliRunner().invoke(
+                app, [*arguments, "--state-dir", str(job.state)], catch_exceptions=False
+            )
+        return subprocess.CompletedProcess(arguments, done.exit_code, done.stdout, done.stderr)
+
+    def run(job: LocalJob, *options: str) -> int:
+        done = call(job, "run", str(job.manifest), *options)
+        with job.output_file.open("a") as output:
+            output.write(done.stdout + done.stderr)
+        return done.returncode
+
+    monkeypatch.setattr(LocalJob, "call", call)
+    monkeypatch.setattr(LocalJob, "run", run)
 
 
 def events_of(job: LocalJob) -> list[dict[str, Any]]:

@@ -1,8 +1,11 @@
 """`checkpoint.from` on this machine: a new job takes up what an earlier one, or a directory, holds."""
 
+import pytest
 from safetensors.torch import load_file
 
 from backupsync_client.local.home import JobDirectory
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 SHORT = {"iterations": 3}
 STILL = {"iterations": 1, "optimizer": {"name": "SGD", "lr": 1e-30}}

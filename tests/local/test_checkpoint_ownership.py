@@ -2,7 +2,11 @@
 
 import os
 
+import pytest
+
 from backupsync_client.local import ownership
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 ENDLESS = {"iterations": 100_000}
 SHORT = {"iterations": 2}

@@ -2,12 +2,16 @@
 
 import signal
 
+import pytest
+
 from backupsync.trace import Iteration, Membership, Resumed
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 
 def test_a_program_that_raises_each_time_fails_the_job_soon_with_its_traceback(job):
     job.write(program={"args": {"fail_after": 0, "message": "the data is on fire"}})
-    assert job.run() == 1
+    assert job.start().finish() == 1
     progress, summary = job.output.split("tiny  Failed")
     assert progress.count("raise ValueError(self.message)") == 1  # not once per worker and attempt
     assert "ProgramBroken" in summary
@@ -54,7 +58,7 @@ def test_a_signal_is_told_by_its_name_with_the_stack_it_struck_in(job):
         aggregation={"workers": 1},
         runPolicy={"backoffLimit": 0},
     )
-    assert job.run() == 1
+    assert job.start().finish() == 1
     (failed,) = (c for c in job.status.conditions if c.type == "Failed")
     assert "killed by signal 11 (SIGSEGV)" in failed.message
     assert "line 9 in loss" in failed.message

@@ -2,9 +2,12 @@
 
 import json
 
+import pytest
 from safetensors.torch import load_file
 
 from backupsync.trace import Header, Iteration
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 
 def test_a_job_runs_to_its_end_and_leaves_model_report_trace_and_no_process(job):
@@ -67,7 +70,7 @@ def test_a_finished_job_is_trained_longer(job):
     assert [line.iteration for line in job.trace if isinstance(line, Iteration)] == list(range(12))
     assert (job.home.checkpoints / "model.safetensors").read_bytes() != model
     assert job.status.phase == "Succeeded"
-    assert job.run("--replay", str(job.home.trace_file)) == 0, job.explain()
+    assert job.start("--replay", str(job.home.trace_file)).finish() == 0, job.explain()
 
 
 def test_injected_slowness_goes_on_until_it_is_ended(job):

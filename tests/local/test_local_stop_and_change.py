@@ -10,6 +10,8 @@ import pytest
 
 from backupsync.trace import Ended, Iteration, Resized, Resumed
 
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
+
 LONG = {"iterations": 100_000}
 SLOW = {"args": {"step_seconds": 0.02}}
 

@@ -2,8 +2,12 @@
 
 import shutil
 
+import pytest
+
 from backupsync.trace import Summary
 from backupsync_aggregator.telemetry.shortening import Shortening
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 
 def test_the_rest_is_recomputed_to_the_same_bits(job):

@@ -6,6 +6,8 @@ import pytest
 
 from backupsync.trace import Iteration, Noticed
 
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
+
 
 def cosine(step: int, length: int) -> float:
     return 0.1 * (1 + math.cos(math.pi * step / length)) / 2

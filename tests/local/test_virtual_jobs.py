@@ -1,10 +1,14 @@
 """`backupsync run --virtual`, with real processes."""
 
+import subprocess
+
 import pytest
 from typer.testing import CliRunner
 
 from backupsync.trace import Iteration
 from backupsync_client.cli.app import app
+
+pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 HOURS = "stepSeconds: 3600\nrules: [{kind: Exponential, mean: 0.5}]"
 
@@ -16,7 +20,7 @@ def profile(job, text=HOURS):
 
 def test_any_number_of_processes_comes_to_the_bits_of_a_process_for_each_worker(job):
     job.write(aggregation={"workers": 4, "backupWorkers": 2})
-    assert job.run(*profile(job), "--processes", "1") == 0, job.explain()
+    assert job.start(*profile(job), "--processes", "1").finish() == 0, job.explain()
     alone = job.trace[1:]
     assert job.run(*profile(job), "--processes", "3", "--replace") == 0, job.explain()
     assert job.trace[1:] == alone
@@ -88,7 +92,8 @@ def test_plan_tries_a_manifest_that_has_never_run_and_leaves_nothing(job):
         training={"iterations": 10**6, "schedule": {"name": "StepLR", "step_size": 50}},
         checkpoint={"path": "kept"},
     )
-    answer = job.call("plan", str(job.manifest), *profile(job, ONE_SLOW))
+    command = job.command("plan", str(job.manifest), *profile(job, ONE_SLOW))
+    answer = subprocess.run(command, capture_output=True, text=True, cwd=job.directory)
     assert "--set aggregation.backupWorkers=1 --set aggregation.mode=BackupSync" in answer.stdout, (
         answer.stderr
     )

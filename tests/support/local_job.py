@@ -68,7 +68,7 @@ class LocalJob:
         self.home = JobDirectory(self.state, name)
         self.manifest = directory / "job.yaml"
         self.engine: subprocess.Popen[bytes] | None = None
-        self._output = directory / "output.txt"
+        self.output_file = directory / "output.txt"
         self._seen: set[tuple[int, float]] = set()
         (directory / "tiny.py").write_text(TINY)
 
@@ -111,7 +111,7 @@ class LocalJob:
     def start(self, *options: str, shell: str = "exec RUN", **environment: str) -> "LocalJob":
         """Start `backupsync run` in the background; `shell` is what a user types, with RUN in its place."""
         command = shlex.join(self.command("run", str(self.manifest), *options))
-        with self._output.open("ab") as output, hangup_at_its_default():
+        with self.output_file.open("ab") as output, hangup_at_its_default():
             self.engine = subprocess.Popen(
                 ["/bin/sh", "-c", shell.replace("RUN", command)],
                 env={**os.environ, **environment},
@@ -145,7 +145,7 @@ class LocalJob:
 
     @property
     def output(self) -> str:
-        return self._output.read_text() if self._output.exists() else ""
+        return self.output_file.read_text() if self.output_file.exists() else ""
 
     @property
     def status(self) -> JobStatus:
