@@ -4,6 +4,7 @@ import asyncio
 import gc
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,14 +12,22 @@ from fake_api import FakeApi
 from fake_cluster import Kubelet
 from operator_cluster import Cluster
 
+from backupsync_operator import app
+
 
 @pytest.fixture
+def _frequent_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that wait for the next sweep."""
+    monkeypatch.setattr(app, "Sweep", partial(app.Sweep, sweep_seconds=0.5))
+
+
+@pytest.fixture(scope="session")
 def run() -> Callable[..., Any]:
     """Run an async test body with a fresh cluster."""
 
-    def runner(body: Callable[[Cluster], Any], **keywords: Any) -> Any:
+    def runner(body: Callable[[Cluster], Any]) -> Any:
         async def whole() -> Any:
-            async with FakeApi() as api, Kubelet(api, **keywords) as kubelet:
+            async with FakeApi() as api, Kubelet(api) as kubelet:
                 return await body(Cluster(api, kubelet))
 
         try:

@@ -37,6 +37,7 @@ def test_a_bug_in_the_progress_of_one_job_leaves_the_others_theirs() -> None:
     assert {key.name for key in written} == {"even"}
 
 
+@pytest.mark.usefixtures("_frequent_sweeps")
 def test_an_object_that_no_sweep_can_read_ends_no_operator(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

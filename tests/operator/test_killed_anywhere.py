@@ -5,11 +5,14 @@ the operator brings about the same objects as if nothing had been.
 import asyncio
 import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from operator_cluster import Cluster, job
 from refusals import Refusal
+
+from backupsync_operator import app, hands
 
 CLAIM = {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
 
@@ -51,6 +54,18 @@ def outcome(cluster: Cluster) -> dict[str, Any]:
         "conditions": {c["type"]: (c["status"], c["reason"]) for c in status["conditions"]},
         "epoch": status["aggregator"]["epoch"],
     }
+
+
+@pytest.fixture(scope="module")
+def wanted(run: Callable[..., Any]) -> dict[str, Any]:
+    """The outcome where nothing disturbs the operator."""
+
+    async def undisturbed(cluster: Cluster) -> dict[str, Any]:
+        async with cluster.operator():
+            await whole_life(cluster)
+        return outcome(cluster)
+
+    return run(undisturbed)
 
 
 class Reaper:
@@ -102,14 +117,8 @@ async def disturbed(cluster: Cluster, patience: int, moment: str) -> tuple[dict[
     [(3, "after"), (4, "before"), (4, "after"), (6, "before")],
 )
 def test_killed_at_any_write_it_brings_about_the_same_objects(
-    run: Callable[..., Any], patience: int, moment: str
+    run: Callable[..., Any], wanted: dict[str, Any], patience: int, moment: str
 ) -> None:
-    async def undisturbed(cluster: Cluster) -> dict[str, Any]:
-        async with cluster.operator():
-            await whole_life(cluster)
-        return outcome(cluster)
-
-    wanted = run(undisturbed)
     found, kills = run(lambda cluster: disturbed(cluster, patience, moment))
     print(f"killed {kills} times, {moment} every write number {patience}")
     assert found == wanted
@@ -121,19 +130,16 @@ def test_killed_at_any_write_it_brings_about_the_same_objects(
     ("code", "reason"), [(429, "TooManyRequests"), (500, "InternalError"), (409, "Conflict")]
 )
 def test_refused_at_every_third_write_it_brings_about_the_same_objects(
-    run: Callable[..., Any], code: int, reason: str
+    run: Callable[..., Any], wanted: dict[str, Any], monkeypatch: pytest.MonkeyPatch, code: int, reason: str
 ) -> None:
+    monkeypatch.setattr(app, "Queue", partial(app.Queue, first_pause=0.05))
+    monkeypatch.setattr(hands, "LONGEST_REJECTION_SECONDS", 0.3)
     asked = itertools.count(1)
 
     def refuse(verb: str, plural: str, name: str, body: dict[str, Any]) -> Refusal | None:
         if plural in ("leases", "events") or next(asked) % 3:
             return None
         return Refusal(code, reason, f"{verb} {plural} {name}: not this time")
-
-    async def undisturbed(cluster: Cluster) -> dict[str, Any]:
-        async with cluster.operator():
-            await whole_life(cluster)
-        return outcome(cluster)
 
     async def disturbed(cluster: Cluster) -> dict[str, Any]:
         async with cluster.operator() as operator:
@@ -144,4 +150,4 @@ def test_refused_at_every_third_write_it_brings_about_the_same_objects(
         assert bugs == 0
         return outcome(cluster)
 
-    assert run(disturbed) == run(undisturbed)
+    assert run(disturbed) == wanted

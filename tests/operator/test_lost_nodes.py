@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from fake_api import Object
 from operator_cluster import Cluster, forever, job
 
@@ -31,6 +32,7 @@ def test_a_pod_on_a_lost_node_is_forced_away_and_replaced(run: Callable[..., Any
     run(body)
 
 
+@pytest.mark.usefixtures("_frequent_sweeps")
 def test_a_pod_of_a_deleted_job_on_a_lost_node_is_forced_away(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async with cluster.operator():
