@@ -3,86 +3,53 @@
 import asyncio
 import contextlib
 import itertools
-import json
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
 
 import msgspec
 from aiohttp import web
 from fake_api import FakeApi, Object
+from planned_aggregator import Aggregator
+from rendering import environment
 from web_server import WebServer
 
-from backupsync.control import SPEAKS, AggregatorStatus, Desired, MemberStatus
+from backupsync.control import AggregatorStatus, Desired, MemberStatus
 from backupsync.kube import names
+from backupsync.launch import AggregatorLaunch
 from backupsync.termination import encode_ending
 
 
-class StubAggregator:
-    """The aggregator of one pod: trains `speed` iterations per status request once N workers run."""
+class StubAggregator(Aggregator):
+    """The aggregator of one pod: trains an iteration per status request once N workers run."""
 
-    def __init__(self, launch: dict[str, Any], speed: int) -> None:
-        self.launch, self.speed = launch, speed
-        self.desired = msgspec.convert(launch["desired"], type=Desired)
-        self.controls: list[Desired] = []
-        self.iteration = 0
-        self.total = launch["manifest"]["spec"]["training"]["iterations"] or 0
-        self.end_seen = False
-        self.mute = False
-        self.more: dict[str, Any] = {}
+    def __init__(self, launch: AggregatorLaunch) -> None:
+        super().__init__(launch.epoch, msgspec.convert(launch.desired, type=Desired))
+        self.job, self.job_uid = launch.job, launch.uid
+        self.total = launch.manifest["spec"]["training"]["iterations"] or 0
+        self.end_seen = self.mute = False
         self.last: AggregatorStatus | None = None
 
-    def control(self, desired: Desired) -> bool:
-        self.controls.append(desired)
-        if desired.order < self.desired.order:
-            return False
-        self.desired = desired
-        return True
-
-    def status(self, running: set[tuple[int, int]]) -> AggregatorStatus:
-        live = [m for m in self.desired.members if (m.rank, m.attempt) in running]
+    def answer(self, running: set[tuple[int, int]]) -> AggregatorStatus:
+        live = [(m.rank, m.attempt) for m in self.desired.members if (m.rank, m.attempt) in running]
         if self.desired.suspend:
-            phase = "Suspended"
+            self.phase = "Suspended"
         elif len(live) < self.desired.workers and self.iteration < self.total:
-            phase = "Joining"
+            self.phase = "Joining"
         else:
-            self.iteration = min(self.total, self.iteration + self.speed)
-            phase = "Succeeded" if self.iteration >= self.total else "Training"
-        self.end_seen = self.end_seen or phase in ("Succeeded", "Suspended")
-        status = AggregatorStatus(
-            job=self.launch["job"],
-            uid=self.launch["uid"],
-            epoch=self.launch["epoch"],
-            phase=phase,
-            speaks=SPEAKS,
-            applied=self.desired.order,
-            required=self.desired.workers,
-            backups=self.desired.backup_workers,
-            iteration=self.iteration,
-            iterations_total=self.total,
-            rate=float(self.speed),
-            checkpoint_iteration=self.iteration,
-            members=tuple(
-                MemberStatus(
-                    rank=m.rank,
-                    attempt=m.attempt,
-                    start=0,
-                    state="Live",
-                    phase="compute",
-                    commits=self.iteration,
-                )
-                for m in live
-            ),
-        )
-        self.last = msgspec.structs.replace(status, **self.more)
+            self.iteration = min(self.total, self.iteration + 1)
+            self.phase = "Succeeded" if self.iteration >= self.total else "Training"
+        self.end_seen = self.end_seen or self.phase in ("Succeeded", "Suspended")
+        alike = {"start": 0, "state": "Live", "phase": "compute", "commits": self.iteration}
+        self.members = {pair: MemberStatus(rank=pair[0], attempt=pair[1], **alike) for pair in live}
+        self.last = msgspec.structs.replace(self.status(), rate=1.0)
         return self.last
 
 
 class Kubelet:
     """Runs every pod that is created, and ends those that are deleted."""
 
-    def __init__(self, api: FakeApi, *, speed: int = 1) -> None:
-        self.api, self.speed = api, speed
+    def __init__(self, api: FakeApi) -> None:
+        self.api = api
         self.aggregators: dict[str, StubAggregator] = {}
         """By the pod's address."""
         self.runs: Callable[[Object], bool] = lambda _: True
@@ -110,17 +77,12 @@ class Kubelet:
         held = self.api.get("pods", pod, namespace)
         return None if held is None else self.aggregators.get(held.get("status", {}).get("podIP", ""))
 
-    async def exit(self, pod: str, code: int, message: str = "", **terminated: Any) -> None:
+    async def exit(self, pod: str, code: int, message: str = "") -> None:
         """End a pod's container of ours."""
         held = self.api.get("pods", pod)
         assert held is not None
         role = held["metadata"]["labels"][names.ROLE_LABEL]
-        ended = {
-            "exitCode": code,
-            "message": message,
-            "reason": "Error" if code else "Completed",
-            **terminated,
-        }
+        ended = {"exitCode": code, "message": message, "reason": "Error" if code else "Completed"}
         status = {
             "phase": "Failed" if code else "Succeeded",
             "containerStatuses": [{"name": role, "state": {"terminated": ended}, "restartCount": 0}],
@@ -160,7 +122,7 @@ class Kubelet:
         labels = pod["metadata"]["labels"]
         if labels[names.ROLE_LABEL] == "aggregator":
             return self.aggregators[pod["status"]["podIP"]].end_seen
-        ours = (a for a in self.aggregators.values() if a.launch["uid"] == labels[names.UID_LABEL])
+        ours = (a for a in self.aggregators.values() if a.job_uid == labels[names.UID_LABEL])
         pair = int(labels[names.RANK_LABEL]), int(labels[names.ATTEMPT_LABEL])
         return any(a.end_seen and pair in {(m.rank, m.attempt) for m in a.desired.members} for a in ours)
 
@@ -169,8 +131,7 @@ class Kubelet:
         role, number = meta["labels"][names.ROLE_LABEL], next(self._addresses)
         address = f"127.1.{number // 250}.{number % 250 + 1}"
         if role == "aggregator":
-            launch = json.loads(_variable(pod, "BACKUPSYNC_AGGREGATOR").replace("$$", "$"))
-            self.aggregators[address] = StubAggregator(launch, self.speed)
+            self.aggregators[address] = StubAggregator(environment(pod, AggregatorLaunch))
         started = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         status = {
             "phase": "Running",
@@ -193,19 +154,13 @@ class Kubelet:
         running = set()
         for pod in self._ours():
             labels = pod["metadata"]["labels"]
-            ours = (
-                labels[names.UID_LABEL] == aggregator.launch["uid"] and labels[names.ROLE_LABEL] == "worker"
-            )
+            ours = labels[names.UID_LABEL] == aggregator.job_uid and labels[names.ROLE_LABEL] == "worker"
             if ours and (pod.get("status") or {}).get("phase") == "Running":
                 running.add((int(labels[names.RANK_LABEL]), int(labels[names.ATTEMPT_LABEL])))
-        return web.Response(body=msgspec.json.encode(aggregator.status(running)))
+        return web.Response(body=msgspec.json.encode(aggregator.answer(running)))
 
     async def _control(self, request: web.Request) -> web.Response:
         aggregator = self._asked(request)
-        taken = aggregator.control(msgspec.json.decode(await request.read(), type=Desired))
-        return web.json_response({}, status=200 if taken else 409)
-
-
-def _variable(pod: Object, name: str) -> str:
-    containers = pod["spec"]["containers"]
-    return next(v["value"] for c in containers for v in c.get("env", []) if v["name"] == name)
+        desired = msgspec.json.decode(await request.read(), type=Desired)
+        aggregator.apply(desired)
+        return web.json_response({}, status=409 if desired.order < aggregator.desired.order else 200)

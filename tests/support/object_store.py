@@ -42,8 +42,6 @@ class ObjectStore:
         """What happened up to this version is forgotten."""
         self.changed: Callable[[], None] = lambda: None
         """Called after every change."""
-        self.pods_linger = True
-        """A deleted pod stays until its kubelet confirms, unless it has ended or force is used."""
         self._uid = uid
         self._history: list[Change] = []
         self._versions = itertools.count(1)
@@ -171,7 +169,7 @@ class ObjectStore:
         """Delete as the API server does; what is owned follows as the garbage collector has it."""
         old = self.objects[key]
         ended = old.get("status", {}).get("phase") in ("Succeeded", "Failed")
-        if key[0] == "pods" and self.pods_linger and not ended and grace > 0:
+        if key[0] == "pods" and not ended and grace > 0:
             if "deletionTimestamp" in old["metadata"]:
                 return old
             told = {"deletionTimestamp": _time(grace), "deletionGracePeriodSeconds": grace}

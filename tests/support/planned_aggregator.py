@@ -2,7 +2,7 @@
 
 from msgspec import structs
 
-from backupsync.control import AggregatorStatus, Desired, MemberStatus
+from backupsync.control import SPEAKS, AggregatorStatus, Desired, MemberStatus
 from backupsync.remarks import Remark
 
 
@@ -10,7 +10,7 @@ class Aggregator:
     """The aggregator of one epoch."""
 
     def __init__(self, epoch: int, desired: Desired, iteration: int = 0) -> None:
-        self.epoch = epoch
+        self.job, self.job_uid, self.epoch = "digits", "u", epoch
         self.desired = desired
         self.iteration = iteration
         self.total: int | None = None
@@ -18,7 +18,7 @@ class Aggregator:
         self.saved: int | None = None
         """Iteration of the newest checkpoint; None: of the present one."""
         self.phase = "Joining"
-        self.speaks = 2
+        self.speaks = SPEAKS
         self.asynchronous = False
         self.remarks: tuple[Remark, ...] = ()
         self.reason = self.message = self.evaluation_problem = ""
@@ -81,8 +81,8 @@ class Aggregator:
 
     def status(self) -> AggregatorStatus:
         return AggregatorStatus(
-            job="digits",
-            uid="u",
+            job=self.job,
+            uid=self.job_uid,
             epoch=self.epoch,
             phase=self.phase,
             reason=self.reason,

@@ -3,10 +3,10 @@
 import json
 from typing import Any
 
-from msgspec import structs
+import planned_aggregator
 from rendering import resource
 
-from backupsync.control import SPEAKS, AggregatorStatus, Desired, MemberStatus
+from backupsync.control import Desired
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.termination import encode_ending
@@ -27,35 +27,13 @@ class Process:
         self.id, self.uid, self.node = id_, uid, node
 
 
-class Aggregator(Process):
+class Aggregator(Process, planned_aggregator.Aggregator):
     """The process of one epoch."""
 
     def __init__(self, id_: ReplicaId, uid: str, node: str, desired: Desired, iteration: int) -> None:
-        super().__init__(id_, uid, node)
-        self.desired, self.iteration, self.phase = desired, iteration, "Joining"
-        self.members: dict[tuple[int, int], MemberStatus] = {}
-
-    def apply(self, desired: Desired) -> None:
-        if desired.order > self.desired.order:
-            self.desired = desired
-            wanted = {(m.rank, m.attempt) for m in desired.members}
-            self.members = {pair: m for pair, m in self.members.items() if pair in wanted}
-
-    def answer(self) -> AggregatorStatus:
-        return AggregatorStatus(
-            job="digits",
-            uid="u-1",
-            epoch=self.id.attempt,
-            phase=self.phase,  # type: ignore[arg-type]
-            speaks=SPEAKS,
-            applied=self.desired.order,
-            required=self.desired.workers,
-            backups=self.desired.backup_workers,
-            iteration=self.iteration,
-            iterations_total=END,
-            checkpoint_iteration=self.iteration,
-            members=tuple(self.members.values()),
-        )
+        Process.__init__(self, id_, uid, node)
+        planned_aggregator.Aggregator.__init__(self, id_.attempt, desired, iteration)
+        self.job_uid, self.total = "u-1", END
 
 
 class Cluster:
@@ -209,13 +187,9 @@ class Cluster:
             if pair not in wanted:
                 self.exit(process, 76)
             elif told.phase in ("Joining", "Training"):
-                commits = told.members[pair].commits if pair in told.members else 0
-                told.members[pair] = MemberStatus(
-                    rank=pair[0], attempt=pair[1], start=0, state="Live", phase="compute", commits=commits
-                )
-        for pair, member in told.members.items():
-            if pair not in here:
-                told.members[pair] = structs.replace(member, state="Lost")
+                told.join(*pair, start=0)
+        for pair in told.members.keys() - here:
+            told.lose(*pair)
         self._train(told, iterations)
         self._obey(told)
 
@@ -226,13 +200,8 @@ class Cluster:
         if self.claimed > told.id.attempt:
             self.exit(told, 76)
             return
-        told.phase = "Training"
-        told.iteration = min(END, told.iteration + iterations)
-        self.saved = told.iteration
-        for pair in live:
-            told.members[pair] = structs.replace(
-                told.members[pair], commits=told.members[pair].commits + iterations
-            )
+        told.train(iterations)
+        self.saved = told.iteration = min(END, told.iteration)
         if told.iteration >= END:
             told.phase = "Succeeded"
 
@@ -244,7 +213,7 @@ class Cluster:
                 if (process.id.rank, process.id.attempt) in told.members:
                     self.exit(process, 0)
         if told.phase == "Succeeded" or told.desired.stop:
-            self.exit(told, 0, encode_ending(told.answer()))
+            self.exit(told, 0, encode_ending(told.status()))
 
     def exit(self, process: Process, code: int, message: str = "") -> None:
         found = self.pod_of(process)

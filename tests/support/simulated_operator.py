@@ -63,7 +63,7 @@ class Operator:
         told = self.cluster.aggregator(epoch)
         own = self.store.get(f"digits-aggregator-{epoch}")
         running = own is not None and own["status"]["phase"] == "Running"
-        answer = told.answer() if told is not None and running else None
+        answer = told.status() if told is not None and running else None
         now = self.cluster.now
         return Observed(
             replicas=observe.replicas(self.store.values(), answer, self.nodes, now, 30.0),
