@@ -11,6 +11,20 @@ from backupsync_client.cli import reference
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+MYPY = """
+[mypy]
+strict = True
+python_version = 3.11
+plugins = pydantic.mypy
+cache_dir = .mypy_cache/examples
+follow_imports = silent
+[mypy-torch.*,kubernetes.*,matplotlib.*,numpy.*]
+follow_imports = skip
+follow_imports_for_stubs = True
+[mypy-example_0,example_1]
+disallow_any_expr = True
+"""
+"""Large libraries are not read. Should a type of theirs reach an example, it is Any there, and refused."""
 
 
 @pytest.mark.parametrize("name", sorted(reference.pages()))
@@ -34,6 +48,7 @@ def test_the_examples_type_check(tmp_path):
             files.append(tmp_path / f"example_{len(files)}.py")
             files[-1].write_text(block, encoding="utf-8")
     assert len(files) == 2
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file", "pyproject.toml", *map(str, files)]
+    (tmp_path / "mypy.ini").write_text(MYPY, encoding="utf-8")
+    command = [sys.executable, "-m", "mypy", "--config-file", tmp_path / "mypy.ini", *files]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
