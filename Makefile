@@ -25,7 +25,10 @@ demo-stragglers: setup ## Watch two slow workers being found and replaced, in a 
 	$(BIN)/python examples/stragglers/demo.py --out out/stragglers
 
 test: setup ## Run every test that needs neither root nor cluster
-	$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist loadfile
+	@# Under PYTHONDONTWRITEBYTECODE each of some hundred interpreters would compile the packages anew.
+	$(BIN)/python -m compileall -q backupsync client operator worker_image aggregator_image
+	@# A process more than cores, as many tests wait. In the order of files: xdist's own leaves the slowest to the end.
+	OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
 explore: setup ## Run the property tests with fresh seeds, over and over (MINUTES=10, JOBS=, WHERE=tests/round)
 	$(BIN)/python tests/explore.py $(if $(MINUTES),--minutes=$(MINUTES)) $(if $(JOBS),--jobs=$(JOBS)) $(WHERE)
