@@ -59,7 +59,7 @@ class Side:
         self, processes: Mapping[Path, "subprocess.Popen[bytes]"], beats: Callable[[], list[Beat]]
     ) -> None:
         """Take processes by the file into which each says what is wrong."""
-        self.beats = beats
+        self.beats, self.pids = beats, [process.pid for process in processes.values()]
         self._processes = processes
 
     def settle(self) -> None:

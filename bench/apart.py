@@ -27,6 +27,7 @@ def job(
     aggregation: dict[str, Any],
     profile: dict[str, Any] | None = None,
     port: int = PORT,
+    threads: int = 1,
 ) -> Start:
     """Worker RANK on machine RANK, and the aggregator on one more; they train until they are ended."""
     model = BackupSyncJob.model_validate(endless(program, aggregation))
@@ -46,7 +47,9 @@ def job(
         backup_workers=sizes.backup_workers,
     )
     workers = [WorkerLaunch(rank=rank, attempt=1, injection=profile, **common) for rank in range(sizes.total)]
-    hub = AggregatorLaunch(epoch=1, desired=msgspec.to_builtins(desired), trace_file=TRACE, **common)
+    hub = AggregatorLaunch(
+        epoch=1, desired=msgspec.to_builtins(desired), trace_file=TRACE, threads=threads, **common
+    )
     processes = together(
         [_command(machine, launch) for machine, launch in enumerate((*workers, hub))],
         lambda directory: updates_of(name, directory / TRACE),

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import across
+import cores
 import cost
 import growth
 import memory
@@ -51,6 +52,7 @@ FIGURES: Final = {
     "growth": Figure(growth.measure, 42, always=False),
     "slower": Figure(slower.measure, 13, always=False),
     "across": Figure(across.measure, 14, always=False),
+    "cores": Figure(cores.measure, 4, always=False),
     "planner": Figure(planner.measure, 1, always=False),
 }
 

@@ -26,7 +26,7 @@ def test_a_worker_is_replaced_and_the_aggregator_lost_between_exchanges(space: S
     job.wait_for_iteration(6)
 
     for pod in (job.wait(lambda: job.worker(0)), job.wait(job.aggregator)):
-        before = job.iteration
+        before = job.iteration()
         space.api.kubectl(
             "--namespace", space.name, "delete", "pod", name_of(pod), "--force", "--grace-period=0"
         )

@@ -16,7 +16,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 FULL = ".[test,cluster,operator,dashboards,models]"
 SIDE_BY_SIDE = ("-n", "logical", "--maxprocesses", "4", "--dist", "loadfile")
-"""As `make test` has it: most tests wait for processes; those of one file share what is costly to make."""
+"""Tests of one file share what is costly to make."""
 ROWS = (
     ("3.11", "3.11", "constraints.txt", FULL),
     ("3.12", "3.12", "constraints.txt", FULL),

@@ -135,7 +135,8 @@ class Service:
         wake = closing.enter_context(closing_(Wake()))
         stop = closing.enter_context(StopSignal(wake))
         secret = derive_key(key, "curve") if self._spec.security.encryption == "Curve" else None
-        link = closing.enter_context(closing_(RouterLink(launch.endpoint, wire, secret)))
+        threads = 1 if self._shares_memory else launch.threads
+        link = closing.enter_context(closing_(RouterLink(launch.endpoint, wire, secret, threads)))
         desk = Desk(self._desired, wake.ring)
         trace = Path(launch.trace_file) if launch.trace_file else None
         beside = Beside(self._progress, self._recorder.flush, desk.writing, trace)
@@ -260,7 +261,7 @@ class Service:
         if self._shares_memory:
             model.share()
         keep_freed_memory()
-        self._hands.begin(model, Gradients(model.schema, wire, model.sound_buffers))
+        self._hands.begin(model, Gradients(model.schema, wire, model.sound_buffers, model.threads))
         self._recorder.batches_per_epoch = self._batches
         for notice in self._pacing.notice(model, self._clock.now()):
             self._recorder.write(notice)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from backupsync.spec import JobSpec, WireDtype, WireSpec
 from backupsync.wire import messages as wire
+from backupsync.wire.messages import Chunk, Commit, TensorEntry
 from backupsync.wire.schema import Schema, chunks
 from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.arriving import Gradients, all_finite
@@ -237,3 +238,15 @@ def test_a_commit_without_buffers_leaves_them_as_the_job_has_them():
     send(inbound, bytes(12000))
     assert inbound.commit(MEMBER, commit(), None) == (True, True)
     assert inbound.held(MEMBER, 7).buffers is None
+
+
+@pytest.mark.parametrize("last", [1.0, float("nan")])
+def test_large_chunks_are_checked_by_other_threads_before_the_verdict(last):
+    values, member = torch.ones(1 << 19), MemberId(0, 1)
+    values[-1] = last
+    schema = Schema((TensorEntry("w", "float32", (len(values),), "trainable"),))
+    gradients = Gradients(schema, WireSpec(chunk_bytes=1 << 20), lambda _: True, threads=3)
+    gradients.expect(member, 0, 0)
+    for index, half in enumerate(values.chunk(2)):
+        gradients.put(member, Chunk(0, 0, 0, index << 20), bytearray(half.numpy().tobytes()))
+    assert gradients.commit(member, Commit(1, 1, 0, 0, 1.0, 1, True, 1.0, 1.0), None) == (True, last == 1)

@@ -6,7 +6,9 @@ until the member is handed the next ticket.
 
 import math
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -25,6 +27,9 @@ from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.relaying import Relay
 
+_WORTH_A_THREAD: Final = 1 << 20
+"""Bytes of a chunk from which on it is checked beside the loop."""
+
 
 @dataclass(slots=True)
 class ArrivingGradient:
@@ -37,6 +42,8 @@ class ArrivingGradient:
     memory: SharedMemory | None
     """Where the member may write it; None where it sends it."""
     finite: bool = True
+    checks: list[Future[bool]] = field(default_factory=list)
+    """Whether large chunks are finite, as other threads find out."""
     accepted: bool = False
     """Its fate is told: it stays until it is averaged."""
     absent: tuple[int, ...] = ()
@@ -57,7 +64,10 @@ class Gradients:
     `sound_buffers` says whether the buffers that came with one may enter a mean (`ModelState.sound_buffers`).
     """
 
-    def __init__(self, schema: Schema, wire: WireSpec, sound_buffers: Callable[[Buffer], bool]) -> None:
+    def __init__(
+        self, schema: Schema, wire: WireSpec, sound_buffers: Callable[[Buffer], bool], threads: int = 1
+    ) -> None:
+        self._checkers = ThreadPoolExecutor(threads - 1, "check") if threads > 1 else None
         self.discarded = 0
         """Chunks that nobody asked for (any longer)."""
         self._wire = wire
@@ -120,7 +130,11 @@ class Gradients:
             except ValueError as error:
                 raise Rejected(RefusalCode.MALFORMED, str(error)) from error
         inbox.assembly.put(chunk.offset, payload)
-        if inbox.finite and payload is not None:
+        if not inbox.finite or payload is None:
+            return
+        if self._checkers is not None and len(payload) >= _WORTH_A_THREAD:
+            inbox.checks.append(self._checkers.submit(all_finite, self._tensor(payload)))
+        else:
             inbox.finite = all_finite(self._tensor(payload))
 
     def put_buffers(self, member: MemberId, piece: Buffers, payload: Buffer | None) -> None:
@@ -149,6 +163,7 @@ class Gradients:
         elif payload is not None:
             inbox.buffers = bytes(payload)
         self._check_buffers(inbox)
+        inbox.finite = inbox.finite and all(check.result() for check in inbox.checks)
         inbox.absent, inbox.norm, inbox.metrics = commit.absent, commit.norm, commit.metrics
         inbox.flat = self._flat(inbox.assembly.chunks) if memory is None else self._in_memory(memory)
         del self._receiving[member]

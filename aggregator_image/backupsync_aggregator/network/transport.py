@@ -22,6 +22,9 @@ _LINGER_MS: Final = 2000
 _KEEPALIVES: Final = 8
 """Pauses without an answer after which a connection is given up."""
 
+_MOST_THREADS = 8
+"""Enough for 100 Gbit; each takes descriptors."""
+
 
 class PeerUnreachable(Exception):  # noqa: N818 -- what the peer is
     """The peer's connection is gone, or its pipe is full."""
@@ -34,10 +37,11 @@ class CannotBind(BackupSyncError):  # noqa: N818 -- what happened
 class RouterLink:
     """A bound ROUTER socket; routing ids are the socket's own, never the peer's choice."""
 
-    def __init__(self, endpoint: str, wire: WireSpec, curve_secret: bytes | None) -> None:
+    def __init__(self, endpoint: str, wire: WireSpec, curve_secret: bytes | None, threads: int = 1) -> None:
+        """`threads` share the connections, and copy their bytes from and to the kernel."""
         self.received_bytes = 0
         self.sent_bytes = 0
-        self._context = zmq.Context()
+        self._context = zmq.Context(min(threads, _MOST_THREADS))
         self.socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
         self._configure(wire, curve_secret)
         self.door = Doorkeeper(self.socket)
