@@ -51,6 +51,11 @@ def without_modules(text: str) -> str:
     return _MODULES.sub("", text)
 
 
+def frames_in(text: str) -> list[tuple[str, int, str]]:
+    """Return file, line and function of each frame of a stack that `faulthandler` wrote, innermost last."""
+    return [(file, int(line), function) for file, line, function in reversed(_FRAME.findall(text))]
+
+
 def in_short(text: str) -> str:
     """Return a fatal error and where it struck in one line; other text as it is."""
     if not text.startswith(FATAL):

@@ -70,6 +70,8 @@ def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.
         who += f" {fields['rank']}"
         if fields.get("attempt"):
             who += f" (attempt {fields['attempt']})"
+        if "process" in fields:
+            who += f" process {fields['process']}"
     return _TextFormatter(f"{who} of {fields['job']}" if "job" in fields else who)
 
 

@@ -256,7 +256,8 @@ spec:
                 has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
                 c.status == 'False' && c.reason != 'ManagedBy'))
               message: >-
-                worker.template changes only while the job is suspended: set runPolicy.suspend to true first
+                worker.template changes only while the job is suspended, and so does worker.processes: set
+                runPolicy.suspend to true first
               fieldPath: .spec.worker
             - rule: >-
                 self.spec.aggregator == oldSelf.spec.aggregator || self.spec.runPolicy.suspend ||
@@ -297,6 +298,23 @@ spec:
                   message: >-
                     training.scaling follows N, and with localSteps a step has one worker's mini-batch: set it
                     to None
+                # What Auto comes to is the operator's to judge: no rule can look into a template.
+                - rule: >-
+                    !has(self.worker.processes) || self.worker.processes == 'Auto' ||
+                    int(self.worker.processes) < 2 ||
+                    self.training.batchSize % (int(self.worker.processes) * self.training.accumulate) == 0
+                  message: >-
+                    worker.processes times training.accumulate must divide training.batchSize, which the
+                    processes share
+                  messageExpression: >-
+                    'worker.processes %d times training.accumulate %d must divide training.batchSize %d, which
+                    the processes share'.format([int(self.worker.processes), self.training.accumulate,
+                    self.training.batchSize])
+                - rule: >-
+                    !has(self.worker.processes) || !self.training.device.startsWith('cuda:') ||
+                    self.worker.processes == 1
+                  message: >-
+                    training.device names one GPU, and worker.processes need one each: set device to auto
                 # Here, not in `stragglers`: a rule beside a default would be held to the default as it stands.
                 - rule: self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
                   message: >-
@@ -483,6 +501,10 @@ spec:
                           x-kubernetes-preserve-unknown-fields: true
                 worker:
                   properties:
+                    processes:
+                      x-kubernetes-validations:
+                        - rule: "type(self) == int ? int(self) >= 1 && int(self) <= 64 : self == 'Auto'"
+                          message: must be Auto, or a number from 1 to 64
                     template:
                       properties:
                         metadata:

@@ -19,7 +19,7 @@ _MADE: Final = (
 )
 _AS_THEY_ARE: Final = (
     "type", "enum", "pattern", "minimum", "maximum", "multipleOf", "minLength", "maxLength", "minItems",
-    "maxItems", "required",
+    "maxItems", "required", "x-kubernetes-int-or-string",
 )  # fmt: skip
 
 Schema = dict[str, Any]
@@ -73,7 +73,7 @@ def _bounds(told: Schema) -> Schema:
         exclusive = f"exclusive{end.title()}"
         if told.get(exclusive) not in (None, 2**63):
             made |= {end: told[exclusive], exclusive: True}
-    if told["type"] == "integer" and "maximum" not in told | made:
+    if told.get("type") == "integer" and "maximum" not in told | made:
         made["format"] = "int64"
     return made
 

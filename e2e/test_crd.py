@@ -100,6 +100,12 @@ CROSS_FIELD = {
         {"aggregation": {"localSteps": 2}, "training": {"scaling": "Linear"}},
         {"aggregation": {"localSteps": 1}, "training": {"scaling": "Linear"}},
     ),
+    "uneven processes": Twins({"worker": {"processes": 3}}, {"worker": {"processes": 4}}),
+    "no processes": Twins({"worker": {"processes": 0}}, {"worker": {"processes": "Auto"}}),
+    "processes on one GPU": Twins(
+        {"worker": {"processes": "Auto"}, "training": {"device": "cuda:1"}},
+        {"worker": {"processes": 1}, "training": {"device": "cuda:1"}},
+    ),
     "8 bits of 16": Twins(
         {"aggregation": {"wire": {"compression": "Int8", "dtype": "bfloat16"}}},
         {"aggregation": {"wire": {"compression": "Int8"}}},

@@ -6,6 +6,7 @@ from typing import Any, Final
 from backupsync.kube.fields import Stray, stray_fields
 from backupsync.lifecycle.types import Role
 from backupsync.spec import BackupSyncJob, Problem
+from backupsync.spec.gpus import gpus_in
 
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")
@@ -27,6 +28,16 @@ def _remark(stray: Stray) -> str:
         f"{stray.path}: this version knows no such field of Kubernetes; a cluster that knows it, runs the "
         "job, any other refuses it"
     )
+
+
+def unshared_gpus(job: BackupSyncJob) -> Iterator[str]:
+    """Yield a remark where a worker has several GPUs, and nothing says what they are for."""
+    worker = job.spec.worker
+    if worker.processes is None and (gpus := gpus_in(worker.template)) > 1:
+        yield (
+            f"spec.worker.processes: is not set, so one process has all {gpus} GPUs of a worker; set it to "
+            "Auto for a process on each, or to 1 where the program spreads its model over them"
+        )
 
 
 def template_problems(job: BackupSyncJob) -> Iterator[Problem]:

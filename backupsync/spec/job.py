@@ -3,11 +3,12 @@
 from collections.abc import Collection
 from typing import Annotated, Any, Final, Literal, Self
 
-from pydantic import Field, StringConstraints, field_validator, model_validator
+from pydantic import Field, StringConstraints, WithJsonSchema, field_validator, model_validator
 
 from backupsync.best import Direction
 from backupsync.spec.aggregation import AggregationSpec
 from backupsync.spec.base import SpecModel
+from backupsync.spec.gpus import gpus_in
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.spec.training import OptimizerSpec, Scaling, TrainingSpec
 from backupsync.stores import address_problem, is_address
@@ -29,6 +30,13 @@ SERVER_METADATA: Final = frozenset(
     }
 )  # fmt: skip
 
+_MOST_PROCESSES: Final = 64
+_NUMBER_OR_AUTO: Final = WithJsonSchema(
+    {
+        "oneOf": [{"type": "integer", "minimum": 1, "maximum": _MOST_PROCESSES}, {"const": "Auto"}],
+        "x-kubernetes-int-or-string": True,  # the one union that a CRD can have
+    }
+)
 _OUTER: Final = OptimizerSpec.model_validate({"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True})
 
 
@@ -168,6 +176,32 @@ class RoleSpec(SpecModel):
         return _template_of("pod", given)
 
 
+class WorkerSpec(RoleSpec):
+    """A worker's processes and pod template; the container named `worker` is ours."""
+
+    processes: Annotated[int | Literal["Auto"], _NUMBER_OR_AUTO] | None = None
+    """Processes of each worker, from 1 to 64, which share its mini-batch and have a GPU each. Auto: one for
+    every GPU that the template asks for. Absent means one, which has all the GPUs."""
+
+    @property
+    def process_count(self) -> int:
+        """What `processes` comes to."""
+        return (gpus_in(self.template) if self.processes == "Auto" else self.processes) or 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def _take_a_role(cls, given: Any) -> Any:
+        """Programs that build a job may give the worker as they give the aggregator."""
+        return given.model_dump(exclude_unset=True) if type(given) is RoleSpec else given
+
+    @field_validator("processes", mode="before")
+    @classmethod
+    def _number_or_auto(cls, given: Any) -> Any:
+        if given in (None, "Auto") or (type(given) is int and 1 <= given <= _MOST_PROCESSES):
+            return given
+        raise ValueError(f"must be Auto, or a number from 1 to {_MOST_PROCESSES}")
+
+
 class JobSpec(SpecModel):
     """The specification of a BackupSyncJob."""
 
@@ -187,8 +221,8 @@ class JobSpec(SpecModel):
     """The life of the job."""
     security: SecuritySpec = SecuritySpec()
     """Protection of the wire."""
-    worker: RoleSpec = RoleSpec()
-    """Pod template of the workers."""
+    worker: WorkerSpec = WorkerSpec()
+    """Processes and pod template of the workers."""
     aggregator: RoleSpec = RoleSpec()
     """Pod template of the aggregator."""
 
@@ -241,6 +275,24 @@ class JobSpec(SpecModel):
             raise ValueError(
                 "training.scaling follows N, and with localSteps a step has one worker's mini-batch: set "
                 "it to None"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _even_shares(self) -> Self:
+        processes, training = self.worker.process_count, self.training
+        if processes > 1 and training.batch_size % (processes * training.accumulate):
+            raise ValueError(
+                f"worker.processes {processes} times training.accumulate {training.accumulate} must divide "
+                f"training.batchSize {training.batch_size}, which the processes share"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _a_gpu_each(self) -> Self:
+        if self.worker.processes not in (None, 1) and ":" in self.training.device:
+            raise ValueError(
+                "training.device names one GPU, and worker.processes need one each: set device to auto"
             )
         return self
 

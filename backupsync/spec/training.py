@@ -193,7 +193,7 @@ class TrainingSpec(SpecModel):
     autocast: Literal["None", "bfloat16", "float16"] = "None"
     """Element type of autocast in forward and loss."""
     threads: int | None = Field(default=None, ge=1, le=1024)
-    """Intra-op threads of a worker; by default its share of the machine, on a cluster all CPUs of its pod."""
+    """Intra-op threads of each process of a worker; by default its share of the machine, or of its pod."""
     loader: LoaderSpec = LoaderSpec()
     """How mini-batches are read."""
 

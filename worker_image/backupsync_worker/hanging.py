@@ -10,13 +10,13 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, Literal
 
 from backupsync.exits import Exit
-from backupsync.fatal import STANDS
+from backupsync.fatal import STANDS, frames_in
 from backupsync.leaving import leave
 from backupsync.spec.aggregation import WireSpec
 from backupsync.termination import write_last_words
@@ -100,6 +100,8 @@ class Below:
 
 BELOW: Final = Below()
 """The process's own; `main` installs it."""
+ELSEWHERE: Final[list[Callable[[], str]]] = []
+"""Each says where another process stands, if this one waits for it."""
 
 
 def answer(verdict: Verdict, seconds: float, phase: str) -> None:
@@ -107,7 +109,7 @@ def answer(verdict: Verdict, seconds: float, phase: str) -> None:
     if not verdict:
         return
     said = f"the program has passed no boundary for {seconds:.0f} s (phase {phase})"
-    where = stacks(sys._current_frames())
+    where = "".join(ask() for ask in ELSEWHERE) or stacks(sys._current_frames())
     if verdict == "tell":
         _log.warning("%s:\n%s", said, where)
         return
@@ -130,6 +132,16 @@ def stacks(frames: dict[int, FrameType]) -> str:
             lines += traceback.format_list(traceback.extract_stack(frames[ident])[-_SHOWN:])
     found = traceback.extract_stack(frames[main]) if main in frames else []
     return "\n".join([*(line.rstrip() for line in lines), _summary(found)])
+
+
+def dumped(who: str, dump: str) -> str:
+    """Return the same of another process, from what `faulthandler` has written there."""
+    found = [traceback.FrameSummary(*frame) for frame in frames_in(dump)]
+    if not found:
+        return f"{who} does not say where it stands: it is stopped, or waits for a device"
+    return "".join(
+        [f"{who} (most recent call last):\n", *traceback.format_list(found[-_SHOWN:]), _summary(found)]
+    )
 
 
 def _summary(stack: Iterable[traceback.FrameSummary]) -> str:

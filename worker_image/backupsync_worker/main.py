@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import torch
+from msgspec import structs
 from setproctitle import setproctitle
 
 from backupsync import logs
@@ -16,14 +17,17 @@ from backupsync.errors import BackupSyncError, ProgramError, Refused
 from backupsync.exits import Exit
 from backupsync.imports import look_first_in
 from backupsync.launch import WorkerLaunch, to_environment
-from backupsync.spec import BackupSyncJob, ProgramSpec
+from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync.termination import write_last_words
 from backupsync_worker import leftovers
 from backupsync_worker.connection.membership import StartAgain, exit_code
 from backupsync_worker.faults import may_come_again
+from backupsync_worker.group.adding import take_gpu
+from backupsync_worker.group.processes import FORKS
 from backupsync_worker.hanging import BELOW
 from backupsync_worker.own_loaders import draw_apart, same_everywhere
 from backupsync_worker.program import Program, load_program, make_dataset, make_model
+from backupsync_worker.seat import ALONE, ProcessSeat
 from backupsync_worker.session import Session, current, join
 from backupsync_worker.signals import STOP
 from backupsync_worker.tensors.modes import to_training
@@ -51,17 +55,36 @@ def main(launch: WorkerLaunch) -> int:
     STOP.install()
     BELOW.install()
     torch.set_num_threads(launch.threads)
+    return FORKS.end(_work(launch))
+
+
+def _work(launch: WorkerLaunch) -> int:
     try:
         spec = BackupSyncJob.model_validate(launch.manifest).spec
-        program = spec.program
+        program, seat = spec.program, ALONE
+        if spec.worker.process_count > 1:
+            launch, seat = _fork(launch, spec)
         leftovers.install()
-        draw_apart(launch, spec, current)
+        draw_apart(launch, spec, current, seat)
         if program.script is None:
             return run_program(launch, program)
         seed_script(spec.training.seed)
         return run_script(launch, program)
     except BaseException as error:
         return _code_of(error)
+
+
+def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, ProcessSeat]:
+    """Become several processes; metrics and injected slowness stay with the first."""
+    seat = FORKS.start(spec.worker.process_count, spec.aggregation.wire.stall_seconds)
+    if seat.process:
+        launch = structs.replace(launch, metrics_port=None, injection=None)
+        who = {"job": launch.job, "rank": launch.rank, "attempt": launch.attempt, "process": seat.process}
+        logs.configure(launch.log_format, "worker", level=logging.INFO, **who)
+        setproctitle(f"backupsync process {launch.job} {launch.rank}.{seat.process}")
+        STOP.install()
+    take_gpu(spec.training.device, seat)
+    return launch, seat
 
 
 def run_program(launch: WorkerLaunch, spec: ProgramSpec) -> int:

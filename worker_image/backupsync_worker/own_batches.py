@@ -65,6 +65,7 @@ class OwnBatches:
 
     def __init__(self, spec: JobSpec, notice: Notice) -> None:
         self._training, self._workers, self._tell = spec.training, spec.aggregation.workers, notice
+        self._processes = spec.worker.process_count
         self._drawn: list[LoaderSource] = []
         self._before: list[LoaderSource] = []
         """What the push before this one was made of."""
@@ -82,14 +83,15 @@ class OwnBatches:
             self._judge(drawn[0], len(drawn))
 
     def _judge(self, source: LoaderSource, count: int) -> None:
-        if source.in_order and self._workers > 1:
+        if source.in_order and self._workers * self._processes > 1:
             self._tell(*_IN_ORDER)
         size, accumulate, expected = source.batch_size, self._training.accumulate, self._training.batch_size
-        if size is None or (examples := size * count * accumulate) == expected:
+        if size is None or (examples := size * count * accumulate * self._processes) == expected:
             return
         made = [f"batch_size={size}"]
         made += [f"{count} mini-batches a push"] if count > 1 else []
         made += [f"accumulate: {accumulate}"] if accumulate > 1 else []
+        made += [f"processes: {self._processes}"] if self._processes > 1 else []
         self._tell(
             "BatchSizeDiffers",
             f"gradients are of {examples} examples from the program's DataLoader ({', '.join(made)}), but "

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from backupsync.launch import WorkerLaunch
 from backupsync.spec import JobSpec
 from backupsync_worker.own_batches import Drawing, LoaderSource, source_of
+from backupsync_worker.seat import ALONE, ProcessSeat
 from backupsync_worker.tensors.seeding import Stream, seed_everything, stream_seed
 
 _plain: Final = DataLoader.__iter__
@@ -38,13 +39,15 @@ class SessionFacts(Protocol):
         ...
 
 
-def draw_apart(launch: WorkerLaunch, spec: JobSpec, current: Callable[[], SessionFacts | None]) -> None:
+def draw_apart(
+    launch: WorkerLaunch, spec: JobSpec, current: Callable[[], SessionFacts | None], seat: ProcessSeat = ALONE
+) -> None:
     """Have every DataLoader that begins in this process, from now on, draw by itself.
 
     Between tickets, whose own numbers are in use, the global generators are seeded as well: streams and
     samplers may draw from them.
     """
-    who: tuple[Stream, ...] = ("loader", launch.rank, launch.attempt, launch.start)
+    who: tuple[Stream, ...] = ("loader", launch.rank, launch.attempt, launch.start, *seat.stream)
     numbers = itertools.count()
 
     def begin(loader: DataLoader[Any]) -> Any:

@@ -25,6 +25,10 @@ from backupsync_worker.connection.link import ConnectionLost
 from backupsync_worker.connection.membership import LastingMembership, Model
 from backupsync_worker.data.batches import EndOfData
 from backupsync_worker.evaluation import MAX_METRICS, Evaluator, numbers
+from backupsync_worker.group.following import FollowingTurns, RelayedMembership
+from backupsync_worker.group.leading import LeadingTurns
+from backupsync_worker.group.meeting import Follower, Leader
+from backupsync_worker.group.processes import FORKS
 from backupsync_worker.leaving import LeftEarly
 from backupsync_worker.leftovers import Leftovers, install
 from backupsync_worker.metrics import MetricsServer, WorkerMetrics
@@ -71,6 +75,12 @@ class Session:
     def __init__(self, launch: WorkerLaunch, stop: StopRequest = STOP) -> None:
         self._launch = launch
         self._spec = BackupSyncJob.model_validate(launch.manifest).spec
+        self._group = group = FORKS.group
+        if group is None and self.processes > 1:
+            raise ProgramError(
+                f"spec.worker.processes = {self.processes}: they are started by `python -m "
+                "backupsync_worker`; leave the container's command out, or set processes to 1"
+            )
         self._metrics = WorkerMetrics()
         self._server = (
             MetricsServer(self._metrics, launch.metrics_port, launch.metrics_file)
@@ -78,7 +88,10 @@ class Session:
             else None
         )
         try:
-            self._member = LastingMembership(launch, self._spec, self._metrics, stop)
+            given = launch, self._spec, self._metrics, stop
+            self._member = (
+                RelayedMembership(group, *given) if isinstance(group, Follower) else LastingMembership(*given)
+            )
         except BaseException:
             self._close_server()
             raise
@@ -126,6 +139,16 @@ class Session:
         """Rank of this worker: for messages and file names. The data is no function of it."""
         return self._launch.rank
 
+    @property
+    def process(self) -> int:
+        """Which of its worker's processes this is, from 0. Each runs the whole program, under one rank."""
+        return 0 if self._group is None else self._group.seat.process
+
+    @property
+    def processes(self) -> int:
+        """How many processes this worker has, by `spec.worker.processes`."""
+        return self._spec.worker.process_count
+
     def attach(
         self,
         model: nn.Module,
@@ -152,7 +175,8 @@ class Session:
             model = model.to(device)  # what has no memory cannot be moved: FlatModel says which tensor it is
         mention_evaluation(model)
         install()
-        self._leftovers = Leftovers(model, self._spec.aggregation.workers, training.accumulate, self.notice)
+        copies = self._spec.aggregation.workers * self.processes
+        self._leftovers = Leftovers(model, copies, training.accumulate, self.notice)
         self._flat = flat = FlatModel(
             model, wire.dtype, wire.chunk_bytes, steps=self._spec.aggregation.steps > 1
         )
@@ -160,8 +184,10 @@ class Session:
         if flat.changes is not None:
             flat.changes.looks_on = self.looks_on
         keep_freed_memory()
-        evaluator = Evaluator(model, evaluate, self._spec) if evaluate is not None else None
-        self._turns = turns = Turns(self._launch, self._spec, self._member, flat, evaluator, collate)
+        evaluator = (
+            Evaluator(model, evaluate, self._spec) if evaluate is not None and not self.process else None
+        )
+        self._turns = turns = self._new_turns(flat, evaluator, collate)
         if dataset is not None:
             turns.use(dataset)
         try:
@@ -291,6 +317,16 @@ class Session:
         return self._turns is not None and self._work is None
 
     # ---- behind the loop -----------------------------------------------------------------------------------
+
+    def _new_turns(
+        self, flat: FlatModel, evaluator: Evaluator | None, collate: Callable[[list[Any]], Any] | None
+    ) -> Turns:
+        given = self._launch, self._spec, self._member, flat, evaluator, collate
+        if isinstance(self._group, Leader):
+            return LeadingTurns(self._group, self.notice, *given)
+        if isinstance(self._group, Follower):
+            return FollowingTurns(self._group, self.notice, *given)
+        return Turns(*given)
 
     def _current(self, call: str) -> Work:
         if self._work is None:

@@ -20,6 +20,7 @@ from backupsync_worker.leaving import LastWord, LeftEarly
 from backupsync_worker.local_work import LocalWork
 from backupsync_worker.own_loaders import same_everywhere
 from backupsync_worker.pacing import Pacer
+from backupsync_worker.seat import ALONE
 from backupsync_worker.signals import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tracebacks import trimmed
@@ -46,7 +47,8 @@ class Turns:
         self._flat, self._evaluator, self._collate = flat, evaluator, collate
         self._steps = spec.aggregation.steps
         self._pacer = Pacer(launch, self._steps)
-        self._new_work = Work if self._steps == 1 else LocalWork
+        self._seat = ALONE
+        self._new_work: Callable[..., Work] = Work if self._steps == 1 else LocalWork
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._frozen_of: tuple[int, bytes] | None = None
@@ -82,12 +84,16 @@ class Turns:
             rank,
             max(self._spec.aggregation.total, rank + 1),
             passes=training.epochs or 1,
-            progress=lambda: self._member.enter("data"),
+            progress=self._reading,
             notice=self._member.notice,
             reading="all" if launch.virtual else "first" if first else "again",
             steps=self._steps,
+            seat=self._seat,
         )
         self._dataset = dataset
+
+    def _reading(self) -> None:
+        self._member.enter("data")
 
     def fetch(self, work: Work, dataset: Any = None) -> None:
         """Read the mini-batch of `work`, unless that is done. Raises EndOfData, and what the data raises."""
@@ -193,16 +199,17 @@ class Turns:
             self._show_result(leave.result)
         self.exit_code = _EXITS.get(leave.why, Exit.SUCCESS)
 
-    def _show_result(self, iteration: int) -> None:
-        """Bring the final parameters into a model that the program may look at after its loop."""
+    def _show_result(self, iteration: int) -> bool:
+        """Bring the final parameters into a model that is looked at after the loop; say if they are."""
         if self._flat.changes is None or not self._flat.changes.looks_on:
-            return
+            return False
         try:
             missing = "" if self._load(iteration) else "they did not come"
         except ProgramError as error:  # the job has succeeded: what became of this copy fails nobody
             missing = str(error)
         if missing:
             _log.warning("the model here has not the final parameters, as model.safetensors has: %s", missing)
+        return not missing
 
     def _load(self, iteration: int) -> bool:
         """Bring the parameters of `iteration` into the model; False while they are not all here."""

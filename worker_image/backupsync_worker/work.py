@@ -11,7 +11,16 @@ from backupsync.errors import ProgramError
 from backupsync.inject import InjectedStep
 from backupsync.spec import JobSpec
 from backupsync.wire.eight_bits import pack
-from backupsync.wire.messages import BUFFERS_APART, ROLES, WEIGHTS, Abandoned, Assign, Chunk, Commit
+from backupsync.wire.messages import (
+    BUFFERS_APART,
+    ROLES,
+    WEIGHTS,
+    Abandoned,
+    Assign,
+    Chunk,
+    Commit,
+    Exhausted,
+)
 from backupsync.wire.schema import Schema
 from backupsync_worker.connection.link import ConnectionLost
 from backupsync_worker.connection.membership import LastingMembership
@@ -51,6 +60,8 @@ class Work:
         """The mini-batch; None while the program has not asked for it."""
         self._member, self._attempt, self._injected = member, attempt, injected
         self._training, self._steps = spec.training, spec.aggregation.steps
+        self._parts = spec.training.accumulate
+        """Micro-batches of a mini-batch."""
         self._packs = spec.aggregation.wire.packs
         self._making: Accumulation | None = None
         self._weights: Weights | None = None
@@ -81,7 +92,11 @@ class Work:
         flat.changes.tell = self._grow
         flat.changes.notice = self._member.notice
         flat.gradient.write_into(self._member.gradient_memory)
-        self._making = Accumulation(
+        self._making = self._accumulation(flat)
+        self._member.enter("compute")
+
+    def _accumulation(self, flat: FlatModel) -> Accumulation:
+        return Accumulation(
             flat,
             self._training.seed,
             self.assign.ticket,
@@ -90,7 +105,6 @@ class Work:
             half=self._training.autocast == "float16",
             local=self._steps > 1,
         )
-        self._member.enter("compute")
 
     def take(self) -> Any:
         """Return the next micro-batch's data. Raises ProgramError when there is none left."""
@@ -151,8 +165,7 @@ class Work:
     def _backward(self, loss: Tensor, weight: float | None, *, last: bool) -> None:
         """Add the gradient of the micro-batch at hand, maybe the `last` of its mini-batch."""
         assert self._making is not None
-        parts = self._training.accumulate
-        examples, share = self._training.batch_size // parts, 1 / parts
+        examples, share = self._training.batch_size // self._parts, 1 / self._parts
         if self.batches is not None:
             micro = self.batches[self._pushed - 1]
             examples, share = micro.examples, micro.weight
@@ -233,9 +246,12 @@ class Work:
         if self._member.inbox.leave is not None:
             return
         try:
-            self._member.send(Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing()))
+            self._member.send(self._given_up())
         except ConnectionLost as error:
             self._member.lose(error)
+
+    def _given_up(self) -> Abandoned | Exhausted:
+        return Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing())
 
     def _discard(self) -> None:
         self.over, self._aside = True, []

@@ -235,7 +235,8 @@ spec:
             || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            worker.template changes only while the job is suspended: set runPolicy.suspend to true first
+            worker.template changes only while the job is suspended, and so does worker.processes: set
+            runPolicy.suspend to true first
           fieldPath: .spec.worker
         - rule: >-
             self.spec.aggregator == oldSelf.spec.aggregator || self.spec.runPolicy.suspend || oldSelf.spec.runPolicy.suspend
@@ -283,6 +284,21 @@ spec:
               message: >-
                 training.scaling follows N, and with localSteps a step has one worker's mini-batch: set
                 it to None
+            - rule: >-
+                !has(self.worker.processes) || self.worker.processes == 'Auto' || int(self.worker.processes)
+                < 2 || self.training.batchSize % (int(self.worker.processes) * self.training.accumulate)
+                == 0
+              message: >-
+                worker.processes times training.accumulate must divide training.batchSize, which the processes
+                share
+              messageExpression: >-
+                'worker.processes %d times training.accumulate %d must divide training.batchSize %d, which
+                the processes share'.format([int(self.worker.processes), self.training.accumulate, self.training.batchSize])
+            - rule: >-
+                !has(self.worker.processes) || !self.training.device.startsWith('cuda:') || self.worker.processes
+                == 1
+              message: >-
+                training.device names one GPU, and worker.processes need one each: set device to auto
             - rule: >-
                 self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
               message: >-
@@ -930,8 +946,8 @@ spec:
                     default: None
                   threads:
                     description: >-
-                      Intra-op threads of a worker; by default its share of the machine, on a cluster
-                      all CPUs of its pod.
+                      Intra-op threads of each process of a worker; by default its share of the machine,
+                      or of its pod.
                     type: integer
                     minimum: 1
                     maximum: 1024
@@ -1418,7 +1434,7 @@ spec:
                     - Curve
                     default: None
               worker:
-                description: Pod template of the workers.
+                description: Processes and pod template of the workers.
                 type: object
                 default: {}
                 properties:
@@ -1434,6 +1450,15 @@ spec:
                         description: Any field of a PodSpec.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
+                  processes:
+                    description: >-
+                      Processes of each worker, from 1 to 64, which share its mini-batch and have a GPU
+                      each. Auto: one for every GPU that the template asks for. Absent means one, which
+                      has all the GPUs.
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - rule: 'type(self) == int ? int(self) >= 1 && int(self) <= 64 : self == ''Auto'''
+                      message: must be Auto, or a number from 1 to 64
               aggregator:
                 description: Pod template of the aggregator.
                 type: object

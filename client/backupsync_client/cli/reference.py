@@ -98,7 +98,10 @@ _PROGRAM: Final = """# What a program subclasses and calls
 All of it can be imported from `backupsync`; `backupsync_worker` is where it lives. How the parts are used is
 told in [Write a program](../how-to/write-a-program.md).
 """
-_CALLED: Final = ("attach", "__iter__", "batch", "push", "log", "finish", "args", "seed", "rank", "exit_code")
+_CALLED: Final = (
+    "attach", "__iter__", "batch", "push", "log", "finish", "args", "seed", "rank", "process", "processes",
+    "exit_code",
+)  # fmt: skip
 _HEAD: Final = "| option | default | what |\n|---|---|---|\n"
 
 

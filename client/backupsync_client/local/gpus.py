@@ -30,12 +30,12 @@ class Gpus(NamedTuple):
     """Those that workers share, being as good as the first."""
     others: tuple[str, ...] = ()
 
-    def for_worker(self, rank: int) -> dict[str, str]:
-        """Return the variable of a rank's processes, by which each finds its own GPU first."""
+    def for_worker(self, rank: int, processes: int = 1) -> dict[str, str]:
+        """Return the variable of a rank's processes, by which each finds its own GPUs first."""
         if len(self.shared) < 2:
             return {}
-        own = self.shared[rank % len(self.shared)]
-        return {self.variable: ",".join([own, *(n for n in self.shared + self.others if n != own)])}
+        own = [self.shared[(rank * processes + n) % len(self.shared)] for n in range(processes)]
+        return {self.variable: ",".join(dict.fromkeys([*own, *self.shared, *self.others]))}
 
 
 def gpus_for(device: str) -> Gpus:

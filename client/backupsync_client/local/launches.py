@@ -44,8 +44,9 @@ def choose_port(spec: JobSpec) -> int:
 
 
 def worker_threads(spec: JobSpec) -> int:
-    """Return the intra-op threads of every worker: as asked, or its share of the machine."""
-    return spec.training.threads or max(1, (os.cpu_count() or 1) // spec.aggregation.total)
+    """Return the intra-op threads of every worker's process: as asked, or its share of the machine."""
+    processes = spec.aggregation.total * spec.worker.process_count
+    return spec.training.threads or max(1, (os.cpu_count() or 1) // processes)
 
 
 def aggregator_threads() -> int:
@@ -122,7 +123,7 @@ class Launches:
     def _gpu_first(self, spec: JobSpec, rank: int) -> dict[str, str]:
         if self._gpus is None:  # asked once, while the aggregator starts
             self._gpus = gpus_for(spec.training.device)
-        return self._gpus.for_worker(rank)
+        return self._gpus.for_worker(rank, spec.worker.process_count)
 
     def _free_start(self, replica: ReplicaId, starts: int) -> int:
         # Rises across engines too: a log, and a start that the aggregator knows, is never used twice.

@@ -18,7 +18,7 @@ from rich.console import Console
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.history import History
 from backupsync.report.standing import applied_in
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.trace import Ended, Gradient, Header, read_trace
 from backupsync.versions import versions
 from backupsync_client.local.home import JobDirectory
@@ -26,7 +26,7 @@ from backupsync_client.local.observer import Silent
 from backupsync_client.local.replay_origin import ReplayError, ReplayOrigin, origin_of
 from backupsync_client.local.run import RunOptions, prepare, start
 
-_FREE = ("worker", "aggregator", "checkpoint", "runPolicy", "stragglers", "security", "trace")
+_FREE = ("aggregator", "checkpoint", "runPolicy", "stragglers", "security", "trace")
 """Parts of the spec that no bit of the parameters depends on."""
 _RESIZED = ("workers", "backupWorkers", "choose")
 _HANDED_OUT = ("droppedBatches", "maxRequeues", "abandonLate")
@@ -111,8 +111,8 @@ def _reason(status: JobStatus) -> str:
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
     """Refuse where other bits must come out: another manifest, or other software."""
-    here = _numeric(job.spec.model_dump(mode="json", by_alias=True))
-    then = _numeric(BackupSyncJob.model_validate(header.manifest).spec.model_dump(mode="json", by_alias=True))
+    here = _numeric(job.spec)
+    then = _numeric(BackupSyncJob.model_validate(header.manifest).spec)
     changed = [f"{name} is {now}, was {before}" for name, now, before in _differences("spec", here, then)]
     if changed:
         raise ReplayError(f"{'; '.join(changed)} in the traced run: replay needs the manifest that was run")
@@ -133,15 +133,17 @@ def _differences(path: str, here: Any, then: Any) -> Iterator[tuple[str, Any, An
         yield path, here, then
 
 
-def _numeric(spec: dict[str, Any]) -> dict[str, Any]:
+def _numeric(given: JobSpec) -> dict[str, Any]:
     """What bits depend on.
 
     N and b come from the trace: a resize may have come before its header. So does the end, which may have
     been moved since.
     """
+    spec = given.model_dump(mode="json", by_alias=True)
     kept = {name: value for name, value in spec.items() if name not in _FREE}
     kept["aggregation"] = {k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _HANDED_OUT}
     kept["training"] = {k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom")}
+    kept["worker"] = {"processes": given.worker.process_count}
     return kept
 
 

@@ -115,8 +115,9 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     manifest["metadata"]["annotations"] = {}
     spec = manifest["spec"]
     _leave_out_nulls(context.job.spec, spec)
-    for role in ("worker", "aggregator"):
-        spec[role].pop("template", None)
+    processes = context.job.spec.worker.process_count  # as a number: Auto needs the template
+    spec["worker"] = {"processes": processes} if processes > 1 else {}
+    spec["aggregator"].pop("template", None)
     for name in ("volumeClaimTemplate", "from"):
         spec["checkpoint"].pop(name, None)
     del spec["trace"]  # the launch says it

@@ -85,7 +85,8 @@ def _keep_off_suspects(context: JobContext, replica: ReplicaId, spec: dict[str, 
 def _threads(context: JobContext, role: Role) -> int:
     if role == "worker" and context.job.spec.training.threads:
         return context.job.spec.training.threads
-    return threads_of({"resources": _resources(context, role)})
+    processes = context.job.spec.worker.process_count if role == "worker" else 1
+    return max(1, threads_of({"resources": _resources(context, role)}) // processes)
 
 
 def _resources(context: JobContext, role: Role) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from backupsync_worker.data.collating import Collate, Collated, Collator
 from backupsync_worker.data.loader import LoaderDied, LoaderPool, Unsendable
 from backupsync_worker.data.readers import BLOCK, MapReader, Task, length_of
 from backupsync_worker.data.streams import Reading, Share, StreamReader, own_share
+from backupsync_worker.seat import ALONE, ProcessSeat
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.seeding import preserved, stream_seed
 
@@ -82,15 +83,16 @@ class Batches:
         notice: Callable[[str, str, str], None] = lambda *_: None,
         reading: Reading = "again",
         steps: int = 1,
+        seat: ProcessSeat = ALONE,
     ) -> None:
-        """With local `steps` a ticket has so many mini-batches."""
+        """With local `steps` a ticket has so many mini-batches; of each, `seat` has `micro_batches`."""
         self._step_size, batch_size = batch_size, batch_size * steps
         self._batch_size, self._seed, self._progress, self._notice = batch_size, seed, progress, notice
         self._told: set[str] = set()
         self._dataset = dataset
         self._loader, self._device = loader or LoaderSpec(), device or torch.device("cpu")
         custom = None if collate is default_collate else collate
-        self._collator = Collator(custom, seed, micro_batches, self._step_size)
+        self._collator = Collator(custom, seed, micro_batches, self._step_size, seat)
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         self._share: Share | None = None
         self._read: Callable[[Any], list[Any] | None]
@@ -216,10 +218,15 @@ class Batches:
         if self._length is None:
             return [number]
         indices = self.indices(number)
-        return [
+        tasks = [
             Task(number, block, tuple(indices[start : start + BLOCK]))
             for block, start in enumerate(range(0, len(indices), BLOCK))
         ]
+        if self._collator.seat == ALONE:
+            return tasks
+        blocks = [place // BLOCK for place in range(len(indices))]
+        needed = {block for part, _, _ in self._collator.own_parts(blocks) for block in part}
+        return [task._replace(needed=task.block in needed) for task in tasks]
 
     def _begin_pass(self, number: int) -> None:
         """Take up what the program has changed of its data since the last pass, as torch does."""

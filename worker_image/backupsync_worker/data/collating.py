@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
+from backupsync_worker.seat import ALONE, ProcessSeat
 from backupsync_worker.tensors.seeding import seed_everything
 
 Collate = Callable[[list[Any]], Any]
@@ -33,6 +34,8 @@ class Collator:
     parts: int
     step_size: int | None = None
     """Examples of one local step, each of which has so many parts; None where a ticket is one mini-batch."""
+    seat: ProcessSeat = ALONE
+    """Each of a worker's processes has so many parts, and joins its own alone."""
 
     def __call__(self, ticket: int, read: Sequence[list[Any] | None]) -> list[Collated] | None:
         """Return the micro-batches of a ticket whose examples were read in some parts; None if not yet.
@@ -43,14 +46,20 @@ class Collator:
             return None
         examples = [example for part in read for example in part or ()]
         if self.collate is not None:  # torch's own draws nothing
-            seed_everything(self.seed, "collate", ticket)
+            seed_everything(self.seed, "collate", ticket, *self.seat.stream)
         collate = self.collate or _default
+        return [
+            Collated(collate(part), count, count / whole) for part, count, whole in self.own_parts(examples)
+        ]
+
+    def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
+        """Return each micro-batch of this process, the examples it counts for, and its mini-batch's."""
         size = self.step_size or len(examples) or 1
         steps = (examples[at : at + size] for at in range(0, len(examples), size))
         return [
-            Collated(collate(part), len(part), len(part) / len(step))
+            (part, len(part) if counts else 0, len(step))
             for step in steps
-            for part in split(step, self.parts)
+            for part, counts in self.seat.dealt(split(step, self.parts * self.seat.processes))
         ]
 
 

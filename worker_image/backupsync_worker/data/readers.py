@@ -19,6 +19,8 @@ class Task(NamedTuple):
     ticket: int
     block: int
     indices: tuple[int, ...]
+    needed: bool = True
+    """False where all of them are for other processes of the worker: None keeps their places."""
 
 
 @dataclass
@@ -30,6 +32,8 @@ class MapReader:
 
     def __call__(self, task: Task) -> list[Any]:
         """Return the examples of one block."""
+        if not task.needed:
+            return [None] * len(task.indices)
         seed_everything(self.seed, "data", task.ticket, task.block)
         at_once = getattr(self.dataset, "__getitems__", None)
         if at_once is not None:

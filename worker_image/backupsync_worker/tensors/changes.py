@@ -69,6 +69,8 @@ class ModelWatch:
         """Parameters that the program is not known to write."""
         self.tell: Callable[[Schema], None] = lambda _: None
         """Called with the model's tensors when they have another role or shape than the job knows."""
+        self.merge: Callable[[], None] = lambda: None
+        """Called at the end of a mini-batch, to take in what the worker's other processes have written."""
         self.notice: Notice = partial(_log.warning, "%s: %s; %s")
         self.arranged()
 
@@ -153,9 +155,15 @@ class ModelWatch:
         if written := self._watch.settle():
             self._let_travel(written)
         self._follow_shapes()
+        self.merge()
         self._loose.settle()
         if self.looks_on:
             self._afterwards.leave(self._flat, thorough=thorough)
+
+    def follow(self, schema: Schema) -> None:
+        """Take up the roles that another process of this worker has found."""
+        if schema.hash != self._flat.schema.hash:
+            self._grow({entry.name: entry for entry in schema.entries})
 
     def look_after_push(self) -> None:
         """Look at what the program has written since its gradient left, where it `looks_on`.

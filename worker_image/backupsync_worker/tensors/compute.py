@@ -52,10 +52,11 @@ class Accumulation:
         *,
         half: bool = False,
         local: bool = False,
+        stream: tuple[int, ...] = (),
     ) -> None:
         """`half`: forward runs in float16, so the loss is scaled for backward, and no chunk leaves early.
 
-        `local`: gradients stay here, for steps of the worker's own.
+        `local`: gradients stay here, for steps of the worker's own. `stream`: of this process.
         """
         assert flat.changes is not None, "this model is only looked at"
         self._flat, self._on_chunk, self._check = flat, on_chunk, check
@@ -66,7 +67,7 @@ class Accumulation:
         self._stepped = 0
         """Examples of the local steps so far."""
         self._flat.prepare()
-        seed_everything(seed, "compute", ticket)
+        seed_everything(seed, "compute", ticket, *stream)
 
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward of one micro-batch's mean loss times its share `weight`; chunks leave in the `last`.

@@ -1,0 +1,27 @@
+"""Processes that share each mini-batch train what a plain loop trains that takes it whole."""
+
+import pytest
+import torch
+from processes_at_home import BATCH, EPOCHS, SGD, Experts, at_home
+from safetensors.torch import load_file
+
+
+@pytest.mark.parametrize("weighted", [False, True])
+@pytest.mark.parametrize(("steps", "accumulate"), [(1, 1), (1, 2), (2, 2)])
+def test_three_processes_train_as_a_plain_loop_does(steps, accumulate, weighted, job):
+    job.write(
+        program={"entrypoint": "processes_at_home:Experts", "args": {"weighted": weighted}},
+        worker={"processes": 3},
+        aggregation={"workers": 1, "localSteps": steps, "outerOptimizer": {"lr": 1} if steps > 1 else None},
+        training={"iterations": None, "epochs": EPOCHS, "batchSize": BATCH, "accumulate": accumulate}
+        | {"optimizer": SGD, "clipNorm": 1.0, "device": "cpu"},
+        runPolicy={"backoffLimit": 0},
+    )
+    assert job.run() == 0, job.explain()
+    ours = load_file(job.home.checkpoints / "model.safetensors")
+    theirs, losses = at_home(Experts(weighted), steps)
+    if accumulate > 1:  # it moves with every pass, and the plain loop makes one
+        del ours["level"], theirs["level"]
+    torch.testing.assert_close(ours, theirs)
+    if steps == 1:
+        assert [update.loss for update in job.updates()] == pytest.approx(losses, rel=1e-4)

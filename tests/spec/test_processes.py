@@ -1,0 +1,53 @@
+"""`worker.processes`: what it comes to, what is refused, and what the engines make of it."""
+
+import pytest
+from pydantic import ValidationError
+from rendering import context_of, environment, render, resource
+
+from backupsync.kube.templates import unshared_gpus
+from backupsync.launch import WorkerLaunch
+from backupsync.lifecycle.types import ReplicaId
+from backupsync.spec.job import JobSpec, RoleSpec
+from backupsync_client.local.gpus import Gpus
+
+
+def worker(processes, gpus):
+    container = {"name": "worker", "resources": {"limits": {"cpu": 8, "nvidia.com/gpu": gpus}}}
+    return {"worker": {"processes": processes, "template": {"spec": {"containers": [container]}}}}
+
+
+@pytest.mark.parametrize(
+    ("processes", "gpus", "count"), [(None, 4, 1), (1, 4, 1), (2, 4, 2), ("Auto", "4", 4), ("Auto", 0, 1)]
+)
+def test_a_pod_is_told_a_number_and_nothing_new_where_that_is_one(processes, gpus, count):
+    spec = worker(processes, gpus)
+    launch = environment(render(ReplicaId("worker", 0, 1), spec), WorkerLaunch)
+    assert launch.manifest["spec"]["worker"] == ({"processes": count} if count > 1 else {})
+    assert launch.threads == 8 // count
+    assert any(unshared_gpus(context_of(spec).job)) is (processes is None)
+
+
+@pytest.mark.parametrize(
+    ("processes", "training", "said"),
+    [
+        *((wrong, {}, "must be Auto, or a number") for wrong in (0, 65, True, "auto", 1.5, [])),
+        ("Auto", {}, "processes 3 times training.accumulate 1 must divide"),
+        (4, {"accumulate": 4}, "must divide training.batchSize 8"),
+        (2, {"device": "cuda:1"}, "set device to auto"),
+    ],
+)
+def test_what_cannot_work_is_refused(processes, training, said):
+    spec = resource(worker(processes, 3))["spec"]
+    spec["training"] |= training
+    with pytest.raises(ValidationError, match=said):
+        JobSpec.model_validate(spec)
+
+
+def test_the_worker_may_be_given_as_any_role():
+    spec = JobSpec(**resource()["spec"], worker=RoleSpec(template={"spec": {}}))
+    assert (spec.worker.template, spec.worker.process_count) == ({"spec": {}}, 1)
+
+
+def test_local_workers_find_different_gpus_first():
+    gpus = Gpus("V", tuple("0123"))
+    assert [gpus.for_worker(rank, 2)["V"] for rank in range(3)] == ["0,1,2,3", "2,3,0,1", "0,1,2,3"]

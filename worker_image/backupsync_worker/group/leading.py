@@ -1,0 +1,61 @@
+"""Between two gradients in the first process: it passes tickets, parameters and the end on to the others."""
+
+from typing import Any
+
+from backupsync.remarks.types import Notice
+from backupsync.wire.messages import Assign
+from backupsync_worker.connection.link import ConnectionLost
+from backupsync_worker.group.meeting import Leader, NextTurn, Published
+from backupsync_worker.group.pooling import Pooling
+from backupsync_worker.group.work import shared_work
+from backupsync_worker.turns import Turns
+from backupsync_worker.work import Work
+
+
+class LeadingTurns(Turns):
+    """Speaks with the aggregator, and evaluates, as a worker of one process does."""
+
+    def __init__(self, group: Leader, notice: Notice, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._group, self._seat = group, group.seat
+        group.notice, group.finish, group.reading = notice, self.finish, self._reading
+        self._new_work = shared_work(Pooling(group, self._flat, notice), self._steps)
+        self._published: tuple[int, bytes] | None = None
+        """Connection and layout whose frozen parameters the others have."""
+        self._result: Published | None = None
+
+    def next(self) -> Work | None:
+        """As `Turns.next`; where this worker is done, so are the others."""
+        if self._group.ended is not None:
+            return None
+        self._group.gather()
+        work = super().next()
+        if self.exit_code is not None:
+            self._group.order(NextTurn(self.exit_code, self._result))
+        return work
+
+    def _begin(self, assign: Assign) -> Work | None:
+        self._group.order(NextTurn(assign, self._publish(assign.iteration), tuple(self._member.unapplied)))
+        work = None
+        try:
+            work = super()._begin(assign)
+        except ConnectionLost as error:
+            self._member.lose(error)
+        if work is None:
+            self._group.gather()
+        return work
+
+    def _show_result(self, iteration: int) -> bool:
+        if shown := super()._show_result(iteration):
+            self._result = self._publish(iteration)
+        return shown
+
+    def _publish(self, iteration: int) -> Published:
+        """Put what was just loaded here where the others, which are idle, find it."""
+        inbox, memory, schema = self._member.inbox, self._group.memory, self._flat.schema
+        memory.moving.put(inbox.section("moving", iteration) or ())
+        before, self._published = self._published, (self._member.connections, schema.hash)
+        if before == self._published:
+            return Published(None)
+        memory.frozen.put(inbox.frozen() or ())
+        return Published(schema.entries)

@@ -1,0 +1,103 @@
+"""What the processes have computed becomes one worker's, by the rules that the aggregator has for workers."""
+
+import math
+from functools import reduce
+from statistics import mean
+from typing import Final, NamedTuple
+
+import torch
+
+from backupsync.remarks.types import Notice
+from backupsync.wire.roles import union
+from backupsync.wire.schema import FLOATING, Schema
+from backupsync_worker.evaluation import numbers
+from backupsync_worker.group.adding import Adder
+from backupsync_worker.group.meeting import WorkerGroup, unlike
+from backupsync_worker.tensors.flat_model import FlatModel
+
+_ALIKE: Final = 8
+"""Mini-batches in a row with the same loss in every process that are no accident."""
+_SAME_DATA: Final = (
+    "SameMiniBatches",
+    "all processes of a worker have the same loss, so they seem to draw the same data",
+    "let the program's own data depend on session.process, or use session.batch(dataset)",
+)
+
+
+class PartialLoss(NamedTuple):
+    """Of one process, or of all, to a mini-batch."""
+
+    loss: float
+    examples: int
+    weight: float | None
+    """What the loss is the mean over; None where it is a share of the mean over all examples."""
+
+
+class Pooling:
+    """Made, and called, by all processes at once. Methods raise Abandon and ProgramError."""
+
+    def __init__(self, group: WorkerGroup, flat: FlatModel, notice: Notice) -> None:
+        self.group, self._flat, self._notice = group, flat, notice
+        for entries in group.meet("attach", flat.schema.entries):
+            if (theirs := Schema(entries)).hash != flat.schema.hash:
+                fact = f"have different models: {flat.schema.difference(theirs)}"
+                raise unlike(group.seat, fact, "make the same in each")
+        self._adder = Adder(group, flat.device)
+        self._alike = 0
+
+    def mini_batch(self, own: PartialLoss, *, handed_out: bool) -> PartialLoss:
+        """Give each process the gradient of the whole mini-batch, which was `handed_out` or the program's."""
+        parts = self.group.meet("mini-batch", own)
+        weights = [part.weight for part in parts if part.weight is not None]
+        if 0 < len(weights) < len(parts):
+            raise unlike(self.group.seat, "give losses with a weight and without", "give it with each")
+        self._alike = self._alike + 1 if not handed_out and own.loss and len(set(parts)) == 1 else 0
+        if self._alike == _ALIKE:
+            self._notice(*_SAME_DATA)
+        factors = [weight / (sum(weights) or 1) for weight in weights] or [1.0] * len(parts)
+        self._roles()
+        self.gradients(factors[self.group.seat.process])
+        return PartialLoss(
+            sum(part.loss * factor for part, factor in zip(parts, factors, strict=True)),
+            sum(part.examples for part in parts),
+            math.fsum(weights) if weights else None,
+        )
+
+    def gradients(self, factor: float) -> None:
+        """Add them up, this process's times `factor`. A parameter that has one nowhere is given none."""
+        parameters = self._flat.trainable
+        given = self.group.meet("sum", [parameter.grad is not None for parameter in parameters])
+        self._adder.gradients([p for p, *has in zip(parameters, *given, strict=True) if any(has)], factor)
+
+    @torch.no_grad()
+    def written(self, examples: int, metrics: dict[str, float]) -> dict[str, float]:
+        """Average what forward passes over so many `examples` have written; return the mean `metrics`."""
+        self._roles()
+        flat = self._flat
+        floating = {s.entry.name: s for s in flat.schema.buffer_section if s.entry.dtype in FLOATING}
+        now = {name: flat.tensors(slot)[0] for name, slot in floating.items()}
+        changed = {name for name, t in now.items() if not torch.equal(t, flat.clean[name].to(t.device))}
+        said = self.group.meet("buffers", (changed, metrics if examples else {}))
+        names = sorted({name for theirs, _ in said for name in theirs})
+        before = [None if floating[name].entry.role == "buffer" else flat.clean[name] for name in names]
+        means = self._adder.means([now[name] for name in names], before, examples)
+        for name, value in zip(names, means, strict=True):
+            for tensor in flat.tensors(floating[name]):
+                tensor.copy_(value)
+        logs = [logged for _, logged in said]
+        keys = dict.fromkeys(key for logged in logs for key in logged)
+        return numbers("log()", {key: mean(each[key] for each in logs if key in each) for key in keys})
+
+    def _roles(self) -> None:
+        """Take up what has thawed, or was written, in any process."""
+        flat = self._flat
+        if len(set(self.group.meet("roles", flat.schema.hash))) == 1:
+            return
+        schemas = [Schema(entries) for entries in self.group.meet("roles", flat.schema.entries)]
+        shapes = {entry.name: (entry.dtype, entry.shape) for entry in flat.schema.entries}
+        for entry in (entry for schema in schemas for entry in schema.entries):
+            if shapes[entry.name] != (entry.dtype, entry.shape):
+                fact = f"give buffer {entry.name!r} different shapes"
+                raise unlike(self.group.seat, fact, "register it with persistent=False")
+        assert flat.changes is not None
+        flat.changes.follow(reduce(union, schemas))

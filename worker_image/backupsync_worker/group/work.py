@@ -1,0 +1,111 @@
+"""One process's part of a ticket. All make the same passes, and meet after each."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from backupsync.wire.messages import Abandoned, Exhausted
+from backupsync_worker.group.pooling import PartialLoss, Pooling
+from backupsync_worker.local_work import LocalWork
+from backupsync_worker.tensors.compute import Accumulation, Computed
+from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.work import Work
+
+
+class SharedAccumulation(Accumulation):
+    """A gradient that stays until it is added up, and then leaves from the first process."""
+
+    def __init__(self, pooling: Pooling, *arguments: Any, half: bool) -> None:
+        super().__init__(*arguments, half=half, local=True, stream=pooling.group.seat.stream)
+        self._pooling = pooling
+        self.own_examples = 0
+        """Of the whole ticket."""
+
+    def add_up(self, weight: float | None, *, handed_out: bool) -> float | None:
+        """Become that of the whole mini-batch; take this process's weight, and return that of all."""
+        self._check()
+        loss = 0.0 if self._loss is None else float(self._loss)
+        own = PartialLoss(loss, self._examples - self._stepped, weight)
+        whole = self._pooling.mini_batch(own, handed_out=handed_out)
+        self.own_examples += own.examples
+        self._examples = self._stepped + whole.examples
+        self._loss = None if whole.weight == 0 else torch.tensor(whole.loss, dtype=torch.float64)
+        return whole.weight
+
+    def finish_steps(self) -> Computed:
+        """Hand out the mean difference: all have made the same steps, but a program may write parameters."""
+        self._pooling.gradients(self.own_examples / self._examples)
+        return self.finish()
+
+    def finish(self) -> Computed:
+        """Hand the gradient out in the first process; the others only look at their model."""
+        if not self._pooling.group.seat.process:
+            self._flat.gradient.begin(self._deliver)
+            return super().finish()
+        self._changes.refuse_additions()
+        self._flat.gradient.abort()
+        self._changes.settle(())
+        return Computed(0.0, finite=True, absent=(), loss=0.0, examples=self._examples)
+
+
+class SharedWork(Work):
+    """`Work` with `worker.processes`."""
+
+    def __init__(self, pooling: Pooling, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._pooling, self._group = pooling, pooling.group
+        self._parts *= self._group.seat.processes
+        self._metrics: dict[str, float] = {}
+
+    def push(self, loss: Tensor, weight: float | None, metrics: dict[str, float], *, returns: bool) -> bool:
+        """As `Work.push`; the mean of all processes' `metrics` travels."""
+        self._metrics = dict(metrics)
+        return super().push(loss, weight, self._metrics, returns=returns)
+
+    def _accumulation(self, flat: FlatModel) -> Accumulation:
+        assert flat.changes is not None
+        flat.changes.merge = self._merge
+        seed, half = self._training.seed, self._training.autocast == "float16"
+        self._shared = SharedAccumulation(
+            self._pooling, flat, seed, self.assign.ticket, self._send_chunk, self.check, half=half
+        )
+        return self._shared
+
+    def _backward(self, loss: Tensor, weight: float | None, *, last: bool) -> None:
+        if self.batches is None or self.batches[self._pushed - 1].examples:
+            super()._backward(loss, weight, last=last)
+        elif weight is not None:  # it only stands in, but the weighted mean is made with the last
+            super()._backward(loss, 0.0, last=last)
+        if not last:
+            self._group.meet("micro-batch", None)
+        elif self._weights is None:
+            self._shared.add_up(None, handed_out=self.taken)
+        else:
+            self._weights.total = self._shared.add_up(self._weights.total, handed_out=self.taken) or 0.0
+
+    def _merge(self) -> None:
+        self._metrics |= self._pooling.written(self._shared.own_examples, self._metrics)
+
+    def _commit(self, computed: Computed, metrics: dict[str, float], returns: bool) -> None:
+        if self._group.seat.process:
+            self.over = self.whole = True
+        else:
+            super()._commit(computed, metrics, returns)
+
+    def _given_up(self) -> Abandoned | Exhausted:
+        if self._group.returned is None:
+            return super()._given_up()
+        self._member.inbox.gave_back()
+        return self._group.returned
+
+
+class SharedLocalWork(SharedWork, LocalWork):
+    """With local steps, too: each process makes the same step with the gradient of all."""
+
+
+def shared_work(pooling: Pooling, steps: int) -> Callable[..., Work]:
+    """Return what makes the work of a ticket of so many `steps`."""
+    return partial(SharedWork if steps == 1 else SharedLocalWork, pooling)
