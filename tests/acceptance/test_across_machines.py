@@ -62,9 +62,8 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
     job.kill(job.worker_pid(1))
     job.kill(job.aggregator_pid())
     job.wait_until_accepted(1, 2)
-    job.wait_for_iteration(60)
+    job.wait(lambda: job.updates()[-1].loss < job.updates()[0].loss / 2)
     assert job.stop() == 130
-    assert job.updates()[-1].loss < job.updates()[0].loss / 2
     assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
 
 
