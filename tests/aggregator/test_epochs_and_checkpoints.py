@@ -182,7 +182,7 @@ def test_a_model_that_cannot_be_written_fails_the_job(start, join, tmp_path, mon
     def save_model(self, _):
         raise CheckpointError("No space left on device")
 
-    monkeypatch.setattr(CheckpointDirectory, "save_model", save_model)
+    monkeypatch.setattr(CheckpointDirectory, "save_files", save_model)
     aggregator = start({"training": {"iterations": 1}}, checkpoint_directory=str(tmp_path / "out"))
     peers = [join(aggregator, rank) for rank in range(2)]
     train(peers, 1)

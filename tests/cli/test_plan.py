@@ -106,7 +106,7 @@ def test_what_cannot_be_planned_is_said(monkeypatch, tmp_path, words, said):
     assert said in answer.stderr
 
 
-@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.4, 16), (3.0, 64)])
+@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.7, 16), (3.0, 64)])
 def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):
     def timed(line):
         if isinstance(line, Gradient):

@@ -77,7 +77,7 @@ NO_REASONS = {
     # Kinds of Kubernetes' fields.
     *("ObjectMeta", "PodSpec", "PersistentVolumeClaimSpec"),
     # Values of fields.
-    *("All", "None", "Never", "Delete", "Fail", "Curve", "Claim", "Template", "Scratch", "Opaque", "Strict"),
+    *("All", "None", "Never", "Delete", "Fail", "Curve", "Claim", "Scratch", "Opaque", "Strict"),
     *("AlwaysAllow", "FallbackToLogsOnError", "NotIn", "IfNotPresent", "OnRootMismatch", "ReadWriteOnce"),
     *("RuntimeDefault", "F16", "F32", "F64", "I8", "I16", "I32", "I64", "U8"),
     # Names of torch's classes and of our own.

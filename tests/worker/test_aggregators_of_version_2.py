@@ -40,7 +40,7 @@ def test_the_next_aggregator_may_be_newer(aggregator, start):
     aggregator.welcome()
     aggregator.one_iteration(0, 17)
     aggregator.say(Refused(RefusalCode.NOT_JOINED, "join again"))
-    assert aggregator.welcome(epoch=2).protocol == 3
+    assert aggregator.welcome(epoch=2).protocol == 4
     finish(aggregator, worker)
 
 
