@@ -17,7 +17,7 @@ from backupsync.launch import AggregatorLaunch, control_token, pod_storage
 from backupsync.optimizing.former_names import has_former_names
 from backupsync.remarks import Account
 from backupsync.report.history import History
-from backupsync.spec import BackupSyncJob, JobSpec, Mode, Transport
+from backupsync.spec import BackupSyncJob, JobSpec, Mode
 from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.versions import versions
 from backupsync.wire.auth import derive_key
@@ -308,8 +308,7 @@ class Service:
 
 def shares_memory(endpoint: str, spec: JobSpec) -> bool:
     """Whether workers read and write tensors where the aggregator has them: on one host, unless forbidden."""
-    wanted = spec.aggregation.wire.transport is Transport.AUTO and spec.security.encryption != "Curve"
-    return wanted and not spec.aggregation.wire.packs and endpoint.startswith("ipc://") and AVAILABLE
+    return spec.may_share_memory and endpoint.startswith("ipc://") and AVAILABLE
 
 
 def _skipped(loaded: Loaded, at: float) -> Noticed:

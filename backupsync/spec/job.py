@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal, Self
 from pydantic import Field, StringConstraints, WithJsonSchema, field_validator, model_validator
 
 from backupsync.best import Direction
-from backupsync.spec.aggregation import AggregationSpec
+from backupsync.spec.aggregation import AggregationSpec, Transport
 from backupsync.spec.base import SpecModel
 from backupsync.spec.gpus import gpus_in
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
@@ -242,6 +242,12 @@ class JobSpec(SpecModel):
         if self.aggregation.steps == 1:
             return self.training.optimizer
         return self.aggregation.outer_optimizer or _OUTER
+
+    @property
+    def may_share_memory(self) -> bool:
+        """Whether tensors need not be sent between the processes of one host."""
+        wire = self.aggregation.wire
+        return wire.transport is Transport.AUTO and not wire.packs and self.security.encryption != "Curve"
 
     @property
     def watched(self) -> dict[str, str]:

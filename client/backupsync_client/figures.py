@@ -37,7 +37,7 @@ def number(value: float | None) -> str:
     """Four significant digits; a whole number whole."""
     if value is None:
         return "–"
-    return f"{value:,.0f}" if value.is_integer() and abs(value) < _WHOLE else f"{value:.4g}"
+    return f"{value:,.0f}" if float(value).is_integer() and abs(value) < _WHOLE else f"{value:.4g}"
 
 
 def count(value: int | None) -> str:

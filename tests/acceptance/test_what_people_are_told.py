@@ -42,3 +42,16 @@ def test_an_evaluation_that_is_under_way_at_the_end_is_no_failure(job):
     assert len(made) == 2 and made[-1] == (40, None)
     assert made[0][1] is None
     assert "EvaluationFailed" not in {event.reason for event in read_events(job.home.events_file)}
+
+
+def test_prometheus_is_told_the_figures_of_the_program(jobs):
+    job = jobs("figures").write(
+        program={"entrypoint": "figuring:Figuring", "args": {}},
+        aggregation={"workers": 1},
+        training={"iterations": 10**6, "evaluation": {"everyIterations": 5}},
+        checkpoint={"best": {"metric": "wer", "direction": "Minimize"}},
+    )
+    job.start().wait(lambda: job.metric('backupsync_evaluation{name="wer"}') == 0.5)
+    assert job.metric('backupsync_best{name="wer"}') == 0.25
+    assert job.metric('backupsync_logged{name="tokens"}') == 7
+    assert job.metric("backupsync_gradient_norm") == pytest.approx(5)

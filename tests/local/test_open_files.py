@@ -9,6 +9,12 @@ def test_a_hard_limit_is_named_with_its_remedy_before_anything_starts(job):
     assert not job.home.exists
 
 
+def test_compressed_workers_need_no_files_for_shared_memory(job):
+    job.write(aggregation={"workers": 500, "wire": {"compression": "Int8"}})
+    assert job.start(shell="ulimit -n 1024; exec RUN").finish() != 0
+    assert "at most 480 workers" in job.output
+
+
 def test_as_many_as_fit_train_whatever_the_soft_limit_and_are_not_scaled_beyond(job):
     job.write(
         aggregation={"workers": 4}, program={"args": {"step_seconds": 0.05}}, training={"iterations": 10**6}

@@ -2,6 +2,7 @@
 
 import io
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -13,6 +14,7 @@ from backupsync.spec import parse_manifest
 from backupsync_client.figures import clock, seconds, slowness
 from backupsync_client.local.events import Event
 from backupsync_client.local.observer import Snapshot
+from backupsync_client.local.progress import plain
 from backupsync_client.local.progress.plain import PlainProgress, progress_line
 from backupsync_client.local.progress.reasons import reasons_of
 from backupsync_client.local.progress.summary import Ending, render_summary
@@ -248,3 +250,12 @@ def test_times_are_written_as_people_read_them():
         "3:07",
     ]
     assert clock(3723) == "1:02:03"
+
+
+def test_an_hour_of_changing_figures_takes_a_hundred_lines_at_most(monkeypatch):
+    out, now = io.StringIO(), 0
+    monkeypatch.setattr(plain, "time", SimpleNamespace(monotonic=lambda: now))
+    progress, shots = PlainProgress(out), [snapshot(evaluation={"m": value}) for value in range(7)]
+    for now in range(3600):
+        progress.show(shots[now % 7])
+    assert 60 <= len(out.getvalue().splitlines()) <= 100

@@ -40,6 +40,10 @@ def test_the_time_they_cost_is_counted():
     assert from_trace(lines()).wall_seconds == 14.0
 
 
+def test_the_pause_does_not_lower_the_rate():
+    assert from_trace(lines()).examples_per_second == 10
+
+
 def test_losses_and_evaluations_are_those_of_the_epoch_that_stands():
     report = from_trace(lines())
     assert [point.loss for point in report.curve] == [9.0, 9.0, 1.0, 1.0]

@@ -57,6 +57,14 @@ def test_a_successor_counts_on():
     scores(watching(PATIENT, Origin(plateau=second.round.plateau)), 2, 2)  # who resumes that has new patience
 
 
+def test_patience_is_new_also_where_a_last_evaluation_counted_beyond_it():
+    first = watching(PATIENT | {"noBetterFor": 3})
+    scores(first, 1, 2, 2, 2)
+    resumed = watching(PATIENT, Origin(plateau=first.round.plateau))
+    scores(resumed, 2, 2)
+    assert resumed.round.reason == "StoppedEarly"
+
+
 @pytest.mark.parametrize(("figures", "remedy"), [({"b": 1, "a": 2}, "name one of a, b"), ({}, "`evaluate`")])
 def test_an_unknown_metric_fails_at_the_first_evaluation(figures, remedy):
     job = watching(PATIENT)

@@ -89,6 +89,22 @@ def test_a_takeover_at_the_last_moment_keeps_a_model_from_its_place(s3, address)
     assert "model.safetensors" not in first.store.names()
 
 
+def test_who_is_replaced_while_it_writes_deletes_nothing_of_the_new_run(s3, address):
+    first, begun = claimed(address), "checkpoint-00000001-epoch-00000001/state.safetensors"
+
+    def replace(request):
+        if request.path.endswith("checkpoint.json"):
+            s3.before = lambda _: None
+            first.store.remove(*first.store.names())
+            CheckpointStore(address, 2).claim(1, "another run")
+            first.store.write(begun, b"its first part")
+
+    s3.before = replace
+    with pytest.raises(Fenced):
+        first.save(9, model(9), {})
+    assert begun in first.store.names()
+
+
 @pytest.mark.parametrize("part", ["state.safetensors", "checkpoint.json", "SHA256SUMS"])
 def test_a_store_that_fills_up_keeps_what_it_had(s3, address, part):
     store = claimed(address)

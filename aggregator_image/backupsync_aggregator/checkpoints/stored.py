@@ -91,7 +91,7 @@ class CheckpointStore:
                         self._verify()
                     self.store.upload(folder / part, f"{key.name}/{part}")
         finally:
-            with suppress(StoreError):  # the next one does it
+            with suppress(CheckpointError, Fenced):  # the next one does it, or the next writer
                 self._prune()
 
     def save_files(self, write: Callable[[Path], list[str]]) -> None:
@@ -151,6 +151,7 @@ class CheckpointStore:
     def _prune(self) -> None:
         """Delete what is old or was never finished; a later epoch may still be writing its own."""
         names = self.store.names()
+        self._verify()  # a run that replaces this one counts its epochs anew
         kept = whole_among(names)[: self._keep]
         keys = {name: CheckpointKey.of(name.partition("/")[0]) for name in names}
         old = [name for name, key in keys.items() if key and key not in kept and key.epoch <= self._epoch]

@@ -69,9 +69,9 @@ class State:
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = Evaluations(spec.training.evaluation)
         rule = spec.training.stop_when
-        spent = (
-            rule is not None and origin.plateau.evaluations == rule.no_better_for
-        )  # and resumed on purpose
+        # Who resumes a job that has stopped early means it: patience begins anew.
+        patience = rule.no_better_for if rule else None
+        spent = patience is not None and origin.plateau.evaluations >= patience
         self.plateau = Plateau(origin.plateau.best) if spent else origin.plateau
         self.metrics_seen: set[str] = set()
         """Those of `JobSpec.watched` that an evaluation has returned."""

@@ -4,7 +4,6 @@ from typing import Final
 
 from backupsync.open_files import require_files
 from backupsync.spec import JobSpec
-from backupsync.spec.aggregation import Transport
 
 _IN_THE_ENGINE: Final = 2
 """The pipes to a worker's process."""
@@ -14,5 +13,5 @@ _WITH_SHARED_MEMORY: Final = 3
 
 def require_capacity(spec: JobSpec, processes: int = 0) -> None:
     """Raise TooFewFiles unless the workers fit; `processes` compute for them in virtual time."""
-    shared = spec.aggregation.wire.transport is Transport.AUTO and spec.security.encryption != "Curve"
-    require_files(processes or spec.aggregation.total, each=_WITH_SHARED_MEMORY if shared else _IN_THE_ENGINE)
+    each = _WITH_SHARED_MEMORY if spec.may_share_memory else _IN_THE_ENGINE
+    require_files(processes or spec.aggregation.total, each=each)
