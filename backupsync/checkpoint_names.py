@@ -59,6 +59,11 @@ def whole_among(files: Iterable[str]) -> list[CheckpointKey]:
     return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
 
 
+def newest_parts(files: Iterable[str]) -> list[str]:
+    """Return the paths of the newest whole checkpoint's files; none where there is none."""
+    return [f"{key.name}/{part}" for key in whole_among(files)[:1] for part in PARTS]
+
+
 def claim_file(epoch: int) -> str:
     """Return the name of an epoch's file among the claims."""
     return f"epoch-{epoch:08d}.json"

@@ -227,7 +227,7 @@ class AggregationSpec(SpecModel):
 
     @model_validator(mode="after")
     def _steps_fit(self) -> Self:
-        if (self.local_steps or 1) > 1 and self.mode is Mode.ASYNC:
+        if self.steps > 1 and self.mode is Mode.ASYNC:
             raise ValueError(
                 "localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync"
             )
@@ -235,7 +235,7 @@ class AggregationSpec(SpecModel):
 
     @model_validator(mode="after")
     def _outer_fits(self) -> Self:
-        if self.outer_optimizer is not None and (self.local_steps or 1) == 1:
+        if self.outer_optimizer is not None and self.steps == 1:
             raise ValueError(
                 "outerOptimizer steps after local steps: set localSteps above 1, or leave it out"
             )

@@ -14,7 +14,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from backupsync.checkpoint_names import BEST, MODEL, PARTS, STATE, CheckpointKey, whole_among
+from backupsync.checkpoint_names import BEST, MODEL, PARTS, STATE, CheckpointKey, newest_parts
 from backupsync.errors import CheckpointError
 from backupsync.optimizing.former_names import name_today
 from backupsync.spec import JobSpec
@@ -63,7 +63,7 @@ def read_beginning(spec: JobSpec, own: str | None) -> Earlier | None:
 def _fetch(store: ObjectStore, field: str) -> Earlier:
     """Read the file at an address; else the newest checkpoint there, or the model."""
     names = store.names()
-    wanted = [f"{key.name}/{part}" for key in whole_among(names)[:1] for part in PARTS]
+    wanted = newest_parts(names)
     wanted = wanted or [name for name in ("", MODEL, BEST, *PARTS) if name in names]
     if not wanted:
         raise CheckpointError(

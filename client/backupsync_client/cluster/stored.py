@@ -4,7 +4,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from backupsync.checkpoint_names import AVERAGED, BEST, MODEL, PARTS, whole_among
+from backupsync.checkpoint_names import AVERAGED, BEST, MODEL, newest_parts
 from backupsync.errors import CheckpointError
 from backupsync.stores import ObjectStore
 from backupsync_client.cluster.model_transfer import NO_BEST, models_of
@@ -14,7 +14,7 @@ def fetch_stored(place: str, out: Path, kind: str, averaged: bool) -> list[Path]
     """Put the `finished` model, the `newest` or the `best` into `out`. Raises CheckpointError."""
     store = ObjectStore(place)
     names = store.names()
-    wanted = [f"{key.name}/{part}" for key in whole_among(names)[:1] for part in PARTS]
+    wanted = newest_parts(names)
     if kind == "best":
         wanted = [BEST] if BEST in names else []
     elif kind == "finished" and MODEL in names:

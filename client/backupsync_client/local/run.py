@@ -19,7 +19,7 @@ from backupsync.inject import Profile
 from backupsync.launch import hash_seed
 from backupsync.lifecycle import taken_up
 from backupsync.lifecycle.types import JobStatus
-from backupsync.spec import BackupSyncJob, ManifestError
+from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
 from backupsync.stores import is_address
 from backupsync_client.local import ownership, stored
 from backupsync_client.local.capacity import require_capacity
@@ -204,11 +204,12 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
         )
     _examine_clock(job, facts, options)
     if kept:
-        _examine_seed(job, directory)
-        _examine_steps(job, directory)
-        _examine_weights(job, directory, status)
-    if kept and job.spec.training.epochs is not None:
-        _examine_epochs(job, directory)
+        stopped = directory.read_job().spec
+        _examine_seed(job, stopped)
+        _examine_steps(job, stopped)
+        _examine_weights(job, stopped, status)
+        if job.spec.training.epochs is not None:
+            _examine_epochs(job, stopped)
 
 
 def _examine_clock(job: BackupSyncJob, facts: RunFacts, options: RunOptions) -> None:
@@ -224,9 +225,9 @@ def _examine_clock(job: BackupSyncJob, facts: RunFacts, options: RunOptions) -> 
         require_times(Profile.model_validate(facts.injection), "the profile that it began with", job.spec)
 
 
-def _examine_seed(job: BackupSyncJob, directory: JobDirectory) -> None:
+def _examine_seed(job: BackupSyncJob, stopped: JobSpec) -> None:
     """The data is shuffled by it: another would repeat some examples of this pass, and skip others."""
-    seed, before = job.spec.training.seed, directory.read_job().spec.training.seed
+    seed, before = job.spec.training.seed, stopped.training.seed
     if seed != before:
         raise BackupSyncError(
             f"spec.training.seed = {seed}: job {job.metadata.name} was stopped with {before}, by which its "
@@ -234,9 +235,9 @@ def _examine_seed(job: BackupSyncJob, directory: JobDirectory) -> None:
         )
 
 
-def _examine_steps(job: BackupSyncJob, directory: JobDirectory) -> None:
+def _examine_steps(job: BackupSyncJob, stopped: JobSpec) -> None:
     """Tickets and the schedule are counted by them."""
-    steps, before = job.spec.aggregation.steps, directory.read_job().spec.aggregation.steps
+    steps, before = job.spec.aggregation.steps, stopped.aggregation.steps
     if steps != before:
         raise BackupSyncError(
             f"spec.aggregation.localSteps = {steps}: job {job.metadata.name} was stopped with {before}; set "
@@ -244,7 +245,7 @@ def _examine_steps(job: BackupSyncJob, directory: JobDirectory) -> None:
         )
 
 
-def _examine_weights(job: BackupSyncJob, directory: JobDirectory, status: JobStatus) -> None:
+def _examine_weights(job: BackupSyncJob, stopped: JobSpec, status: JobStatus) -> None:
     """The best model would be replaced by any other, and other first weights would be ignored."""
     name, wanted, kept = job.metadata.name, job.spec.checkpoint.best, status.progress and status.progress.best
     if wanted and kept and (wanted.metric, wanted.direction) != (kept.metric, kept.direction):
@@ -252,7 +253,7 @@ def _examine_weights(job: BackupSyncJob, directory: JobDirectory, status: JobSta
             f"spec.checkpoint.best = {wanted.direction} {wanted.metric}: job {name} has a best model by "
             f"{kept.direction} {kept.metric}; set that to go on, or begin another job: checkpoint.from"
         )
-    weights, before = job.spec.training.init_from, directory.read_job().spec.training.init_from
+    weights, before = job.spec.training.init_from, stopped.training.init_from
     if weights is not None and before not in (weights, str(Path(weights).expanduser().absolute())):
         raise BackupSyncError(
             f"spec.training.initFrom = {weights!r}: job {name} has begun with {before or 'its own weights'}; "
@@ -260,9 +261,9 @@ def _examine_weights(job: BackupSyncJob, directory: JobDirectory, status: JobSta
         )
 
 
-def _examine_epochs(job: BackupSyncJob, directory: JobDirectory) -> None:
+def _examine_epochs(job: BackupSyncJob, stopped: JobSpec) -> None:
     """The aggregator counts epochs in mini-batches, and has counted some already."""
-    size, before = job.spec.training.batch_size, directory.read_job().spec.training.batch_size
+    size, before = job.spec.training.batch_size, stopped.training.batch_size
     if size != before:
         raise BackupSyncError(
             f"spec.training.batchSize = {size}: job {job.metadata.name} was stopped with {before}, "

@@ -19,7 +19,7 @@ FIGURES: Final = (
 )  # fmt: skip
 
 
-_MARKED: Final = 60
+MARKED: Final = 60
 """Points of a curve up to which each has a mark."""
 _NAME: Final = 51
 """Characters that the names of all runs have room for in the table."""
@@ -163,7 +163,7 @@ def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         metric = next(name for name in wanted if name in shared)
         for run, known in zip(runs, series, strict=True):
             at, values = zip(*known[metric], strict=True)
-            marker = "o" if len(values) <= _MARKED else ""
+            marker = "o" if len(values) <= MARKED else ""
             axes.plot(at, values, color=run.colour, linewidth=1.6, marker=marker, markersize=3.5)
         title = "Evaluation" if word == "evaluated" else "What the program logged"
         axes.set(title=f"{title} against {_time(runs)}", xlabel="seconds")

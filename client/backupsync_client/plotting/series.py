@@ -1,16 +1,12 @@
 """Every figure of some runs against the iteration, each in a picture of its own."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
 from backupsync.report import Report
-from backupsync_client.plotting.panels import DrawnReport, made_logarithmic
-
-_MARKED: Final = 60
-"""Points of a curve up to which each has a mark."""
+from backupsync_client.plotting.panels import MARKED, DrawnReport, made_logarithmic
 
 
 def names_of(reports: Sequence[Report]) -> list[str]:
@@ -22,7 +18,7 @@ def series(axes: Axes, runs: Sequence[DrawnReport], name: str) -> None:
     """One figure of every run that has it; a star marks the best model."""
     for run in runs:
         points, best = run.report.series().get(name, []), run.report.best
-        marker = "o" if len(points) <= _MARKED else ""
+        marker = "o" if len(points) <= MARKED else ""
         axes.plot(*zip(*points, strict=True), color=run.colour, linewidth=1.3, marker=marker, markersize=3)
         if best is not None and name == f"evaluation/{best.metric}":
             axes.plot(
