@@ -82,14 +82,15 @@ def train(rank: int, task: Task) -> Iterator[tuple[float, float]]:
     injector = Injector(profile, rank, 1, local_node(rank, 1))
     batches = Batches(program.dataset(), task.batch, seed=0)
     averager = PeriodicModelAverager(task.local_steps) if task.local_steps > 1 else None
-    spent = 0.0
+    began = due = time.perf_counter()
     for iteration in itertools.count():
-        began = time.perf_counter()
+        exchanges = not iteration % task.local_steps
         ticket = iteration * task.workers + rank
         loss = program.loss(model, batches.get(ticket)[0].data)
-        # Where a worker of ours waits, too: between the loss and its gradient.
-        due = began + (injector.step(iteration, ticket).seconds or 0.0)
-        time.sleep(max(0.0, due - time.perf_counter()))
+        # Where a worker of ours waits, too: between the last loss before an exchange and its gradient.
+        due += injector.step(iteration, ticket).seconds or 0.0
+        if exchanges:
+            time.sleep(max(0.0, due - time.perf_counter()))
         loss.backward()  # type: ignore[no-untyped-call]
         if not _leaves_out_step(task, iteration):
             optimizer.step()
@@ -97,10 +98,9 @@ def train(rank: int, task: Task) -> Iterator[tuple[float, float]]:
             averager.average_parameters(model.parameters())
         optimizer.zero_grad(set_to_none=True)
         told = loss.item()
-        spent += time.perf_counter() - began
-        if not iteration % task.local_steps:
-            yield spent, told
-            spent = 0.0
+        if exchanges:
+            yield time.perf_counter() - began, told
+            began = due = time.perf_counter()
 
 
 def _leaves_out_step(task: Task, iteration: int) -> bool:

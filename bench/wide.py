@@ -56,9 +56,19 @@ class Wide(Program):
         return loss(model, batch[0])
 
 
+class _Summed(nn.Sequential):
+    def forward(self, _: torch.Tensor) -> torch.Tensor:
+        return torch.stack([parameter.sum() for parameter in self.parameters()]).sum()
+
+
 class Still(Wide):
     """The same parameters, whose gradient costs no more than to write it: what is left is the wire."""
 
-    def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:  # noqa: ARG002
+    def model(self) -> nn.Module:
+        """The sum is taken in `forward`: without a call of that, DDP exchanges nothing."""
+        return _Summed(*super().model().children())
+
+    def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
         """Sum of the parameters: a gradient of ones."""
-        return torch.stack([parameter.sum() for parameter in model.parameters()]).sum()
+        total: torch.Tensor = model(batch[0])
+        return total
