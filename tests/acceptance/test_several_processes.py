@@ -23,6 +23,10 @@ STEPS = {"localSteps": 2, "outerOptimizer": {"lr": 1}}
 EPOCH = {"iterations": None, "epochs": 1}
 
 
+def followers(first):
+    return [child for child in first.children() if child.name().startswith("backupsync")]
+
+
 def counting(job, aggregation=None, training=EPOCH, *, script=False, processes=3, **args):
     door = {"entrypoint": None, "script": "sharing.py"} if script else {"entrypoint": "sharing:Counting"}
     return job.write(
@@ -143,7 +147,7 @@ def test_started_as_in_a_pod_no_process_outlives_another(jobs, victim, code):
         try:
             job.wait(lambda: len(list(job.directory.glob("pid-*"))) == 6, ended_is_failure=False)
             first = psutil.Process(worker.pid)
-            [first, *first.children()][victim].kill()
+            [first, *followers(first)][victim].kill()
             assert worker.wait() == code
         finally:
             worker.kill()
@@ -168,7 +172,7 @@ def test_late_tickets_and_lost_processes_are_recomputed_bit_for_bit(jobs, steps,
     job.wait(lambda: any(g.outcome != "accepted" for g in job.lines(Gradient)))
     job.kill(job.aggregator_pid())
     job.wait_for_more(5)
-    (follower,) = psutil.Process(job.worker_pid(1)).children()
+    (follower,) = followers(psutil.Process(job.worker_pid(1)))
     job.kill(follower.pid, signal.SIGKILL)
     job.wait_until_accepted(1, 2)
     assert job.stop() == 130

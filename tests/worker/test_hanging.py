@@ -1,11 +1,10 @@
 """When a program is taken to hang, and what is said of where it stands."""
 
-import faulthandler
 import sys
 import threading
 
 from backupsync.spec.aggregation import WireSpec
-from backupsync_worker.hanging import Below, Standstill, stacks
+from backupsync_worker.hanging import Standstill, stacks
 
 WIRE = WireSpec(timeout_seconds=10, stall_seconds=20)
 
@@ -62,16 +61,3 @@ def test_every_thread_is_shown_and_what_the_program_does_comes_last():
         f"it stands in {test_every_thread_is_shown_and_what_the_program_does_comes_last.__name__} ("
     )
     assert "): witness." in last
-
-
-def test_a_program_may_use_the_watch_of_the_interpreter_itself(monkeypatch):
-    asked: list[float] = []
-    monkeypatch.setattr(faulthandler, "dump_traceback_later", lambda seconds, **_: asked.append(seconds))
-    below = Below()
-    below.put_off(1.0)
-    assert asked == [], "not in a process that is no worker"
-    below.install()
-    below.put_off(1.0)
-    faulthandler.dump_traceback_later(3600.0, exit=True)
-    below.put_off(1.0)
-    assert asked == [10.0, 3600.0]

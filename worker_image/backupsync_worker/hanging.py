@@ -4,7 +4,6 @@ The aggregator gives a worker up that passes no boundary for `wire.stallSeconds`
 while later. A pod that is ended from outside is deleted with its log; one that ends by itself is kept.
 """
 
-import faulthandler
 import logging
 import sys
 import sysconfig
@@ -13,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from backupsync.exits import Exit
 from backupsync.fatal import STANDS, frames_in
@@ -23,8 +22,6 @@ from backupsync.termination import write_last_words
 
 PATIENCE_TIMEOUTS: Final = 2.0
 """Wire timeouts for which a program that was given up may still come back; the engine waits for three."""
-_FROZEN_SECONDS: Final = 10.0
-"""After so long without a turn of the interpreter something holds it."""
 _SHOWN: Final = 8
 """Innermost frames that are shown of each thread."""
 _STANDARD: Final = (sysconfig.get_path("stdlib"), str(Path(__file__).parent), "<frozen")
@@ -68,38 +65,6 @@ class Standstill:
         return "tell"
 
 
-class Below:
-    """A watch that needs no interpreter: where a library holds it for long, no thread of ours can tell.
-
-    The process has but one such watch, which is the program's own as soon as it uses it.
-    """
-
-    def __init__(self) -> None:
-        self._original = faulthandler.dump_traceback_later
-        self._ours = False
-
-    def install(self) -> None:
-        """Let `put_off` work from now on."""
-        self._ours = True
-        faulthandler.dump_traceback_later = self._yield
-
-    def put_off(self, interval: float) -> None:
-        """Have every thread's stack written to the log, unless this is called again, as every `interval`."""
-        if self._ours:
-            self._original(max(_FROZEN_SECONDS, 3 * interval), file=2)
-
-    def end(self) -> None:
-        """Watch no more."""
-        if self._ours:
-            faulthandler.cancel_dump_traceback_later()
-
-    def _yield(self, *arguments: Any, **options: Any) -> None:
-        self._ours = False
-        self._original(*arguments, **options)
-
-
-BELOW: Final = Below()
-"""The process's own; `main` installs it."""
 ELSEWHERE: Final[list[Callable[[], str]]] = []
 """Each says where another process stands, if this one waits for it."""
 

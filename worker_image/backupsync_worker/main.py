@@ -24,7 +24,6 @@ from backupsync_worker.connection.membership import StartAgain, exit_code
 from backupsync_worker.faults import may_come_again
 from backupsync_worker.group.adding import take_gpu
 from backupsync_worker.group.processes import FORKS
-from backupsync_worker.hanging import BELOW
 from backupsync_worker.own_loaders import draw_apart, same_everywhere
 from backupsync_worker.program import Program, load_program, make_dataset, make_model
 from backupsync_worker.seat import ALONE, ProcessSeat
@@ -33,6 +32,7 @@ from backupsync_worker.signals import STOP
 from backupsync_worker.tensors.modes import to_training
 from backupsync_worker.tensors.seeding import seed_script
 from backupsync_worker.tracebacks import trimmed
+from backupsync_worker.watchdog import WATCHDOG
 from backupsync_worker.weights import loss_and_weight
 
 _OURS: Final = (Exit.RESTART, Exit.FENCED)
@@ -53,7 +53,7 @@ def main(launch: WorkerLaunch) -> int:
     logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
     setproctitle(f"backupsync worker {launch.job} {launch.rank}")
     STOP.install()
-    BELOW.install()
+    WATCHDOG.install()
     torch.set_num_threads(launch.threads)
     return FORKS.end(_work(launch))
 

@@ -49,9 +49,10 @@ from backupsync_worker.connection.inbox import Inbox
 from backupsync_worker.connection.join import Joiner
 from backupsync_worker.connection.link import AttemptedLink, ConnectionLost
 from backupsync_worker.connection.mappings import Mappings
-from backupsync_worker.hanging import BELOW, Standstill, answer
+from backupsync_worker.hanging import Standstill, answer
 from backupsync_worker.metrics import Phase, WorkerMetrics
 from backupsync_worker.signals import StopRequest
+from backupsync_worker.watchdog import WATCHDOG
 
 _GOODBYE_SECONDS = 1.0
 _SLICES = 10
@@ -125,9 +126,9 @@ class LastingMembership:
         self._mappings = Mappings(None)
         self._can_map = True
         self._ended = threading.Event()
-        BELOW.put_off(self._wire.heartbeat_seconds / 2)  # here: the first step may come before the first beat
         self._pulse = threading.Thread(target=self._beat_on, name="heartbeat", daemon=True)
         self._pulse.start()
+        WATCHDOG.begin(self._pulse.native_id, self._wire.heartbeat_seconds / 2)
 
     @property
     def joined(self) -> bool:
@@ -362,13 +363,13 @@ class LastingMembership:
     def _beat_on(self) -> None:
         still, interval = Standstill(self._wire), self._wire.heartbeat_seconds / 2
         while not self._ended.wait(interval):
-            BELOW.put_off(interval)
+            WATCHDOG.put_off()
             self._beat()
             if self.joined or self._model is None:  # else it waits for an aggregator, however long
                 asked = self._stop.requested
                 verdict = still.after(interval, self.progress, joined=self.joined, asked=asked)
                 answer(verdict, still.seconds, self._metrics.phase)
-        BELOW.end()
+        WATCHDOG.end()
 
     def _beat(self) -> None:
         """Say that this process lives, when it is time. Called from both threads."""

@@ -1,0 +1,51 @@
+"""Stacks are written when the interpreter is held, and never because the process was paused."""
+
+import subprocess
+import sys
+import time
+
+import psutil
+import pytest
+
+from backupsync_worker import watchdog
+
+WORKER = """
+import ctypes, runpy, sys, threading, time
+dog = runpy.run_path(sys.argv[1])["WATCHDOG"]
+dog.begin.__globals__["_HELD_SECONDS"] = 2.0
+def beat():
+    while not time.sleep(0.05):
+        dog.put_off()
+def hold():
+    print("holding", file=sys.stderr, flush=True)
+    ctypes.PyDLL(None).pause()
+thread = threading.Thread(target=beat)
+thread.start()
+dog.install()
+dog.begin(thread.native_id, 0.05)
+print("watched", file=sys.stderr, flush=True)
+input()
+hold()
+"""
+
+
+@pytest.mark.parametrize("machine", [False, True], ids=["the worker", "its machine"])
+def test_a_pause_is_not_taken_for_a_held_interpreter(machine):
+    words = [sys.executable, "-c", WORKER, watchdog.__file__]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as worker:
+        try:
+            assert worker.stderr.readline() == "watched\n"
+            process = psutil.Process(worker.pid)
+            paused = [process, *process.children()] if machine else [process]
+            for act, after in ((psutil.Process.suspend, 0.5), (psutil.Process.resume, 3)):
+                time.sleep(after)
+                for each in paused:
+                    act(each)
+            time.sleep(0.5)
+            print(file=worker.stdin, flush=True)
+            assert worker.stderr.readline() == "holding\n"
+            assert worker.stderr.readline() == "something has held the interpreter for 2 s:\n"
+            assert any(line.endswith(" in hold\n") for line in worker.stderr)
+        finally:
+            worker.kill()
+        assert "Traceback" not in worker.stderr.read(), "the watchdog ends with its worker, in silence"
