@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from backupsync_worker import Program
 
-FASHION_MNIST = Path("/usr/share/dataset-fashion-mnist")
+FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
 class ConvNet(Program):
@@ -73,7 +73,7 @@ def read_fashion_mnist() -> tuple[torch.Tensor, torch.Tensor]:
     """The 60,000 training images of Fashion-MNIST (IDX files)."""
     images = read_idx(FASHION_MNIST / "train-images-idx3-ubyte.gz", header=16).reshape(-1, 1, 28, 28)
     labels = read_idx(FASHION_MNIST / "train-labels-idx1-ubyte.gz", header=8)
-    return torch.tensor(images / 255.0, dtype=torch.float32), torch.tensor(labels.astype(np.int64))
+    return torch.tensor(images, dtype=torch.float32).div_(255), torch.tensor(labels.astype(np.int64))
 
 
 def read_idx(path: Path, header: int) -> np.ndarray:

@@ -112,7 +112,7 @@ def digits(train: Callable[..., Trained]) -> Trained:
 
 @pytest.fixture(scope="module")
 def cnn(train: Callable[..., Trained]) -> Trained:
-    return train("cnn", epochs=6)
+    return train("cnn", epochs=6, args={"data": "digits"})
 
 
 @pytest.fixture(scope="module")
