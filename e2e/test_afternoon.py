@@ -31,6 +31,7 @@ def store(space: Space, machine: Machine) -> Iterator[S3Server]:
         yield server
 
 
+@pytest.mark.full
 def test_the_tutorial_from_beginning_to_end(space: Space, store: S3Server, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples" / "afternoon", tmp_path, dirs_exist_ok=True)
     page = (ROOT / "docs" / "tutorial" / "from-a-run-to-a-result.md").read_text().replace("\\\n", "")

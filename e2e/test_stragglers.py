@@ -156,6 +156,7 @@ def test_a_passing_burst_is_left_alone(space: Space, slowness: Slowness) -> None
     assert check_rounds(read_traces(job)[1]) > 0
 
 
+@pytest.mark.full
 def test_without_prometheus_a_slow_one_is_kept_until_it_is_back(
     space: Space, operator: Operator, slowness: Slowness
 ) -> None:
