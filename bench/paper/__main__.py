@@ -6,22 +6,29 @@ Every run is kept in out/paper/runs, so what was interrupted goes on. Delete the
 import argparse
 import re
 import sys
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from backupsync_client.plotting.sheet import write
 from paper import dropping, models, planning, rates, staleness, steps
+from paper.evidence import Finding
 from paper.lab import EXAMPLES, Lab
 
-FIGURES: Final = {
+FIGURES: Final[dict[str, Callable[[Lab], Finding]]] = {
     "planning": planning.find,
+    "planning-longer": partial(planning.find, cases=planning.LONGER),
     "rates": rates.find,
     "dropping": dropping.find,
     "models": models.find,
     "staleness": staleness.find,
     "steps": steps.find,
 }
+LONG: Final = ("planning-longer", "steps")
+"""The quick tier leaves them out. They need Debian's package dataset-fashion-mnist."""
+FASHION: Final = Path("/usr/share/datasets/fashion-mnist")
 PAGE: Final = EXAMPLES.parent / "docs" / "does-it-pay.md"
 
 
@@ -37,8 +44,11 @@ def main() -> None:
     if asked.seeds < 2:
         parser.error(f"--seeds {asked.seeds}: an interval needs at least 2")
     with closing(Lab(asked.out / "runs", asked.seeds, quick=asked.quick)) as lab:
-        for name in asked.figures or [name for name in FIGURES if not (asked.quick and name == "steps")]:
+        for name in asked.figures or [name for name in FIGURES if not (asked.quick and name in LONG)]:
             print(f"## {name}\n", flush=True)
+            if name in LONG and not FASHION.exists():
+                print(f"left out: {FASHION} is missing; apt install dataset-fashion-mnist\n")
+                continue
             found = FIGURES[name](lab)
             text = "\n".join(found.lines).strip() + "\n"
             (asked.out / f"{name}.md").write_text(text, encoding="utf-8")

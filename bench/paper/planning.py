@@ -11,6 +11,7 @@ from backupsync.dividing import Advice
 from backupsync.inject import Profile
 from backupsync.report.model import lower_is_better
 from backupsync_client.plotting.sheet import COLOURS
+from paper import steps
 from paper.evidence import Finding, Mean, bars, quality_at, reached, sheet, table
 from paper.lab import Lab, Setup, side_by_side
 from paper.models import MODELS, Model
@@ -27,6 +28,7 @@ class Case(NamedTuple):
     cluster: str
     rules: list[dict[str, Any]]
     training: dict[str, Any] = {}
+    args: dict[str, Any] | None = None
 
 
 _GUMBEL: Final = {"kind": "Gumbel", "loc": 0.954, "scale": 0.1115}
@@ -44,8 +46,30 @@ CASES: Final = (
 )
 
 
-def find(lab: Lab) -> Finding:
-    cases = CASES[:1] if lab.quick else CASES
+def _longer(
+    case: Case, title: str, example: str, args: dict[str, Any] | None, rate: float, batch: int
+) -> Case:
+    model = Model(title, example, steps.METRIC, batch, {"name": "AdamW", "lr": rate}, {})
+    training = steps.TRAINING | {
+        "iterations": steps.STEPS,
+        "batchSize": batch,
+        "optimizer": model.optimizer,
+        "warmup": {"examples": 24 * MACHINES * batch},
+        "evaluation": {"everyIterations": 20},
+    }
+    return case._replace(model=model, training=training, args=args)
+
+
+LONGER: Final = (
+    _longer(CASES[0], "Digits", "digits", None, 0.005, batch=1),
+    _longer(CASES[1], "Language model", *steps.MODELS["Language model"], batch=4),
+    _longer(CASES[2], "CNN", *steps.MODELS["CNN"], batch=8),
+)
+"""The same clusters, and runs in which luck counts less."""
+
+
+def find(lab: Lab, cases: tuple[Case, ...] = CASES) -> Finding:
+    cases = cases[:1] if lab.quick else cases
     figure, panels = sheet(len(cases))
     rows = []
     tried = side_by_side(lambda case: _try(lab, case), cases)
@@ -72,7 +96,7 @@ def _try(lab: Lab, case: Case) -> tuple[Advice, dict[int, list[float]]]:
         "evaluation": {"everyIterations": 5},
     } | case.training
     profile = Profile.model_validate({"stepSeconds": 1, "rules": case.rules})
-    setup = lab.tuned(model.metric, Setup(model.example, {"workers": MACHINES}, training, profile))
+    setup = lab.tuned(model.metric, Setup(model.example, {"workers": MACHINES}, training, profile, case.args))
     advice = lab.plan(setup)
     targets = {
         seed: quality_at(run, model.metric, 0.75)

@@ -9,28 +9,31 @@ import random
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from operator import sub
 from typing import Final, NamedTuple
 
 import torch
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
 from torch.utils.data import default_collate
 
-from backupsync.spec import ProgramSpec
+from backupsync.spec import ProgramSpec, load_manifest
 from backupsync_worker.program import load_program, make_model
 from paper.evidence import Mean, table
 from paper.lab import EXAMPLES
+from paper.steps import METRIC, MODELS
 
-PROGRAM: Final = ProgramSpec(entrypoint="charlm:CharacterModel", args={"length": 32, "layers": 1})
 WORKERS, STEPS, EXCHANGES, BATCH = 6, 16, 32, 8
 
 
 class Rule(NamedTuple):
     """How workers step, and what is made of it."""
 
-    rate: float = 0.005
+    rate: float = 1.0
+    """Over the model's own."""
     outer_rate: float = 1.0
     momentum: float = 0.5
-    keeps_state: bool = False
+    beta: float = 0.5
+    keeps_state: bool = True
     late_steps: int = 0
     """That each of two late workers has made, and commits."""
     varies: bool = False
@@ -40,23 +43,26 @@ class Rule(NamedTuple):
 
 RULES: Final = {
     "the product's": Rule(),
-    "Adam's averages kept from ticket to ticket": Rule(keeps_state=True),
-    "the same, with plain averaging (rate 0.015)": Rule(0.015, momentum=0, keeps_state=True),
-    "the papers' outer rate 0.7 and momentum 0.9 (rate 0.0025)": Rule(0.0025, 0.7, 0.9),
+    "`localState: Reset`": Rule(keeps_state=False),
+    "Adam's usual β₁ of 0.9 (half the rate)": Rule(0.5, beta=0.9),
+    "outer momentum 0.7": Rule(momentum=0.7),
+    "the papers' outer rate 0.7 and momentum 0.9 (half the rate)": Rule(0.5, 0.7, 0.9),
     "two late workers commit 12 of their 16 steps": Rule(late_steps=12),
     "3 to 6 workers in an exchange": Rule(varies=True),
-    "the same, with the norm restored (rate 0.0025)": Rule(0.0025, varies=True, restores_norm=True),
+    "the same, with the norm restored (half the rate)": Rule(0.5, varies=True, restores_norm=True),
 }
 
 
-def train(rule: Rule, seed: int) -> float:
+def train(title: str, rule: Rule, seed: int) -> float:
     torch.set_num_threads(1)
-    program, draw = load_program(PROGRAM, EXAMPLES), random.Random(seed)
+    example, args, rate = MODELS[title]
+    entrypoint = load_manifest(EXAMPLES / f"{example}.yaml").spec.program.entrypoint
+    program, draw = load_program(ProgramSpec(entrypoint=entrypoint, args=args), EXAMPLES), random.Random(seed)
     model, data = make_model(program, seed), program.dataset()
     shared = parameters_to_vector(model.parameters()).detach()
     outer = torch.optim.SGD([shared], rule.outer_rate, rule.momentum, nesterov=rule.momentum > 0)
     twins = [copy.deepcopy(model) for _ in range(WORKERS + 2)]
-    inner = [torch.optim.AdamW(twin.parameters(), fused=True) for twin in twins]
+    inner = [torch.optim.AdamW(twin.parameters(), betas=(rule.beta, 0.999), fused=True) for twin in twins]
 
     def difference(worker: int, first: int, steps: int) -> torch.Tensor:
         twin, optimizer = twins[worker], inner[worker]
@@ -65,7 +71,7 @@ def train(rule: Rule, seed: int) -> float:
             optimizer.state.clear()
         for step in range(first, first + steps):
             cosine = (1 + math.cos(math.pi * step / (STEPS * EXCHANGES))) / 2
-            optimizer.param_groups[0]["lr"] = rule.rate * min(1, (step + 1) / 32) * cosine
+            optimizer.param_groups[0]["lr"] = rate * rule.rate * min(1, (step + 1) / 32) * cosine
             chosen = random.Random(f"{seed} {worker} {step}").sample(range(len(data)), BATCH)
             program.loss(twin, default_collate([data[index] for index in chosen])).backward()
             clip_grad_norm_(twin.parameters(), 1.0, foreach=True)
@@ -85,21 +91,21 @@ def train(rule: Rule, seed: int) -> float:
             shared.grad *= (weights @ made.norm(dim=1)) / shared.grad.norm()
         outer.step()
     vector_to_parameters(shared, model.parameters())
-    return float(
-        program.loss(model, default_collate([program.held_out[index] for index in range(512)])).detach()
-    )
+    with torch.no_grad():  # in training mode: BatchNorm takes the statistics of the held-out data
+        assert program.evaluate is not None
+        return float(program.evaluate(model)[METRIC])
 
 
 def main(seeds: int = 3) -> None:
+    columns = []
     with ProcessPoolExecutor() as pool:
-        begun = {name: pool.map(partial(train, rule), range(1, seeds + 1)) for name, rule in RULES.items()}
-        losses = {name: list(found) for name, found in begun.items()}
-    ours = next(iter(losses.values()))
-    rows = [
-        (name, f"{sum(found) / seeds:.3f}", Mean.of(a - b for a, b in zip(found, ours, strict=True)))
-        for name, found in losses.items()
-    ]
-    print("\n".join(table(("rule", "held-out loss", "over the first"), rows)))
+        for title in MODELS:
+            begun = [pool.map(partial(train, title, rule), range(1, seeds + 1)) for rule in RULES.values()]
+            ours, *others = map(list, begun)
+            columns.append([f"({sum(ours) / seeds:.3f})", *(Mean.of(map(sub, one, ours)) for one in others)])
+    print(
+        "\n".join(table(("held-out loss, less the first row's", *MODELS), zip(RULES, *columns, strict=True)))
+    )
 
 
 if __name__ == "__main__":

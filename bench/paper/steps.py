@@ -4,6 +4,8 @@ from functools import partial
 from operator import truediv
 from typing import Final
 
+from matplotlib.axes import Axes
+
 from backupsync.inject import Profile
 from backupsync.report import Report
 from backupsync_client.plotting.sheet import COLOURS
@@ -15,75 +17,80 @@ STEPS: Final = 320
 LOCAL: Final = 16
 METRIC: Final = "test_loss"
 MODELS: Final = {
-    "Language model": ("charlm", {"length": 32, "layers": 1}),
-    "CNN": ("cnn", {"data": "digits"}),
+    "Language model": ("charlm", {"length": 32, "layers": 1, "tested": 512}, 0.005),
+    "CNN": ("cnn", {"data": "fashion", "train_examples": 59_000}, 0.02),
 }
-_TRAINING: Final = {
+"""Example, its arguments, and the rate that tuning begins with."""
+TRAINING: Final = {
     "batchSize": 8,
-    "optimizer": {"name": "AdamW", "lr": 0.01},
+    "optimizer": {"name": "AdamW"},
     "warmup": {"examples": 1536},
     "clipMeanNorm": 1.0,
     "emaDecay": 0.999,  # by its warm-up it spans the last ninth of a run, whatever H is
 }
+_SHORT_MEMORY: Final = [0.5, 0.999]
+_PLAIN, _DDP, _AVERAGER = "N = 6, H = 1", "N = 8, H = 1 (as DDP)", f"N = 8, H = {LOCAL}, plain mean"
 
 
 def find(lab: Lab) -> Finding:
     figure, panels = sheet(len(MODELS))
     rows = []
-    for (title, (example, args)), axes in zip(MODELS.items(), panels, strict=True):
-        setups = _setups(lab, Setup(example, {}, _TRAINING, Profile(step_seconds=1), args))
-        plain = next(iter(setups.values()))
-        targets = {
-            seed: quality_at(run, METRIC, 1) for seed, run in zip(lab.seeds, lab.runs(plain), strict=True)
-        }
-        steps = {}
-        for (name, setup), colour in zip(setups.items(), COLOURS, strict=False):
-            runs = (
-                lab.runs(plain)
-                if setup is plain
-                else side_by_side(partial(_until, lab, setup, targets), lab.seeds)
-            )
-            each = setup.aggregation.get("localSteps", 1)
-            steps[name] = [
-                each * reached(run, METRIC, target).iterations
-                for run, target in zip(runs, targets.values(), strict=True)
-            ]
-            for run in runs:
-                at, losses = zip(*run.series()[f"evaluation/{METRIC}"], strict=True)
-                axes.semilogy(
-                    [each * one for one in at],
-                    losses,
-                    color=colour,
-                    linewidth=0.9,
-                    label=name if run is runs[0] else None,
-                )
+    for (title, (example, args, rate)), axes in zip(MODELS.items(), panels, strict=True):
+        setups = _setups(lab, Setup(example, {}, TRAINING, Profile(step_seconds=1), args).stepped(lr=rate))
+        steps = _steps(lab, setups, axes)
         for name, made in steps.items():
             over = [
-                "1" if other is made else Mean.of(map(truediv, made, other))
-                for other in list(steps.values())[:2]
+                "1" if other == name else Mean.of(map(truediv, made, steps[other]))
+                for other in (_PLAIN, _DDP, _AVERAGER)
             ]
-            rows.append((title if setups[name] is plain else "", name, f"{setups[name].rate:g}", *over))
+            beta = setups[name].training["optimizer"].get("betas", [0.9])[0]
+            rows.append((title if name == _PLAIN else "", name, f"{setups[name].rate:g}, {beta}", *over))
         axes.set(title=title, xlabel="steps of each worker", ylabel="held-out loss")
-        axes.yaxis.set_major_formatter("{x:g}")
-        axes.yaxis.set_minor_formatter("{x:g}" if example == "charlm" else "")
     panels[0].legend(frameon=False)
-    return Finding(table(("", "", "rate", "steps over N = 6, H = 1", "over N = 8, H = 1"), rows), figure)
+    heading = ("", "", "rate, β₁", "steps over N = 6, H = 1", "over DDP's", "over the plain mean's")
+    return Finding(table(heading, rows), figure)
 
 
 def _setups(lab: Lab, base: Setup) -> dict[str, Setup]:
     plain = base.trained(iterations=STEPS, evaluation={"everyIterations": LOCAL})
-    local = base.trained(iterations=STEPS // LOCAL, evaluation={"everyIterations": 1}).stepped(lr=0.005)
-    local = local._replace(aggregation={"workers": 6, "localSteps": LOCAL})
-    six, eight, local = side_by_side(
-        partial(lab.tuned, METRIC), (plain.split(6, 0), plain.split(8, 0), local)
+    local = base.trained(iterations=STEPS // LOCAL, evaluation={"everyIterations": 1})
+    ours = {"workers": 6, "localSteps": LOCAL}
+    six, eight, averager, local = side_by_side(
+        lambda setup: lab.tuned(METRIC, setup, setup.stepped(betas=_SHORT_MEMORY)),
+        (
+            plain.split(6, 0),
+            plain.split(8, 0),
+            local._replace(aggregation=ours | {"workers": 8, "outerOptimizer": {"lr": 1}}),
+            local._replace(aggregation=ours),
+        ),
     )
-    packed = local._replace(aggregation=local.aggregation | {"wire": {"compression": "Int8"}})
     return {
-        "N = 6, H = 1": six,
-        "N = 8, H = 1": eight,
+        _PLAIN: six,
+        _DDP: eight,
+        _AVERAGER: averager,
         f"N = 6, H = {LOCAL}": local,
-        f"N = 6, H = {LOCAL}, Int8": packed,
+        f"N = 6, H = {LOCAL}, Int8": local._replace(aggregation=ours | {"wire": {"compression": "Int8"}}),
     }
+
+
+def _steps(lab: Lab, setups: dict[str, Setup], axes: Axes) -> dict[str, list[float]]:
+    """Return the steps that each seed took to its target, and draw the way there."""
+    plain = lab.runs(setups[_PLAIN])
+    targets = {seed: quality_at(run, METRIC, 1) for seed, run in zip(lab.seeds, plain, strict=True)}
+    steps = {}
+    for (name, setup), colour in zip(setups.items(), COLOURS, strict=False):
+        runs = plain if name == _PLAIN else side_by_side(partial(_until, lab, setup, targets), lab.seeds)
+        each = setup.aggregation.get("localSteps", 1)
+        steps[name] = [
+            each * reached(run, METRIC, target).iterations
+            for run, target in zip(runs, targets.values(), strict=True)
+        ]
+        for run in runs:
+            at, losses = zip(*run.series()[f"evaluation/{METRIC}"], strict=True)
+            label = name if run is runs[0] else None
+            axes.plot([each * one for one in at], losses, color=colour, linewidth=0.9, label=label)
+    axes.set_ylim(0.95 * min(targets.values()), 1.7 * min(targets.values()))
+    return steps
 
 
 def _until(lab: Lab, setup: Setup, targets: dict[int, float], seed: int) -> Report:
