@@ -231,6 +231,16 @@ spec:
                 again
               fieldPath: .spec.aggregation.localSteps
             - rule: >-
+                (has(self.spec.aggregation.localState) == has(oldSelf.spec.aggregation.localState) &&
+                (!has(self.spec.aggregation.localState) || self.spec.aggregation.localState ==
+                oldSelf.spec.aggregation.localState)) || (has(self.status) && !has(self.status.startTime)
+                && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
+                c.status == 'False' && c.reason != 'ManagedBy'))
+              message: >-
+                aggregation.localState cannot be changed once the job exists: delete the job and create it
+                again
+              fieldPath: .spec.aggregation.localState
+            - rule: >-
                 (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer) &&
                 (!has(self.spec.aggregation.outerOptimizer) || self.spec.aggregation.outerOptimizer ==
                 oldSelf.spec.aggregation.outerOptimizer)) || (has(self.status) && !has(self.status.startTime)

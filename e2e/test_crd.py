@@ -170,6 +170,7 @@ FIXED: dict[str, Object] = {
     "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
     "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
     "aggregation.localSteps": {"aggregation": {"localSteps": 2}},
+    "aggregation.localState": {"aggregation": {"localState": "Reset"}},
     "aggregation.outerOptimizer": {"aggregation": {"localSteps": 2, "outerOptimizer": {"lr": 1}}},
     "aggregation.maxRequeues": {"aggregation": {"maxRequeues": 4}},
     "aggregation.abandonLate": {"aggregation": {"abandonLate": False}},

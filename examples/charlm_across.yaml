@@ -67,13 +67,16 @@ data:
     class CharacterModel(Program):
         """Predict the next character."""
 
-        def __init__(self, width: int = 64, layers: int = 2, heads: int = 4, length: int = 64) -> None:
+        def __init__(
+            self, width: int = 64, layers: int = 2, heads: int = 4, length: int = 64, tested: int = 64
+        ) -> None:
             text = "\n".join(topics[name] for name in sorted(topics))
             alphabet = sorted(set(text))
             codes = {character: code for code, character in enumerate(alphabet)}
             encoded = torch.tensor([codes[character] for character in text])
             split = int(len(encoded) * 0.95)
             self.shape = (len(alphabet), width, layers, heads, length)
+            self.tested = tested  # held-out windows that an evaluation reads
             self.train = Windows(encoded[:split], length, stride=length // 2)
             self.held_out = Windows(encoded[split:], length, stride=length)
 
@@ -89,7 +92,7 @@ data:
 
         def evaluate(self, model: nn.Module) -> dict[str, float]:
             device = next(model.parameters()).device
-            windows = [self.held_out[i] for i in range(min(64, len(self.held_out)))]
+            windows = [self.held_out[i] for i in range(min(self.tested, len(self.held_out)))]
             batch = [torch.stack(part).to(device) for part in zip(*windows, strict=True)]
             return {"test_loss": self.loss(model, batch).item()}
   # end of charlm.py
@@ -114,6 +117,7 @@ spec:
     optimizer:
       name: AdamW
       lr: 0.003
+      betas: [0.5, 0.999]
       weight_decay: 0.1
       groups:
         - {match: ["*norm*", "*.bias", "embedding.*", "position"], weight_decay: 0.0}

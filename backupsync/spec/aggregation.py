@@ -139,6 +139,9 @@ class AggregationSpec(SpecModel):
     local_steps: int | None = Field(default=None, ge=1, le=1000)
     """H: steps that each worker makes by itself, with `training.optimizer`, between two exchanges. An
     iteration then averages how far N workers have come. Unset: 1, which averages gradients."""
+    local_state: Literal["Keep", "Reset"] | None = None
+    """With localSteps: each worker keeps its optimizer's state from ticket to ticket, or resets it. Reset
+    makes every run replayable, and some models need far more steps with it. Unset: Keep."""
     outer_optimizer: OptimizerSpec | None = None
     """With localSteps: steps by the mean of parameters received − parameters reached. Unset: SGD with lr 1
     and Nesterov momentum 0.5."""
@@ -170,6 +173,11 @@ class AggregationSpec(SpecModel):
     def steps(self) -> int:
         """H: mini-batches of a ticket."""
         return self.local_steps or 1
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether what a worker sends depends on the tickets that it had before."""
+        return self.steps > 1 and self.local_state != "Reset"
 
     @property
     def chooses(self) -> bool:

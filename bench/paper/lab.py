@@ -26,6 +26,7 @@ from backupsync_client.local.home import JobDirectory
 from backupsync_client.local.observer import Silent
 from backupsync_client.local.run import RunOptions, prepare, start
 from backupsync_client.local.trial import trial
+from backupsync_client.local.virtual import remembers
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -85,9 +86,7 @@ class Setup(NamedTuple):
         }
         job = BackupSyncJob.model_validate(document)
         profile = self.profile.model_copy(update={"seed": seed}).dump()
-        return job, RunOptions(
-            injection=profile, virtual=True, processes=None if job.spec.program.script else 1
-        )
+        return job, RunOptions(injection=profile, virtual=True, processes=None if remembers(job.spec) else 1)
 
 
 class Lab:

@@ -59,7 +59,8 @@ aggregator:
     # -- Digest (sha256:...), which wins over the tag.
     digest: ""
   # -- The same for pods of aggregators alone. All of a job's training passes through it: a node that runs out of memory
-  # kills workers that request none before it, and autoscalers leave its node alone.
+  # kills workers that request none before it, and autoscalers leave its node alone. It uses its whole CPUs: request 4
+  # for links of 25 Gbit, and 8 for 100 Gbit.
   podDefaults:
     annotations:
       cluster-autoscaler.kubernetes.io/safe-to-evict: "false"

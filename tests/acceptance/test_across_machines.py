@@ -7,6 +7,7 @@ from safetensors.torch import load_file
 
 from backupsync.spec import load_manifest
 from backupsync_client.local.replay import replay
+from backupsync_client.local.replay_origin import ReplayError
 
 
 def counted(job, program=None, aggregation=None, **args):
@@ -50,6 +51,7 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
         aggregation={
             "backupWorkers": 1,
             "localSteps": steps,
+            "localState": "Reset",
             "wire": {"compression": "Int8", "chunkBytes": 400_000},
         },
         training={
@@ -65,6 +67,23 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
     job.wait(lambda: job.updates()[-1].loss < job.updates()[0].loss / 2)
     assert job.stop() == 130
     assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
+
+
+def test_kept_state_is_recomputed_until_a_worker_has_lost_it(jobs):
+    job = jobs("kept").write(
+        aggregation={"workers": 2, "backupWorkers": 0, "localSteps": 4},
+        training={"iterations": 10**5, "optimizer": {"name": "AdamW", "lr": 0.002}},
+    )
+    again = load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints
+    job.start().wait_for_iteration(3)
+    assert job.stop() == 130
+    assert replay(*again) == 0
+
+    stopped = len(job.updates())
+    job.start().wait_for_iteration(stopped + 2)
+    assert job.stop() == 130
+    with pytest.raises(ReplayError, match=rf"localState = Keep: iteration {stopped}\b.*train with Reset"):
+        replay(*again)
 
 
 @pytest.mark.parametrize("alike", [True, False])

@@ -39,9 +39,8 @@ def at_home(program, steps):
     seed_everything(0, "init")
     model, data, losses = program.model(), program.dataset(), []
     batches = Batches(data, BATCH * steps, seed=0)
+    optimizer = torch.optim.SGD(model.parameters(), **SGD)
     for ticket in range(EPOCHS * batches.batches_per_epoch):
-        if steps > 1 or not ticket:
-            optimizer = torch.optim.SGD(model.parameters(), **SGD)
         for batch in torch.tensor(batches.indices(ticket)).split(BATCH):
             made = program.loss(model, default_collate([data[i] for i in batch]))
             loss = made[0] if program.weighted else made

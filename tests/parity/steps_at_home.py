@@ -13,16 +13,20 @@ from backupsync_worker.tensors.seeding import seed_everything
 ITERATIONS, STEPS, BATCH = 4, 3, 4
 
 
-def at_home(program, tickets, training, out):
+def at_home(program, tickets, training, keeps, out):
+    """`tickets`: for each update, that of each accepted rank."""
     torch.set_num_threads(1)
     seed_everything(0, "init")
     model, data = program.model().train(), program.dataset()
     collate = getattr(program, "collate", None) or default_collate
     outer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5, nesterov=True)
+    states = {}
     for update, accepted in enumerate(tickets):
         twins = [copy.deepcopy(model) for _ in accepted]
-        for twin, ticket in zip(twins, accepted, strict=True):
+        for twin, (rank, ticket) in zip(twins, accepted.items(), strict=True):
             inner = made(torch.optim, training["optimizer"], twin.parameters())
+            if keeps and rank in states:
+                inner.load_state_dict(states[rank])
             examples = torch.tensor(Batches(data, BATCH * STEPS, seed=0).indices(ticket))
             seed_everything(0, "compute", ticket)
             for step, batch in enumerate(examples.split(BATCH), update * STEPS):
@@ -33,6 +37,7 @@ def at_home(program, tickets, training, out):
                 torch.nn.utils.clip_grad_norm_(twin.parameters(), training.get("clipNorm", 1e9))
                 inner.step()
                 inner.zero_grad()
+            states[rank] = inner.state_dict()
             for received, reached in zip(model.parameters(), twin.parameters(), strict=True):
                 reached.grad = (received - reached).detach()
         take_mean(twins)

@@ -20,7 +20,11 @@ ADAMW = {"name": "AdamW", "lr": 0.003, "eps": 1e-4}  # a gradient that is roundi
     [
         ("gpt2", {"workers": 2}, {"optimizer": ADAMW, "accumulate": 2, "clipNorm": 0.5}),
         ("lora", {"workers": 2, "wire": {"transport": "Tcp"}}, {"optimizer": ADAMW}),
-        ("efficientnet", {"workers": 1, "backupWorkers": 1}, {"optimizer": SGD | {"lr": 1e-4}}),
+        (
+            "efficientnet",
+            {"workers": 1, "backupWorkers": 1, "localState": "Reset"},
+            {"optimizer": SGD | {"lr": 1e-4}},
+        ),
     ],
 )
 def test_local_steps_train_as_a_plain_loop_does(architecture, aggregation, training, job):
@@ -33,9 +37,11 @@ def test_local_steps_train_as_a_plain_loop_does(architecture, aggregation, train
     )
     assert job.run() == 0, job.explain()
     accepted = [g for g in job.lines(Gradient) if g.outcome == "accepted"]
-    tickets = [[g.ticket for g in accepted if g.iteration == update] for update in range(ITERATIONS)]
+    tickets = [{g.rank: g.ticket for g in accepted if g.iteration == update} for update in range(ITERATIONS)]
     out = job.directory / "home.pt"
-    start_process(at_home, (Zoo(architecture), tickets, training, out), "at home").join()
+    start_process(
+        at_home, (Zoo(architecture), tickets, training, "localState" not in aggregation, out), "at home"
+    ).join()
     torch.testing.assert_close(
         load_file(job.home.checkpoints / "model.safetensors"), torch.load(out), atol=2e-5, rtol=2e-5
     )

@@ -9,17 +9,22 @@ from torch import Tensor
 
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.inner import InnerOptimizer
+from backupsync_worker.tensors.inner import InnerOptimizer, InnerState
 from backupsync_worker.work import Work
 
 
 class LocalWork(Work):
     """`Work` with `aggregation.localSteps`. A gradient that is not finite ends it, and it is refused."""
 
+    def __init__(self, *arguments: Any, kept: InnerState | None) -> None:
+        """`kept`: what earlier tickets have left of the optimizer; None where each begins anew."""
+        super().__init__(*arguments)
+        self._kept = kept
+
     def begin(self, flat: FlatModel) -> None:
         """Also remember the parameters as they came."""
         super().begin(flat)
-        self._inner = InnerOptimizer(flat, self._training)
+        self._inner = InnerOptimizer(flat, self._training, {} if self._kept is None else self._kept)
         self._losses: list[tuple[float, float]] = []
         """Of each step, with what it is the mean over."""
         self._weighted = False

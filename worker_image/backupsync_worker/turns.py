@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from msgspec import UnsetType
@@ -23,6 +24,7 @@ from backupsync_worker.pacing import Pacer
 from backupsync_worker.seat import ALONE
 from backupsync_worker.signals import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.inner import InnerState
 from backupsync_worker.tracebacks import trimmed
 from backupsync_worker.work import Work
 
@@ -48,7 +50,10 @@ class Turns:
         self._steps = spec.aggregation.steps
         self._pacer = Pacer(launch, self._steps)
         self._seat = ALONE
-        self._new_work: Callable[..., Work] = Work if self._steps == 1 else LocalWork
+        self._kept: InnerState | None = {} if spec.aggregation.keeps_state else None
+        self._new_work: Callable[..., Work] = (
+            Work if self._steps == 1 else partial(LocalWork, kept=self._kept)
+        )
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._frozen_of: tuple[int, bytes] | None = None

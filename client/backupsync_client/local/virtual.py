@@ -43,13 +43,15 @@ def require_times(profile: Profile, source: str, spec: JobSpec) -> None:
 
 
 def processes_for(spec: JobSpec, asked: int | None) -> int:
-    """Return how many processes compute: as asked, else one for each core.
-
-    A script gets one for each worker: what its loop keeps, such as an episode or a loader, is that worker's.
-    """
+    """Return how many processes compute: as asked, else one for each core, or for each that `remembers`."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    usual = max(1, cores // (spec.training.threads or 1)) if spec.program.script is None else None
-    return min(asked or usual or spec.aggregation.total, spec.aggregation.total)
+    usual = spec.aggregation.total if remembers(spec) else max(1, cores // (spec.training.threads or 1))
+    return min(asked or usual, spec.aggregation.total)
+
+
+def remembers(spec: JobSpec) -> bool:
+    """Whether a worker takes something from ticket to ticket: a script's episode or loader, an optimizer."""
+    return spec.program.script is not None or spec.aggregation.keeps_state
 
 
 def of_processes(job: BackupSyncJob, processes: int) -> BackupSyncJob:

@@ -12,6 +12,7 @@ from backupsync_worker.group.pooling import PartialLoss, Pooling
 from backupsync_worker.local_work import LocalWork
 from backupsync_worker.tensors.compute import Accumulation, Computed
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.inner import InnerState
 from backupsync_worker.work import Work
 
 
@@ -54,8 +55,8 @@ class SharedAccumulation(Accumulation):
 class SharedWork(Work):
     """`Work` with `worker.processes`."""
 
-    def __init__(self, pooling: Pooling, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, pooling: Pooling, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
         self._pooling, self._group = pooling, pooling.group
         self._parts *= self._group.seat.processes
         self._metrics: dict[str, float] = {}
@@ -106,6 +107,6 @@ class SharedLocalWork(SharedWork, LocalWork):
     """With local steps, too: each process makes the same step with the gradient of all."""
 
 
-def shared_work(pooling: Pooling, steps: int) -> Callable[..., Work]:
+def shared_work(pooling: Pooling, steps: int, kept: InnerState | None) -> Callable[..., Work]:
     """Return what makes the work of a ticket of so many `steps`."""
-    return partial(SharedWork if steps == 1 else SharedLocalWork, pooling)
+    return partial(SharedWork, pooling) if steps == 1 else partial(SharedLocalWork, pooling, kept=kept)

@@ -1,8 +1,4 @@
-"""A worker's own optimizer, for the steps between two exchanges (`aggregation.localSteps`).
-
-Its state, such as Adam's averages, begins anew with each ticket. So a difference is a function of parameters
-and ticket, as a gradient is.
-"""
+"""A worker's own optimizer, for the steps between two exchanges (`aggregation.localSteps`)."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -17,12 +13,16 @@ from backupsync.spec import TrainingSpec
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.storage import has_its_own
 
+InnerState = dict[nn.Parameter, dict[str, Any]]
+"""What the optimizer remembers of each parameter that it has stepped, such as Adam's averages."""
+
 
 class InnerOptimizer:
     """Steps the model in place, and knows how far it has come from the parameters that it received."""
 
-    def __init__(self, flat: FlatModel, training: TrainingSpec) -> None:
-        self._flat, self._training = flat, training
+    def __init__(self, flat: FlatModel, training: TrainingSpec, state: InnerState) -> None:
+        """Begin a ticket with this `state`, and keep it up to date."""
+        self._flat, self._training, self._state = flat, training, state
         self._optimizer: torch.optim.Optimizer | None = None
         self._masters: dict[nn.Parameter, Tensor] = {}
         """What is stepped for each: itself, or a float32 copy of one in half precision."""
@@ -51,13 +51,18 @@ class InnerOptimizer:
         for parameter, master in zip(given, masters, strict=True):
             if master is not parameter:
                 parameter.copy_(master)
+            if master in optimizer.state:
+                self._state[parameter] = optimizer.state[master]
         self._stepped.update(given)
         return True
 
     @torch.no_grad()
     def leave_difference(self) -> None:
         """Put parameters received − parameters reached where a gradient would be."""
-        self._optimizer = None  # its memory is free before the differences need theirs
+        self._optimizer, self._state = (
+            None,
+            {},
+        )  # what nobody keeps is free before the differences need memory
         twice = {self._flat.parameter(entry.name): entry.name for entry in self._flat.schema.overwritten}
         while self._received:
             parameter, received = self._received.popitem()
@@ -74,10 +79,12 @@ class InnerOptimizer:
             for new in (parameter for parameter in parameters if parameter not in self._masters):
                 self._received[new] = new.clone()
                 self._masters[new] = new if new.itemsize >= 4 else new.float()
-            spec, state = self._training.optimizer, self._optimizer.state if self._optimizer else {}
+            spec = self._training.optimizer
             groups = assign_groups(spec, self._flat.schema.trainable)
             self._optimizer = build(spec, groups, [self._masters[parameter] for parameter in parameters])
-            self._optimizer.state.update(state)
+            for parameter, state in self._state.items():
+                if (master := self._masters.get(parameter)) is not None:
+                    self._optimizer.state[master] = state
         return self._optimizer
 
     def _master(self, parameter: nn.Parameter) -> Tensor:
