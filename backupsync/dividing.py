@@ -132,13 +132,12 @@ def advise(shown: Shown, machines: int, noise_scale: float, training: TrainingSp
 def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
     """Return the best H for a job that has run with `steps`; None where no worker has said its times.
 
-    Each doubling of H is taken to cost the same number of further steps, and an exchange to grow with the
-    machines, whose bytes all pass one link.
+    Each doubling of H is taken to cost the same number of further steps.
     """
     if not shown.working_seconds:
         return None
     step = shown.working_seconds / steps
-    exchange = max(0.0, shown.iteration_seconds - shown.working_seconds) * machines / len(shown.times)
+    exchange = _exchange(shown, machines)
 
     def seconds(count: int) -> float:
         return (step + exchange / count) * (1 + (LOCAL_COST - 1) * math.log2(count) / 4)
@@ -150,11 +149,19 @@ def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
     )
 
 
+def _exchange(shown: Shown, machines: int) -> float:
+    """Return the seconds of one: it grows with the machines, whose bytes all pass one link. 0: not known."""
+    if not shown.working_seconds:
+        return 0.0
+    return max(0.0, shown.iteration_seconds - shown.working_seconds) * machines / len(shown.times)
+
+
 def _seconds(shown: Shown, machines: int) -> list[float]:
     """Return the mean time of an iteration that waits for one gradient of so many machines, for two, ..."""
     last = len(shown.arrivals) - 1
     # What an iteration takes beside its slowest gradient: the update, and the way there and back.
     beside = max(0.0, shown.iteration_seconds - shown.arrivals[last])
+    beside += max(0.0, _exchange(shown, machines) - _exchange(shown, len(shown.times)))
     waits, delays = _drawn(shown, len(shown.times))
     if machines == len(shown.times):
         # What was measured has in it what slows several workers at once, which no draw does.

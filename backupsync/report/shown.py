@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.noise import NoiseSample, over_training
@@ -124,7 +124,6 @@ class Seen(NamedTuple):
     shown: Shown
     noise_scale: float | None
     """Over all its updates; None where none of them was looked at."""
-    virtual: bool = False
 
 
 def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> Seen:
@@ -150,7 +149,10 @@ def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = N
         tuned_for = newest.spec.training.reference_workers or job.spec.reference_workers
         training = newest.spec.training.model_copy(update={"reference_workers": tuned_for})
         job = newest.model_copy(update={"spec": newest.spec.model_copy(update={"training": training})})
-    return Seen(job, watch.shown(), over_training(samples), header.virtual is True)
+    shown = watch.shown()
+    if header.virtual is True:  # it says nothing of what an exchange takes
+        shown = structs.replace(shown, working_seconds=0.0)
+    return Seen(job, shown, over_training(samples))
 
 
 def require_waiting(job: BackupSyncJob, source: str) -> None:

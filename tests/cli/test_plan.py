@@ -1,6 +1,7 @@
 """`backupsync plan`: what it answers, and of what."""
 
 import json
+import shlex
 
 import pytest
 from long_trace import long_trace
@@ -9,8 +10,10 @@ from trace_lines import header
 from typer.testing import CliRunner
 
 from backupsync.noise import NoiseSample
+from backupsync.spec.settings import SaidBeside
 from backupsync.trace import Gradient, Iteration, TraceWriter
 from backupsync_client.cli.app import app
+from backupsync_client.cli.checks import read_job
 
 MANIFEST = {
     "apiVersion": "backupsync.dev/v1alpha1",
@@ -58,7 +61,7 @@ def test_the_best_division_comes_first_with_what_to_change(trace, tmp_path):
     assert first == "3 machines, noise scale 4.0"
     assert heading.split()[:2] == ["N", "b"]
     assert best.split()[:2] == ["2", "1"]
-    assert "The job's own N = 2, b = 1 is within 5 % of that: leave it." in answer.stdout
+    assert "That is how the job runs: leave N and b." in answer.stdout
     assert (tmp_path / "choice.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -106,12 +109,33 @@ def test_what_cannot_be_planned_is_said(monkeypatch, tmp_path, words, said):
     assert said in answer.stderr
 
 
-@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.7, 16), (3.0, 64)])
-def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):
+def exchanges_of(seconds):
     def timed(line):
         if isinstance(line, Gradient):
             return structs.replace(line, compute_seconds=0.1, data_seconds=0.0)
-        return structs.replace(line, seconds=0.1 + exchange) if isinstance(line, Iteration) else line
+        return structs.replace(line, seconds=0.1 + seconds) if isinstance(line, Iteration) else line
 
+    return timed
+
+
+@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.7, 16), (3.0, 64)])
+def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):
     said = f"try aggregation.localSteps: {steps}," if steps > 1 else "leave aggregation.localSteps at 1."
-    assert said in call("--trace", trace(timed)).stdout
+    assert said in call("--trace", trace(exchanges_of(exchange))).stdout
+
+
+def test_advised_local_steps_can_be_pasted_and_keep_the_length_of_the_job(trace, tmp_path):
+    training = {"iterations": 6400, "emaDecay": 0.999, "optimizer": {"name": "AdamW", "lr": 0.1}}
+    words = shlex.split(call("--trace", trace(exchanges_of(3.0), **training)).stdout.splitlines()[-1])
+    manifest = tmp_path / "job.yaml"
+    manifest.write_text(json.dumps(MANIFEST))
+    spec = read_job(manifest, SaidBeside.parse(words[1::2], None)).spec
+    assert (spec.aggregation.steps, spec.training.iterations) == (64, 100)
+    assert spec.training.optimizer.keywords == {"betas": [0.5, 0.999]}
+    assert spec.training.ema_decay == pytest.approx(0.999**64)
+
+
+def test_an_iteration_of_more_machines_has_their_longer_exchange_in_it(trace):
+    advice = json.loads(call("--trace", trace(exchanges_of(3.0)), "--machines", 30, "-o", "json").stdout)
+    assert advice["exchanging"]["exchangeSeconds"] == pytest.approx(30)
+    assert advice["divisions"][-1]["iterationSeconds"] == pytest.approx(30.1, abs=1)

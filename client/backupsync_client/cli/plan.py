@@ -105,8 +105,7 @@ def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | N
     advice = advise(seen.shown, machines, noise, spec.training, spec.reference_workers)
     advice = advice.from_(spec.aggregation.below_quorum.minimum)
     steps = spec.aggregation.steps
-    if not seen.virtual:  # there an exchange takes no time
-        advice = structs.replace(advice, exchanging=exchanging(seen.shown, machines, steps))
+    advice = structs.replace(advice, exchanging=exchanging(seen.shown, machines, steps))
     if steps > 1:  # a local step is one worker's, whatever N is
         same = (structs.replace(each, learning_rate=spec.training.optimizer.lr) for each in advice.divisions)
         advice = structs.replace(advice, divisions=tuple(same))

@@ -1,5 +1,7 @@
 """A division of machines as people read it: the table, the reason, and what to type."""
 
+import math
+import shlex
 from collections.abc import Iterator
 from typing import Final
 
@@ -29,14 +31,16 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
         ).rstrip()
     if left := len(advice.divisions) - len(rows):
         yield f"    … and {left} more, with -o json"
-    if best is everyone:
-        yield "\nWait for all: what a backup worker would save costs more in gradients."
-    else:
+    if best is not everyone:
         yield f"\n{advice.against(everyone)}.".replace(": ", ":\n")
-    if now is not None and best.speed < WORTH * now.speed:
-        yield f"The job's own {now.split} is within 5 % of that: leave it."
     else:
-        yield f"  {_changes(best, seen.job.spec)}"
+        yield "\nBackup workers gain nothing here: what they save in time, they cost in gradients."
+    if now is best:
+        yield "That is how the job runs: leave N and b."
+    elif now is not None and best.speed < WORTH * now.speed:
+        yield f"The job's own {now.split} is within 5 % of the best: leave it."
+    else:
+        yield _settings(_changes(best, seen.job.spec))
     if (found := advice.exchanging) is not None:
         yield from _local_steps(found, seen.job.spec)
 
@@ -47,10 +51,37 @@ def _local_steps(found: Exchanging, spec: JobSpec) -> Iterator[str]:
         yield f"{times}: leave aggregation.localSteps at {found.local_steps}."
         return
     yield f"{times}: try aggregation.localSteps: {found.local_steps}, some {found.speed:.1f} times as fast."
-    yield "An iteration then has so many steps, and the learning rate needs tuning anew."
+    yield "Do that first, as a new job of as many steps; then tune the learning rate, and plan again."
+    yield _settings(_with_steps(found.local_steps, spec))
 
 
-def _changes(best: Division, spec: JobSpec) -> str:
+def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
+    """Return what changes with H: an iteration is an exchange, and the outer optimizer has a momentum."""
+    training, before = spec.training, spec.aggregation.steps
+    counts = {
+        "training.iterations": training.iterations,
+        "training.evaluation.everyIterations": training.evaluation.every_iterations,
+        "checkpoint.everyIterations": spec.checkpoint.every_iterations,
+    }
+    fields: dict[str, object] = {"aggregation.localSteps": steps}
+    fields |= {name: math.ceil(count * before / steps) for name, count in counts.items() if count}
+    if training.ema_decay:
+        fields["training.emaDecay"] = f"{max(0.01, training.ema_decay ** (steps / before)):.8g}"
+    if steps == 1 and spec.aggregation.outer_optimizer is not None:
+        fields["aggregation.outerOptimizer"] = "null"
+    if training.scaling is not Scaling.NONE:
+        fields["training.scaling"] = "None"
+    if 1 in (steps, before) and training.optimizer.name in ("Adam", "AdamW"):
+        second = training.optimizer.keywords.get("betas", [0.999])[-1]
+        fields["training.optimizer.betas"] = f"[{0.9 if steps == 1 else 0.5},{second}]"
+    return fields
+
+
+def _settings(fields: dict[str, object]) -> str:
+    return "  " + " ".join(f"--set {shlex.quote(f'{name}={value}')}" for name, value in fields.items())
+
+
+def _changes(best: Division, spec: JobSpec) -> dict[str, object]:
     fields: dict[str, object] = {
         "aggregation.workers": best.workers,
         "aggregation.backupWorkers": best.backup_workers,
@@ -68,7 +99,7 @@ def _changes(best: Division, spec: JobSpec) -> str:
         fields["training.optimizer.lr"] = f"{best.learning_rate:.3g}"
         if spec.training.scaling is not Scaling.NONE:
             fields["training.scaling"] = "None"
-    return " ".join(f"--set {name}={value}" for name, value in fields.items())
+    return fields
 
 
 def _has_further_rates(training: TrainingSpec) -> bool:

@@ -82,7 +82,8 @@ def run(
     processes: Annotated[
         int | None,
         typer.Option(
-            min=1, help="That compute with --virtual. (default: one a core; for a script, one a worker)"
+            min=1,
+            help="With --virtual. (default: one a core; for a script or local steps, one a worker)",
         ),
     ] = None,
 ) -> None:
