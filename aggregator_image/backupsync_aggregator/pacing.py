@@ -15,6 +15,7 @@ from backupsync_aggregator.tensors.pace import pace_of, paces_of
 from backupsync_aggregator.tensors.rate_checks import doubt
 from backupsync_aggregator.tensors.schedule import LearningRate
 from backupsync_aggregator.tensors.schedule_checks import ends_early, length_problems
+from backupsync_aggregator.tensors.validation import coarseness
 
 
 class Pacing:
@@ -55,15 +56,16 @@ class Pacing:
         model.rate.follow([(0, self.pace)], model.updates, self._gradients)
 
     def notice(self, model: ModelState, at: float) -> list[Noticed]:
-        """Return what people should know about a schedule that does not fit the job."""
+        """Return what people should know about a schedule or an optimizer that does not fit the job."""
         spec = model.spec
         found = doubt(spec.training, self.pace.steps if self.pace else None, spec.reference_workers)
         if spec.training.epochs is not None and not spec.aggregation.requeues(every_example=True):
             found = found or ends_early(spec.training.schedule, spec.aggregation.backup_workers)
-        if found is None or self._replayed is not None:
-            return []
-        fact, remedy = found
-        return [Noticed(at=at, iteration=model.updates, reason="ScheduleDiffers", fact=fact, remedy=remedy)]
+        return [
+            Noticed(at=at, iteration=model.updates, reason=reason, fact=said[0], remedy=said[1])
+            for reason, said in (("ScheduleDiffers", found), ("CoarseGradients", coarseness(spec)))
+            if said is not None and self._replayed is None
+        ]
 
     def kept(self) -> dict[str, Any]:
         """Return what the next aggregator has to know."""

@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from engine_job import failed_with
 from safetensors.torch import load_file
 
 from backupsync.spec import load_manifest
@@ -16,6 +17,10 @@ def counted(job, program=None, aggregation=None, **args):
         aggregation={"workers": 1, "localSteps": 3, "outerOptimizer": {"lr": 1}} | (aggregation or {}),
         training={"iterations": None, "epochs": 2, "batchSize": 4, "optimizer": {"lr": 1}},
     )
+    return result(job)
+
+
+def result(job):
     assert job.run() == 0, job.explain()
     return {name: t.tolist() for name, t in load_file(job.home.checkpoints / "model.safetensors").items()}
 
@@ -44,6 +49,36 @@ def test_a_gradient_that_is_not_finite_costs_its_ticket_and_no_more(jobs):
     assert job.report["gradients"]["not-finite"] == 2
 
 
+def looping(job, steps=4, training=None, **args):
+    return job.write(
+        program={"entrypoint": None, "script": "stepping_loop.py", "args": args},
+        aggregation={"workers": 1, "localSteps": steps, "outerOptimizer": {"lr": 1} if steps > 1 else None},
+        training={"iterations": None, "epochs": 3, "batchSize": 1, "optimizer": {"lr": 1}} | (training or {}),
+    )
+
+
+def test_a_schedule_counts_the_steps_that_a_short_ticket_has(jobs):
+    job = looping(jobs("short"), 8, {"schedule": {"name": "StepLR", "step_size": 10, "gamma": 0.5}})
+    assert result(job)["plain"] == [10 + 5 + 2.5]
+
+
+@pytest.mark.parametrize(("steps", "fill"), [(1, 7), (4, 6), (4, 2)])
+def test_what_is_written_just_before_a_parameter_thaws_stays(jobs, steps, fill):
+    assert result(looping(jobs("thaws"), steps, fill=fill, thaw=7))["thawed"] == [100 + 24]
+
+
+def test_a_write_after_the_last_push_of_any_ticket_is_refused(jobs):
+    job = looping(jobs("after"), afterwards=18)
+    assert job.run() == 1
+    assert "parameter 'plain': was written after push()" in failed_with(job)[1]
+
+
+def test_the_momentum_of_a_ticket_that_was_not_finite_is_forgotten(jobs):
+    job = looping(jobs("spike"), training={"optimizer": {"lr": 1, "momentum": 0.9}}, spike=5)
+    assert result(job)["plain"][0] < 300
+    assert job.report["gradients"]["not-finite"] == 1
+
+
 @pytest.mark.parametrize("steps", [1, 4])
 def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, steps):
     job = jobs("lossy").write(
@@ -66,6 +101,7 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
     job.wait_until_accepted(1, 2)
     job.wait(lambda: job.updates()[-1].loss < job.updates()[0].loss / 2)
     assert job.stop() == 130
+    assert any(remark["reason"] == "CoarseGradients" for remark in job.report["remarks"]) == (steps == 1)
     assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
 
 

@@ -46,6 +46,8 @@ class LocalWork(Work):
         finite = self._step()
         if finite and not last:
             return False
+        if not finite and self._kept is not None:
+            self._kept.clear()  # its momentum may be the cause, and would cost the next ticket, too
         self._hold(before_backward=True)
         self._hold(before_backward=False)
         self._inner.leave_difference()

@@ -173,9 +173,9 @@ class ModelState:
         self.updates += 1
         if self.coarse is not None:
             self.coarse.follow(self._published)
-        examples = sum(gradient.examples for gradient in gradients)
-        self.rate.applied(len(gradients), examples)
-        return Applied(rates.base, examples, scale, noise)
+        sizes = [gradient.examples for gradient in gradients]
+        self.rate.applied(len(gradients), sizes)
+        return Applied(rates.base, sum(sizes), scale, noise)
 
     def _needs_norm(self, gradients: Sequence[WeightedGradient]) -> bool:
         """Whether the mean's norm is worth a pass of its own: to clip by it, and at times for the noise."""

@@ -69,15 +69,16 @@ class LearningRate:
         self._paces, self.updates, self.gradients = paces, updates, gradients
         self._local = ()
 
-    def applied(self, gradients: int, examples: int = 0) -> None:
-        """Count an update."""
+    def applied(self, gradients: int, sizes: Sequence[int] = ()) -> None:
+        """Count an update; `sizes`: the examples of each gradient."""
+        training = self._training
         self.updates += 1
-        self.examples += examples
-        self.gradients += gradients * self._local_steps
-        if (
-            self._local_steps > 1 and self._training.examples is not None
-        ):  # the last ticket of a pass is short
-            self.gradients = self.examples // self._training.batch_size
+        self.examples += sum(sizes)
+        # The last ticket of a pass is short. It counts in full where the length is known in tickets.
+        if self._local_steps == 1 or (training.epochs is not None and self._schedule.fitted):
+            self.gradients += gradients * self._local_steps
+        else:
+            self.gradients += sum(math.ceil(size / training.batch_size) for size in sizes)
         self._local = ()
         self.worth += worth(gradients, self._reference, self.noise.guess)
 

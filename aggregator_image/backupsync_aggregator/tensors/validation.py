@@ -24,7 +24,18 @@ def training_remarks(spec: JobSpec) -> list[str]:
     """Return what is valid, and yet hardly meant, as far as it shows without a data set."""
     steps = pace_of(spec, spec.aggregation.workers, None).steps
     found = None if validate_training(spec.training) else doubt(spec.training, steps, spec.reference_workers)
-    return [f"{found[0]}; {found[1]}"] if found else []
+    return ["; ".join(each) for each in (found, coarseness(spec)) if each]
+
+
+def coarseness(spec: JobSpec) -> tuple[str, str] | None:
+    """Return fact and remedy where an optimizer would magnify what 8 bits leave of a small gradient."""
+    if not spec.aggregation.wire.packs or (name := spec.central_optimizer.name) == "SGD":
+        return None
+    return (
+        f"compression Int8 rounds before {name} scales: a parameter whose gradient is a thousandth of its "
+        "neighbours' learns far more slowly",
+        "use aggregation.localSteps with its own outer SGD, or wire.dtype bfloat16 in place of Int8",
+    )
 
 
 def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec | None = None) -> None:

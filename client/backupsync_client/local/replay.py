@@ -47,13 +47,18 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
     _require_whole(trace, history, 0 if origin is None else origin.iteration)
     with tempfile.TemporaryDirectory(prefix="backupsync-replay-") as scratch:
         status, again = _recompute(_job_of(job, history), manifest, trace, Path(scratch), origin)
-    if job.spec.aggregation.keeps_state and again and again.ended and again.ended.reason == "ReplayDiverged":
+    if again and again.ended and job.spec.aggregation.keeps_state and _differs_later(again.ended):
         raise ReplayError(
             f"spec.aggregation.localState = Keep: {again.ended.message}. A worker's optimizer remembers "
             "dropped tickets and is lost with its process, which no trace holds: train with Reset to "
             "replay such a run"
         )
     return _verdict(history, status, again, origin)
+
+
+def _differs_later(ended: Ended) -> bool:
+    """Whether a replay differs after its first iteration, in which no worker remembers anything."""
+    return ended.reason == "ReplayDiverged" and ended.iteration > 0
 
 
 def _recompute(

@@ -90,9 +90,7 @@ class ModelWatch:
             if entry.role in ("frozen", "written") and entry.dtype in FLOATING
         }
         self._quiet = {
-            "moving": self._tensors(
-                [slot for slot in flat.schema.moving if slot.entry.role == "trainable" and not self._steps]
-            ),
+            "moving": self._tensors([slot for slot in flat.schema.moving if slot.entry.role == "trainable"]),
             "frozen": self._tensors(flat.schema.frozen),
         }
         for section, (slots, tensors) in self._quiet.items():
@@ -104,7 +102,8 @@ class ModelWatch:
 
     def loaded(self, section: Section, source: Parts[Bytes]) -> None:
         """Take note of what has just been loaded; it stays as it is until the mini-batch ends."""
-        self._watch.load(section, *self._quiet[section], source)
+        if section == "frozen" or not self._steps:
+            self._watch.load(section, *self._quiet[section], source)
         if section == "moving":
             self._afterwards.restore(self._flat)
 
@@ -117,6 +116,8 @@ class ModelWatch:
             self._strangers.refuse(loss, self._flat.model.parameters(), self.notice)
         if any(map(_NEEDS_GRADIENT, self._untrained.values())):
             thawed = [name for name, parameter in self._untrained.items() if parameter.requires_grad]
+            if written := self._watch.written_before_thawing():
+                self._let_travel(written)
             _log.info("thawed, and trained from now on: %s", _few(thawed))
             self._grow({name: self._entry(name, "trainable") for name in thawed})
 
@@ -158,6 +159,8 @@ class ModelWatch:
         self.merge()
         self._loose.settle()
         if self.looks_on:
+            if self._steps:
+                self._watch.remember("moving")
             self._afterwards.leave(self._flat, thorough=thorough)
 
     def follow(self, schema: Schema) -> None:

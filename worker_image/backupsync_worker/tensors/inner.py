@@ -63,13 +63,13 @@ class InnerOptimizer:
             None,
             {},
         )  # what nobody keeps is free before the differences need memory
-        twice = {self._flat.parameter(entry.name): entry.name for entry in self._flat.schema.overwritten}
+        twice = {self._flat.parameter(entry.name) for entry in self._flat.schema.overwritten}
         while self._received:
             parameter, received = self._received.popitem()
             if parameter in self._stepped or not torch.equal(received, parameter):
                 parameter.grad = (received - self._master(parameter)).to(parameter.dtype)
-            if parameter in twice:  # else it would also travel as written by the program
-                parameter.copy_(self._flat.clean[twice[parameter]])
+            if parameter in twice:  # only what was written before it thawed travels as written
+                parameter.copy_(received)
 
     @torch.no_grad()
     def _take_in(self) -> torch.optim.Optimizer:

@@ -68,19 +68,31 @@ class WatchedParameters:
 
     def settle(self) -> list[Written]:
         """Return what the program has written since it was loaded; the end of a mini-batch."""
-        found = [written for section in list(self._watched) for written in self._look(section)]
+        found = [
+            written
+            for section in list(self._watched)
+            for written in self._look(section, thorough=self.thorough)
+        ]
         self._watched.pop("moving", None)  # its memory may be used again
         self._batches += 1
         return found
+
+    def written_before_thawing(self) -> list[Written]:
+        """Return which frozen ones were written, by every value: those that thaw are watched no more."""
+        return self._look("frozen", thorough=True) if "frozen" in self._watched else []
+
+    def remember(self, section: Section) -> None:
+        """Let `written_since` begin with the values of now."""
+        self._glances[section].remember()
 
     def written_since(self, section: Section) -> list[str]:
         """Return which of the watched tensors look different since `settle`."""
         return self._glances[section].changed()
 
-    def _look(self, section: Section) -> list[Written]:
+    def _look(self, section: Section, *, thorough: bool) -> list[Written]:
         slots, tensors, source, before = self._watched[section]
         writes = sum(map(_COUNT, tensors))
-        if writes == before and not self.thorough and not self._glances[section].changed():
+        if writes == before and not thorough and not self._glances[section].changed():
             return []
         self._watched[section] = _Watched(slots, tensors, source, writes)
         self._glances[section].remember()
