@@ -27,7 +27,7 @@ _STEPS: Final = 200_000
 _PLAYED: Final = 24
 _INSTANT: Final = 1e-9
 
-LOCAL_COST: Final = 2.6
+LOCAL_COST: Final = 1.9
 """Steps with H = 16 over those with H = 1, to the same loss: as measured on a small language model."""
 _LOCAL_STEPS: Final = (1, 8, 16, 32, 64)
 

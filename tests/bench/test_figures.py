@@ -110,6 +110,15 @@ def test_both_sides_train_the_same_mini_batches_to_the_same_losses(bench, tmp_pa
     assert len(told["peak_bytes"]) == 2
 
 
+@pytest.mark.parametrize("name", ["Wide", "Still"])
+def test_every_loss_passes_the_forward_by_which_ddp_exchanges(bench, name):
+    program, calls = getattr(bench("wide"), name)(1), []
+    model = program.model()
+    model.register_forward_hook(lambda *_: calls.append(1))
+    program.loss(model, list(program.dataset()[:1]))
+    assert calls == [1]
+
+
 def test_pictures_are_drawn_of_what_was_measured(bench, plan):
     cost, pictures, rows = bench("cost"), bench("pictures"), bench("rows")
     sides = [f"{transport} {dtype}" for transport in cost.GOALS for dtype in cost.DTYPES]

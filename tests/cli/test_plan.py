@@ -118,7 +118,7 @@ def exchanges_of(seconds):
     return timed
 
 
-@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.7, 16), (3.0, 64)])
+@pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.5, 16), (3.0, 64)])
 def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):
     said = f"try aggregation.localSteps: {steps}," if steps > 1 else "leave aggregation.localSteps at 1."
     assert said in call("--trace", trace(exchanges_of(exchange))).stdout
