@@ -268,4 +268,4 @@ def test_a_job_that_adapts_stops_waiting_for_a_slow_worker_and_plan_agrees(
 
     assert "N = 2, b = 1" in job.condition("WellSplit")["message"]
     assert "SplitChanged: now N = 2, b = 1" in run("explain", "adapts").out
-    job.wait(lambda: "The job's own N = 2, b = 1 is within 5 %" in run("plan", "adapts").out)
+    job.wait(lambda: "That is how the job runs: leave N and b." in run("plan", "adapts").out)

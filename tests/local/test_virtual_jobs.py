@@ -82,7 +82,7 @@ def test_a_job_that_adapts_says_so_keeps_its_choice_and_is_recomputed(job):
     assert all(0.05 * 3 / 4 < line.learning_rate < 0.05 for line in updates[13:])
     assert job.report["resized_to"] == [3, 1]
     assert "WellSplit=True (SplitKept)" in job.call("explain", job.name, "--local").stdout
-    assert "The job's own N = 3, b = 1 is within 5 %" in job.call("plan", job.name).stdout
+    assert "That is how the job runs: leave N and b." in job.call("plan", job.name).stdout
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
 
 

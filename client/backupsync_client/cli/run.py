@@ -83,7 +83,8 @@ def run(
         int | None,
         typer.Option(
             min=1,
-            help="With --virtual. (default: one a core; for a script or local steps, one a worker)",
+            help="That compute with --virtual. (default: one a core; for a script or local steps, one a "
+            "worker)",
         ),
     ] = None,
 ) -> None:

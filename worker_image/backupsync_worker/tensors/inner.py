@@ -59,10 +59,8 @@ class InnerOptimizer:
     @torch.no_grad()
     def leave_difference(self) -> None:
         """Put parameters received − parameters reached where a gradient would be."""
-        self._optimizer, self._state = (
-            None,
-            {},
-        )  # what nobody keeps is free before the differences need memory
+        # What nobody keeps is free before the differences need memory.
+        self._optimizer, self._state = None, {}
         twice = {self._flat.parameter(entry.name) for entry in self._flat.schema.overwritten}
         while self._received:
             parameter, received = self._received.popitem()
