@@ -419,6 +419,8 @@ spec:
                         localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync
                     - rule: "!has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)"
                       message: "outerOptimizer steps after local steps: set localSteps above 1, or leave it out"
+                    - rule: "!has(self.localState) || (has(self.localSteps) && self.localSteps > 1)"
+                      message: "localState is for local steps: set localSteps above 1, or leave it out"
                     - rule: >-
                         !has(self.wire.compression) || self.wire.compression == 'None' || self.wire.dtype ==
                         'float32'

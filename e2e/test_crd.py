@@ -96,6 +96,10 @@ CROSS_FIELD = {
         {"aggregation": {"outerOptimizer": {"lr": 1}}},
         {"aggregation": {"outerOptimizer": {"lr": 1}, "localSteps": 2}},
     ),
+    "a local state alone": Twins(
+        {"aggregation": {"localState": "Reset"}},
+        {"aggregation": {"localState": "Reset", "localSteps": 2}},
+    ),
     "scaled local steps": Twins(
         {"aggregation": {"localSteps": 2}, "training": {"scaling": "Linear"}},
         {"aggregation": {"localSteps": 1}, "training": {"scaling": "Linear"}},
@@ -170,7 +174,7 @@ FIXED: dict[str, Object] = {
     "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
     "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
     "aggregation.localSteps": {"aggregation": {"localSteps": 2}},
-    "aggregation.localState": {"aggregation": {"localState": "Reset"}},
+    "aggregation.localState": {"aggregation": {"localSteps": 2, "localState": "Reset"}},
     "aggregation.outerOptimizer": {"aggregation": {"localSteps": 2, "outerOptimizer": {"lr": 1}}},
     "aggregation.maxRequeues": {"aggregation": {"maxRequeues": 4}},
     "aggregation.abandonLate": {"aggregation": {"abandonLate": False}},

@@ -250,6 +250,12 @@ class AggregationSpec(SpecModel):
         return self
 
     @model_validator(mode="after")
+    def _state_fits(self) -> Self:
+        if self.local_state is not None and self.steps == 1:
+            raise ValueError("localState is for local steps: set localSteps above 1, or leave it out")
+        return self
+
+    @model_validator(mode="after")
     def _minimum_fits(self) -> Self:
         if self.below_quorum.minimum > self.workers:
             raise ValueError(

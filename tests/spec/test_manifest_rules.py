@@ -33,6 +33,8 @@ RULES = [
         "set backupWorkers to 0, not 2, or mode to BackupSync",
     ),
     ({f"{A}.mode": "Async"}, f"{A}: mode Async takes no backup workers"),
+    ({f"{A}.localState": "Reset"}, f"{A}: localState is for local steps: set localSteps above 1"),
+    ({f"{A}.outerOptimizer": {"lr": 1}}, f"{A}: outerOptimizer steps after local steps: set localSteps"),
     (
         {f"{A}.maxStaleness": 3},
         f"{A}: maxStaleness is for mode Async; mode BackupSync never applies a stale gradient",
