@@ -86,7 +86,7 @@ def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, st
         aggregation={
             "backupWorkers": 1,
             "localSteps": steps,
-            "localState": "Reset",
+            "localState": "Reset" if steps > 1 else None,
             "wire": {"compression": "Int8", "chunkBytes": 400_000},
         },
         training={
@@ -118,8 +118,20 @@ def test_kept_state_is_recomputed_until_a_worker_has_lost_it(jobs):
     stopped = len(job.updates())
     job.start().wait_for_iteration(stopped + 2)
     assert job.stop() == 130
-    with pytest.raises(ReplayError, match=rf"localState = Keep: iteration {stopped}\b.*train with Reset"):
+    with pytest.raises(
+        ReplayError, match=rf"localState = Keep: iteration {stopped}\b.*went on from.*with Reset"
+    ):
         replay(*again)
+
+
+def test_kept_state_is_not_blamed_for_a_program_that_has_changed(jobs):
+    job = jobs("edited").write(aggregation={"workers": 1, "localSteps": 2}, training={"iterations": 4})
+    assert job.run() == 0
+    program = job.directory / "tiny.py"
+    program.write_text(
+        program.read_text().replace("x, y = batch", "x, y = batch[0], batch[1] + (self.steps > 4)")
+    )
+    assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 1
 
 
 @pytest.mark.parametrize("alike", [True, False])

@@ -19,7 +19,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.report.history import History
 from backupsync.report.standing import applied_in
 from backupsync.spec import BackupSyncJob, JobSpec
-from backupsync.trace import Ended, Gradient, Header, read_trace
+from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync.versions import versions
 from backupsync_client.local.home import JobDirectory
 from backupsync_client.local.observer import Silent
@@ -47,18 +47,29 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
     _require_whole(trace, history, 0 if origin is None else origin.iteration)
     with tempfile.TemporaryDirectory(prefix="backupsync-replay-") as scratch:
         status, again = _recompute(_job_of(job, history), manifest, trace, Path(scratch), origin)
-    if again and again.ended and job.spec.aggregation.keeps_state and _differs_later(again.ended):
+    ended = again.ended if again is not None and job.spec.aggregation.keeps_state else None
+    if ended and ended.reason == "ReplayDiverged" and (cause := _state_untraced(trace, ended.iteration)):
         raise ReplayError(
-            f"spec.aggregation.localState = Keep: {again.ended.message}. A worker's optimizer remembers "
-            "dropped tickets and is lost with its process, which no trace holds: train with Reset to "
-            "replay such a run"
+            f"spec.aggregation.localState = Keep: {ended.message}. Before it, {cause}. A worker's optimizer "
+            "remembers dropped tickets and is lost with its process, which no trace holds: train with Reset "
+            "to replay such a run"
         )
     return _verdict(history, status, again, origin)
 
 
-def _differs_later(ended: Ended) -> bool:
-    """Whether a replay differs after its first iteration, in which no worker remembers anything."""
-    return ended.reason == "ReplayDiverged" and ended.iteration > 0
+def _state_untraced(trace: Path, iteration: int) -> str | None:
+    """What left a worker's optimizer, by `iteration`, in another state than a replay gives it."""
+    for line in read_trace(trace) if iteration else ():
+        match line:
+            case Gradient() if line.outcome != "accepted" and line.iteration < iteration:
+                return f"a ticket of worker {line.rank} was {line.outcome} in iteration {line.iteration}"
+            case Membership() if (line.attempt, line.start) != (1, 0) and line.iteration <= iteration:
+                return f"worker {line.rank} began anew in iteration {line.iteration}"
+            case Resumed() if line.iteration <= iteration:
+                return f"the job went on from the checkpoint of iteration {line.iteration}"
+            case Summary():
+                return f"{line.iteration} iterations were summed up"
+    return None
 
 
 def _recompute(
