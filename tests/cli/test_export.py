@@ -1,13 +1,19 @@
 """Figures that a program logs reach other tools: read back with their own libraries."""
 
 import csv
+from contextlib import closing
 
 import pytest
 from local_job import TINY
+from tensorboard.backend.event_processing import plugin_event_accumulator
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from trace_lines import header, update
 from typer.testing import CliRunner
 
+from backupsync.trace import Resumed
+from backupsync.trace.files import encode
 from backupsync_client.cli.app import app
+from backupsync_client.cli.event_file import EventFile
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1
@@ -67,3 +73,22 @@ def test_what_cannot_be_exported_is_refused_with_the_remedy(call):
     assert "say where to: --tensorboard DIRECTORY or --csv FILE" in call().stderr
     assert "--csv missing/run.csv: cannot be written" in call("--csv", "missing/run.csv").stderr
     assert "cannot be written" in call("--tensorboard", "tiny.yaml").stderr
+
+
+def test_a_followed_run_loses_in_tensorboard_what_a_crash_has_undone(tmp_path):
+    trace, lines = tmp_path / "trace.jsonl", []
+    page = plugin_event_accumulator.EventAccumulator(
+        str(tmp_path / "run"), tensor_size_guidance={"scalars": 0}
+    )
+
+    def shown_after(*more):
+        lines.extend(more)
+        trace.write_bytes(b"".join(map(encode, lines)))
+        events.catch_up(trace)
+        return {event.step: event.tensor_proto.float_val[0] for event in page.Reload().Tensors("train/loss")}
+
+    with closing(EventFile(tmp_path / "run")) as events:
+        assert len(shown_after(header(), *(update(i, at=i, loss=9.0) for i in range(5)))) == 5
+        resumed = Resumed(at=6, epoch=2, iteration=2, next_ticket=4)
+        assert shown_after(resumed, update(2, at=7, loss=1.0)) == {1: 9, 2: 9, 3: 1}
+        assert shown_after(update(3, at=8, loss=2.0)) == {1: 9, 2: 9, 3: 1, 4: 2}

@@ -2,26 +2,22 @@
 
 import csv
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync.report.scalars import Moment, moments
-from backupsync.trace import Header, read_trace
+from backupsync.report.scalars import moments
+from backupsync.trace import read_trace
 from backupsync_client.cli.boundary import say
+from backupsync_client.cli.event_file import EventFile
 from backupsync_client.cli.jobs import Jobs
 from backupsync_client.cli.options import JobName
 from backupsync_client.cli.target import here_unless_said
 
-if TYPE_CHECKING:
-    from tensorboard.summary.writer.event_file_writer import EventFileWriter
-
-_SUFFIX: Final = ".backupsync"
-"""Of event files that this command has written, and may replace."""
 _EVERY_SECONDS: Final = 5.0
 
 
@@ -46,14 +42,13 @@ def export(
     if tensorboard is None and table is None:
         raise BackupSyncError("export: say where to: --tensorboard DIRECTORY or --csv FILE")
     with ExitStack() as opened:
-        writer, told = None, dict[str, int]()
+        events = None
         for trace in _traces(jobs, job, follow):
             if table is not None:
                 _write_table(trace, table)
             if tensorboard is not None:
-                writer = writer or opened.enter_context(closing(_event_writer(tensorboard / job)))
-                _add(writer, _started(trace), moments(read_trace(trace)), told)
-                writer.flush()
+                events = events or opened.enter_context(closing(EventFile(tensorboard / job)))
+                events.catch_up(trace)
     for place in filter(None, (table, tensorboard and tensorboard / job)):
         typer.echo(str(place))
 
@@ -90,40 +85,3 @@ def _write_table(trace: Path, path: Path) -> None:
             writer.writerows(rows.values())
     except OSError as error:
         raise BackupSyncError(f"--csv {path}: cannot be written: {error.strerror}") from error
-
-
-def _event_writer(place: Path) -> "EventFileWriter":
-    """Begin an event file, in place of those of earlier exports."""
-    try:
-        from tensorboard.summary.writer.event_file_writer import EventFileWriter  # noqa: PLC0415
-    except ImportError as error:
-        raise BackupSyncError(
-            "--tensorboard: needs a package that is not installed: pip install tensorboard"
-        ) from error
-    try:
-        place.mkdir(parents=True, exist_ok=True)
-        for earlier in place.glob(f"events.out.tfevents.*{_SUFFIX}"):
-            earlier.unlink()
-        return EventFileWriter(str(place), filename_suffix=_SUFFIX)
-    except OSError as error:
-        raise BackupSyncError(f"--tensorboard {place}: cannot be written: {error.strerror}") from error
-
-
-def _add(writer: "EventFileWriter", started: float, told: Iterable[Moment], until: dict[str, int]) -> None:
-    """Add what is newer than `until`, the last iteration of each kind."""
-    from tensorboard.compat.proto.event_pb2 import Event  # noqa: PLC0415
-    from tensorboard.compat.proto.summary_pb2 import Summary  # noqa: PLC0415
-
-    for moment in told:
-        if moment.iteration <= until.get(moment.kind, -1):
-            continue
-        until[moment.kind] = moment.iteration
-        values = [Summary.Value(tag=name, simple_value=value) for name, value in moment.named()]
-        at = started + moment.seconds
-        writer.add_event(Event(wall_time=at, step=moment.iteration, summary=Summary(value=values)))
-
-
-def _started(trace: Path) -> float:
-    """Return when the job began, in Unix time."""
-    header = next(iter(read_trace(trace)), None)
-    return header.started if isinstance(header, Header) else 0.0
