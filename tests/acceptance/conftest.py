@@ -11,8 +11,8 @@ from backupsync_client.local.forking import begin_to_import_torch
 
 @pytest.fixture(scope="session", autouse=True)
 def _data_imported() -> None:
-    """Unless a forkserver runs already, begin one that has what each worker of the examples would import."""
-    begin_to_import_torch(also=["sklearn.datasets"])
+    """Unless a forkserver runs already, begin one that has what workers import for data and torch.optim."""
+    begin_to_import_torch(also=["sklearn.datasets", "torch._dynamo"])
 
 
 class Jobs:

@@ -9,7 +9,8 @@ from backupsync.spec import BackupSyncJob
 
 
 @pytest.fixture
-def plan(bench, tmp_path):
+def plan(bench, tmp_path, monkeypatch):
+    monkeypatch.setattr(bench("alternating"), "SHORTEST", 0.2)  # as many turns, each with whole iterations
     return bench("rows").Plan(tmp_path, repeats=3)
 
 

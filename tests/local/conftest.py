@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from engine_job import EngineJob, make_job
 from local_job import LocalJob
 from typer.testing import CliRunner
 
@@ -34,6 +35,14 @@ def jobs(tmp_path: Path) -> Iterator[Callable[..., LocalJob]]:
 @pytest.fixture
 def job(jobs: Callable[..., LocalJob]) -> LocalJob:
     return jobs()
+
+
+@pytest.fixture
+def threaded_job(tmp_path: Path) -> Iterator[EngineJob]:
+    """A job whose engine is no process, where no test signals it: that spares an import of torch."""
+    made = make_job(tmp_path / "threaded", "tiny")
+    yield made
+    made.clean()
 
 
 @pytest.fixture

@@ -74,7 +74,8 @@ def test_a_program_that_cannot_be_used_is_not_tried_again(job):
     assert {c.reason for c in job.status.conditions if c.type == "Failed"} == {"ProgramRefused"}
 
 
-def test_with_a_backup_no_iteration_waits_for_a_killed_worker(job):
+def test_with_a_backup_no_iteration_waits_for_a_killed_worker(threaded_job):
+    job = threaded_job
     job.write(
         program={"args": {"step_seconds": 0.02}},
         aggregation={"workers": 2, "backupWorkers": 1},
@@ -86,7 +87,8 @@ def test_with_a_backup_no_iteration_waits_for_a_killed_worker(job):
     assert {line.accepted for line in job.trace if isinstance(line, Iteration)} == {2}
 
 
-def test_without_backups_a_killed_worker_is_replaced_and_the_job_goes_on(job):
+def test_without_backups_a_killed_worker_is_replaced_and_the_job_goes_on(threaded_job):
+    job = threaded_job
     job.write(program={"args": {"step_seconds": 0.02}}, training={"iterations": 40}).start()
     job.wait_for_iteration(5)
     job.kill(job.worker_pid(1))
@@ -96,7 +98,8 @@ def test_without_backups_a_killed_worker_is_replaced_and_the_job_goes_on(job):
     assert any(isinstance(m, Membership) and (m.rank, m.attempt) == (1, 2) for m in job.trace)
 
 
-def test_more_workers_than_backups_may_die(job):
+def test_more_workers_than_backups_may_die(threaded_job):
+    job = threaded_job
     job.write(
         program={"args": {"step_seconds": 0.02}},
         aggregation={"workers": 2, "backupWorkers": 1},
@@ -108,7 +111,8 @@ def test_more_workers_than_backups_may_die(job):
     assert job.finish() == 0, job.explain()
 
 
-def test_a_killed_aggregator_resumes_from_its_checkpoint_under_a_new_epoch(job):
+def test_a_killed_aggregator_resumes_from_its_checkpoint_under_a_new_epoch(threaded_job):
+    job = threaded_job
     job.write(program={"args": {"step_seconds": 0.02}}, training={"iterations": 60}).start()
     job.wait_for_iteration(25)
     before = {rank: job.worker_pid(rank) for rank in (0, 1)}

@@ -72,7 +72,8 @@ def test_a_second_ctrl_c_ends_at_once_and_leaves_no_process(job):
     job.wait_until_nothing_is_left()
 
 
-def test_scaling_restarts_no_other_worker(job):
+def test_scaling_restarts_no_other_worker(threaded_job):
+    job = threaded_job
     job.write(training=LONG, program=SLOW, aggregation={"workers": 2, "backupWorkers": 1}).start()
     job.wait_for_iteration(3)
     before = {rank: job.worker_pid(rank) for rank in range(3)}
@@ -85,12 +86,12 @@ def test_scaling_restarts_no_other_worker(job):
     job.wait(lambda: job.worker_pid(2) is None and job.worker_pid(3) is None)
     assert {rank: job.worker_pid(rank) for rank in range(2)} == {rank: before[rank] for rank in range(2)}
     job.wait_for_iteration(job.traced_iterations() + 3)
-    job.interrupt()
-    assert job.finish() == 130, job.explain()
+    assert job.stop() == 130, job.explain()
     assert {line.accepted for line in job.trace if isinstance(line, Iteration)} == {2, 3, 1}
 
 
-def test_a_suspended_job_runs_nothing_until_it_is_resumed(job):
+def test_a_suspended_job_runs_nothing_until_it_is_resumed(threaded_job):
+    job = threaded_job
     job.write(training=LONG, program=SLOW).start()
     job.wait_for_iteration(5)
     assert job.call("suspend", "tiny", "--local").returncode == 0
@@ -99,8 +100,7 @@ def test_a_suspended_job_runs_nothing_until_it_is_resumed(job):
     suspended_at = job.traced_iterations()
     assert job.call("resume", "tiny", "--local").returncode == 0
     job.wait_for_iteration(suspended_at + 3)
-    job.interrupt()
-    assert job.finish() == 130, job.explain()
+    assert job.stop() == 130, job.explain()
     assert [line.iteration for line in job.trace if isinstance(line, Resumed)] == [suspended_at]
 
 

@@ -1,5 +1,6 @@
 """Memory that a process frees is still there for its next iteration, whichever thread wants it."""
 
+import functools
 import platform
 import subprocess
 import sys
@@ -43,9 +44,7 @@ print(*(faults() for _ in range(4)))
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator can be told")
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
 def test_a_thread_gets_the_pages_that_another_one_has_freed(begins: str) -> None:
-    program = [sys.executable, "-c", f"{begins}\n{_PROGRAM}"]
-    told = subprocess.run(program, check=True, capture_output=True, text=True).stdout
-    first, *later = map(int, told.split())
+    first, *later = map(int, printed(begins)[_PROGRAM].split())
     assert sum(later) < first / 10
 
 
@@ -75,9 +74,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
 def test_a_gradient_gets_the_memory_of_the_one_before(begins: str) -> None:
-    program = [sys.executable, "-c", f"{begins}\n{_BACKWARD}"]
-    told = subprocess.run(program, check=True, capture_output=True, text=True).stdout
-    assert int(told) < 10 * 1024, "less than one new gradient in each backward"
+    assert int(printed(begins)[_BACKWARD]) < 10 * 1024, "less than one new gradient in each backward"
 
 
 _MOVED = """
@@ -99,5 +96,26 @@ print(sum(int(begin, 16) <= place < int(end, 16) for begin, end in mapped for pl
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator can be told")
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
 def test_the_first_parameters_leave_no_holes_for_gradients_to_lie_in(begins: str) -> None:
-    program = [sys.executable, "-c", f"{begins}\n{_MOVED}"]
-    assert subprocess.run(program, check=True, capture_output=True, text=True).stdout == "0\n"
+    assert printed(begins)[_MOVED] == "0"
+
+
+_EACH_IN_A_FORK = """
+import os, sys
+import torch
+
+for program in sys.argv[1:]:
+    if not os.fork():
+        exec(program)
+        sys.stdout.flush()
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+@functools.cache
+def printed(begins: str) -> dict[str, str]:
+    """The line of each program, in a process that has only begun and imported torch."""
+    programs = (_PROGRAM, _BACKWARD, _MOVED)
+    command = [sys.executable, "-c", begins + _EACH_IN_A_FORK, *programs]
+    told = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return dict(zip(programs, told.splitlines(), strict=True))

@@ -23,7 +23,8 @@ def with_batch_size(text: str) -> str:
     return json.dumps(document)
 
 
-def test_a_damaged_manifest_is_refused_and_the_job_goes_on_as_it_was(job):
+def test_a_damaged_manifest_is_refused_and_the_job_goes_on_as_it_was(threaded_job):
+    job = threaded_job
     job.write(training=LONG, program=SLOW).start()
     job.wait_for_iteration(3)
     good = job.home.job_file.read_text()
@@ -36,8 +37,7 @@ def test_a_damaged_manifest_is_refused_and_the_job_goes_on_as_it_was(job):
     assert job.call("scale", job.name, "--workers", "1", "--local").returncode == 0
     job.wait(lambda: "SpecChanged" in reasons(job))
     job.wait_for_iteration(job.traced_iterations() + 3)
-    job.interrupt()
-    assert job.finish() == 130, job.explain()
+    assert job.stop() == 130, job.explain()
 
 
 def test_a_state_directory_that_is_gone_ends_the_job_in_clear_words_and_leaves_no_process(job):
