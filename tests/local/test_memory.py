@@ -82,6 +82,7 @@ from pathlib import Path
 import torch
 from backupsync.allocator import give_back_freed_memory, keep_freed_memory
 
+bytearray(16 << 20)  # read and freed, as data is: glibc would keep smaller blocks from now on
 give_back_freed_memory()
 model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(8)))
 keep_freed_memory()
