@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 
 @pytest.fixture(scope="session")
 def promtool() -> Path:
-    return prometheus_tool("promtool")
+    return tool("promtool")

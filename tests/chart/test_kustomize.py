@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 from gitops_page import blocks
-from helm import ROOT
+from tools import ROOT
 
 JOB = {
     "apiVersion": "backupsync.dev/v1alpha1",

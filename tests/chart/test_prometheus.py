@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 from helm import Refused
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
@@ -281,11 +281,11 @@ def test_where_to_ask_is_refused_with_its_credentials_in_it(helm):
 
 @pytest.mark.parametrize("values", [BUNDLED, LISTED], ids=["cluster", "namespaces"])
 def test_promtool_finds_no_fault_in_the_configuration(helm, values, tmp_path):
-    tool = prometheus_tool("promtool")
+    binary = tool("promtool")
     for name, text in helm.template(values).one("ConfigMap", "-prometheus")["data"].items():
         (tmp_path / name).write_text(text)
     file = tmp_path / "prometheus.yml"
     done = subprocess.run(
-        [str(tool), "check", "config", str(file)], capture_output=True, text=True, check=False
+        [str(binary), "check", "config", str(file)], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr

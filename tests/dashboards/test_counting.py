@@ -3,7 +3,7 @@
 import subprocess
 
 import yaml
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 from backupsync_dashboards import job
 from backupsync_dashboards.runner import filled_in
@@ -32,7 +32,7 @@ def tried(tmp_path, series, looks):
         "tests": [{"interval": "1m", "input_series": given, "promql_expr_test": tests}],
     }
     file.write_text(yaml.safe_dump(whole))
-    command = [str(prometheus_tool("promtool")), "test", "rules", str(file)]
+    command = [str(tool("promtool")), "test", "rules", str(file)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 

@@ -8,7 +8,7 @@ from itertools import combinations
 
 import pytest
 import yaml
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 from backupsync_dashboards.__main__ import HERE, files, main
 from backupsync_dashboards.build import to_json
@@ -159,7 +159,7 @@ def test_variables_list_what_exists(name, known):
 
 
 def test_every_query_is_promql(tmp_path):
-    promtool = prometheus_tool("promtool")
+    promtool = tool("promtool")
     rules = [
         {"record": f"panel:{number}", "expr": filled_in(query.values[0])}
         for number, query in enumerate(EXPRESSIONS)

@@ -8,7 +8,7 @@ import time
 
 import pytest
 from local_job import LocalJob
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 from backupsync.trace import Gradient, Iteration
 from backupsync_dashboards import runner
@@ -52,7 +52,7 @@ def live(tmp_path_factory):
         "global": {"scrape_interval": "250ms", "scrape_timeout": "250ms"},
         "scrape_configs": [{"job_name": "jobs", "file_sd_configs": [{"files": [str(targets)]}]}],
     }
-    binary = prometheus_tool("prometheus")
+    binary = tool("prometheus")
     server = real_prometheus.RealPrometheus(binary, place, config)
     job.start()
     try:

@@ -6,14 +6,13 @@ page of the aggregator, are the aggregator's own telemetry of made-up times, in 
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from prometheus_tools import prometheus_tool
+from tools import tool
 
 from backupsync_dashboards import runner
 from backupsync_dashboards.catalogue import DASHBOARDS
@@ -57,20 +56,13 @@ class Live:
         return next(f.series for f in self.found if f.panel.title == title)
 
 
-@asynccontextmanager
-async def page_server(told: Callable[[], str]) -> AsyncIterator[int]:
+def page_server(told: Callable[[], str]) -> WebServer:
     """Serve the aggregator's page on some port."""
 
     async def metrics(_: web.Request) -> web.Response:
         return web.Response(text=told(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
-    app = web.Application()
-    app.router.add_get("/metrics", metrics)
-    server = await WebServer(app).start()
-    try:
-        yield server.port
-    finally:
-        await server.end()
+    return WebServer(web.get("/metrics", metrics))
 
 
 def configuration(operator: int, aggregator: int) -> dict[str, Any]:
@@ -101,7 +93,7 @@ async def watched(place: Path) -> Live:
         """A window closes every 1.5 s: the operator, which asks every second, misses none."""
         return page(1 + int((time.monotonic() - began) / 1.5), BUSY)
 
-    binary = prometheus_tool("prometheus")
+    binary = tool("prometheus")
     async with (
         FakeApi() as api,
         Kubelet(api) as kubelet,
@@ -112,7 +104,7 @@ async def watched(place: Path) -> Live:
         async with cluster.operator(prometheus_url=asked.url, prometheus_interval_seconds=1.0) as operator:
             await cluster.api.put("backupsyncjobs", job(workers=4, **forever(), stragglers=STRAGGLERS))
             port = await cluster.until("the operator serves", lambda: operator.http.port)
-            async with RealPrometheus(binary, place, configuration(port, aggregator)) as server:
+            async with RealPrometheus(binary, place, configuration(port, aggregator.port)) as server:
                 prometheus = Prometheus.at(server.url)
 
                 async def named() -> bool:

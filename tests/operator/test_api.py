@@ -118,13 +118,10 @@ def test_an_answer_that_is_no_json_is_an_error_with_its_code() -> None:
         async def proxy(_: web.Request) -> web.Response:
             return web.Response(status=502, text="<html>Bad gateway</html>")
 
-        application = web.Application()
-        application.router.add_route("*", "/{path:.*}", proxy)
-        broken = await WebServer(application).start()
-        api.configuration.host = f"http://127.0.0.1:{broken.port}"
-        with pytest.raises(Transient, match="answers 502"):
-            await api.read(PODS, "default", "p")
-        await broken.end()
+        async with WebServer(web.route("*", "/{path:.*}", proxy)) as broken:
+            api.configuration.host = broken.url
+            with pytest.raises(Transient, match="answers 502"):
+                await api.read(PODS, "default", "p")
 
     run(body)
 

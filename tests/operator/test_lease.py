@@ -10,6 +10,7 @@ import pytest
 from fake_api import FakeApi, Refusal
 from kubernetes.aio.client import Configuration
 from tcp_proxy import Proxy
+from waiting import until
 
 from backupsync_operator.api import Api
 from backupsync_operator.lease import DEADLINE_FRACTION, RETRY_FRACTION, Lease, LeaseLost
@@ -58,9 +59,7 @@ def test_a_standby_takes_over_at_once_when_the_holder_releases_and_under_a_highe
         waiting = asyncio.create_task(second.acquire())
         renewing = asyncio.create_task(first.hold())
         for _ in range(5):
-            before = first.renewed_at
-            while first.renewed_at == before:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await until(lambda before=first.renewed_at: first.renewed_at != before)
         assert not waiting.done()
         assert not renewing.done()
         renewing.cancel()
@@ -108,8 +107,7 @@ def test_of_many_exactly_one_becomes_active() -> None:
         tasks = [asyncio.create_task(one.acquire()) for one in leases]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         tried = len(server.reads)
-        while len(server.reads) < tried + 5 * len(leases):  # noqa: ASYNC110 -- the others go on trying
-            await asyncio.sleep(0.01)
+        await until(lambda: len(server.reads) >= tried + 5 * len(leases))  # the others go on trying
         assert sum(one.held for one in leases) == 1
         for task in tasks:
             task.cancel()

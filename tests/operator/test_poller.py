@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
+from waiting import until
 from web_server import WebServer
 
 from backupsync.control import AggregatorStatus, Desired, DesiredMember, MemberStatus, Refusal
@@ -94,11 +95,6 @@ class Aggregator:
             what()
             self.changed.notify_all()
 
-    async def until(self, predicate: Callable[[], bool]) -> None:
-        async with asyncio.timeout(30):
-            while not predicate():  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
-
     async def polls(self, count: int) -> None:
         """Wait for so many further polls, each of whose answers has been taken in but for the last."""
         wanted = self.asked + count
@@ -109,37 +105,33 @@ class Aggregator:
 def run(body: Callable[[Aggregator, Pollers], Awaitable[None]]) -> None:
     async def whole() -> None:
         aggregator = Aggregator()
-        application = web.Application()
-        application.router.add_get("/status", aggregator.status)
-        application.router.add_post("/control", aggregator.control)
-        server = await WebServer(application).start()
+        routes = web.get("/status", aggregator.status), web.post("/control", aggregator.control)
 
         def wake(_: Key) -> None:
             aggregator.wakes += 1
 
-        pollers = Pollers(wake, server.port, poll_seconds=0.01)
-        pollers.point(KEY, Target("uid-1", 1, "127.0.0.1", TOKEN))
-        try:
-            async with asyncio.timeout(60):
+        async with asyncio.timeout(60), WebServer(*routes) as server:
+            pollers = Pollers(wake, server.port, poll_seconds=0.01)
+            pollers.point(KEY, Target("uid-1", 1, "127.0.0.1", TOKEN))
+            try:
                 await body(aggregator, pollers)
-        finally:
-            await pollers.close()
-            await server.end()
+            finally:
+                await pollers.close()
 
     asyncio.run(whole())
 
 
 def test_the_first_answer_wakes_and_progress_after_it_does_not() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
-        await aggregator.until(lambda: pollers.latest(KEY) == STATUS)
+        await until(lambda: pollers.latest(KEY) == STATUS)
         assert aggregator.wakes == 1
         for iteration in range(8, 12):
             wanted = msgspec.structs.replace(STATUS, iteration=iteration)
             aggregator.body = msgspec.json.encode(wanted)
-            await aggregator.until(lambda wanted=wanted: pollers.latest(KEY) == wanted)
+            await until(lambda wanted=wanted: pollers.latest(KEY) == wanted)
         assert aggregator.wakes == 1
         aggregator.body = msgspec.json.encode(msgspec.structs.replace(STATUS, phase="Succeeded"))
-        await aggregator.until(lambda: aggregator.wakes == 2)
+        await until(lambda: aggregator.wakes == 2)
 
     run(body)
 
@@ -163,27 +155,27 @@ def test_answers_that_are_none_are_not_believed(body_text: bytes) -> None:
         await aggregator.polls(5)
         assert (pollers.latest(KEY), aggregator.wakes) == (None, 0)
         aggregator.body = msgspec.json.encode(STATUS)
-        await aggregator.until(lambda: pollers.latest(KEY) == STATUS)
+        await until(lambda: pollers.latest(KEY) == STATUS)
 
     run(body)
 
 
 def test_a_silent_aggregator_wakes_its_job_once_and_again_when_it_is_back() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
-        await aggregator.until(lambda: aggregator.wakes == 1)
+        await until(lambda: aggregator.wakes == 1)
         aggregator.code = 503
-        await aggregator.until(lambda: pollers.latest(KEY) is None)
+        await until(lambda: pollers.latest(KEY) is None)
         await aggregator.polls(5)
         assert aggregator.wakes == 2
         aggregator.code = 200
-        await aggregator.until(lambda: aggregator.wakes == 3)
+        await until(lambda: aggregator.wakes == 3)
 
     run(body)
 
 
 def test_one_missed_answer_is_no_silence() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
-        await aggregator.until(lambda: aggregator.wakes == 1)
+        await until(lambda: aggregator.wakes == 1)
         aggregator.code = 503
         await aggregator.polls(1)
         aggregator.code = 200
@@ -196,7 +188,7 @@ def test_one_missed_answer_is_no_silence() -> None:
 def test_a_desired_state_is_told_until_it_is_applied_and_then_no_more() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
         pollers.tell(KEY, desired(5))
-        await aggregator.until(lambda: len(aggregator.controls) >= 3)  # it was taken, and is not applied yet
+        await until(lambda: len(aggregator.controls) >= 3)  # it was taken, and is not applied yet
         assert set(aggregator.controls) == {(TOKEN, desired(5))}
         aggregator.body = msgspec.json.encode(msgspec.structs.replace(STATUS, applied=(1, 5)))
         await aggregator.polls(3)
@@ -211,17 +203,17 @@ def test_a_refused_desired_state_gives_way_to_the_next_one() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
         aggregator.control_code = 409
         pollers.tell(KEY, desired(5))
-        await aggregator.until(lambda: (TOKEN, desired(5)) in aggregator.controls)
+        await until(lambda: (TOKEN, desired(5)) in aggregator.controls)
         aggregator.control_code = 200
         pollers.tell(KEY, desired(6))
-        await aggregator.until(lambda: aggregator.controls[-1] == (TOKEN, desired(6)))
+        await until(lambda: aggregator.controls[-1] == (TOKEN, desired(6)))
 
     run(body)
 
 
 def test_another_epoch_is_another_aggregator() -> None:
     async def body(aggregator: Aggregator, pollers: Pollers) -> None:
-        await aggregator.until(lambda: pollers.latest(KEY) is not None)
+        await until(lambda: pollers.latest(KEY) is not None)
         pollers.point(KEY, Target("uid-1", 2, "127.0.0.1", TOKEN))
         assert pollers.latest(KEY) is None
         await aggregator.polls(3)

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from fake_prometheus import until
 from msgspec import structs
+from waiting import until
 
 from backupsync.errors import BackupSyncError
 from backupsync.stragglers import Samples, unusable

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from fake_prometheus import TARGET, Handler, answer, json_answer, matrix, scraped, until
+from fake_prometheus import TARGET, Handler, answer, json_answer, matrix, scraped
 from prometheus_line import ASKED, PAGE, WELL, Line, plain, run
+from waiting import until
 from window_page import BUSY, page
 
 from backupsync_operator.prometheus import PrometheusClient, SampleSource, Server

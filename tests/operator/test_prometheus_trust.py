@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from fake_prometheus import Handler
 from prometheus_line import ASKED, WELL, Line, plain, run
-from self_signed import self_signed
+from tools import self_signed
 
 from backupsync_operator.prometheus import PrometheusClient, SampleSource
 

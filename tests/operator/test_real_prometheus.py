@@ -20,10 +20,9 @@ from aiohttp import web
 from fake_api import FakeApi
 from fake_cluster import Kubelet
 from operator_cluster import Cluster, forever, job
-from prometheus_tools import prometheus_tool
 from real_prometheus import RealPrometheus, local
 from rendering import resource
-from self_signed import self_signed
+from tools import self_signed, tool
 from web_server import WebServer
 from window_page import BUSY, page
 
@@ -112,7 +111,7 @@ class World:
 
 @pytest.fixture(scope="module")
 def binary() -> Path:
-    return prometheus_tool("prometheus")
+    return tool("prometheus")
 
 
 @pytest.fixture(scope="module")
@@ -146,20 +145,17 @@ def run(
     ) -> None:
         async def whole() -> None:
             pages = Pages()
-            application = web.Application()
-            application.router.add_get("/metrics", pages.metrics)
-            server = await WebServer(application, "0.0.0.0").start()
-            try:
-                async with FakeApi() as api:
-                    ports = {str(declared): server.port for declared in (names.HTTP_PORT, names.METRICS_PORT)}
-                    told = local(config, api.url, ports)
-                    change(told)
-                    prometheus = RealPrometheus(binary, tmp_path, told, *arguments, *more)
-                    prepare(prometheus)
-                    async with prometheus:
-                        await body(World(api, pages, prometheus))
-            finally:
-                await server.end()
+            async with (
+                WebServer(web.get("/metrics", pages.metrics), host="0.0.0.0") as server,
+                FakeApi() as api,
+            ):
+                ports = {str(declared): server.port for declared in (names.HTTP_PORT, names.METRICS_PORT)}
+                told = local(config, api.url, ports)
+                change(told)
+                prometheus = RealPrometheus(binary, tmp_path, told, *arguments, *more)
+                prepare(prometheus)
+                async with prometheus:
+                    await body(World(api, pages, prometheus))
 
         asyncio.run(whole())
 
@@ -455,7 +451,7 @@ def test_the_whole_operator_names_who_is_slow_by_what_was_scraped(run: Callable[
 
 
 def test_promtool_takes_the_query(binary: Path, run: Callable[..., Any]) -> None:
-    promtool = str(prometheus_tool("promtool"))
+    promtool = str(tool("promtool"))
     query = windows(ASKED)
     done = subprocess.run(
         [promtool, "--experimental", "promql", "format", query], capture_output=True, text=True, check=False

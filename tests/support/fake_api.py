@@ -17,8 +17,6 @@ from refusals import Refusal, bad_request, forbidden, not_found, refuse_strays
 from selection import Selection
 from web_server import WebServer
 
-__all__ = ["FakeApi", "Log", "Object", "Refusal", "Request"]
-
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
 VIA = web.RequestKey("via", str)
@@ -44,10 +42,11 @@ class Request:
         return self.target.name or str(meta.get("name", ""))
 
 
-class FakeApi:
+class FakeApi(WebServer):
     """Serves on 127.0.0.1; `objects` maps (plural, namespace, name) to the object."""
 
     def __init__(self, **store: Any) -> None:
+        super().__init__(web.route("*", "/{path:.*}", self._serve))
         self.store = ObjectStore(**store)
         self.objects = self.store.objects
         self.logs: dict[Key, Log] = {}
@@ -70,19 +69,12 @@ class FakeApi:
         """Plurals of kinds that nobody has installed."""
         self.severed: set[str] = set()
         """Clients (see `via`) whose requests go unheard, and whose answers are lost."""
-        self._streams = Streams()
-        self.store.changed = self._streams.wake
-
-    async def __aenter__(self) -> "FakeApi":
-        application = web.Application(client_max_size=16 * 1024**2)
-        application.router.add_route("*", "/{path:.*}", self._serve)
-        self._server = await WebServer(application).start()
-        self.url = f"http://127.0.0.1:{self._server.port}"
-        return self
+        self.streams = Streams()
+        self.store.changed = self.streams.wake
 
     async def __aexit__(self, *_: object) -> None:
-        self._streams.cut()
-        await self._server.end()
+        self.streams.cut()
+        await super().__aexit__()
 
     # ---- what tests look at
 
@@ -104,10 +96,6 @@ class FakeApi:
         targets = [r.target for r in self.requests if r.method == "GET"]
         return [(target.resource.plural, target.namespace) for target in targets if target is not None]
 
-    async def next_change(self) -> None:
-        """Wait until anything changes."""
-        await self._streams.next_change()
-
     # ---- what tests do to it
 
     async def put(self, plural: str, body: Object, namespace: str = "default") -> Object:
@@ -128,7 +116,7 @@ class FakeApi:
         held = self.logs.setdefault(pod, Log())
         held.lines.extend(lines)
         held.ended = held.ended or ended
-        self._streams.wake()
+        self.streams.wake()
 
     def forget_history(self) -> None:
         """Have every watch that begins anew begin with 410 Gone, as after a compaction."""
@@ -136,7 +124,7 @@ class FakeApi:
 
     def cut_watches(self) -> None:
         """Cut every stream, as a restart of the API server does."""
-        self._streams.cut()
+        self.streams.cut()
 
     def via(self, name: str) -> str:
         """An address of this server for one client, which `severed` can cut off."""
@@ -221,7 +209,7 @@ class FakeApi:
         if asked.query.get("watch") not in (None, "false", "0"):
             seconds = asked.query.get("timeoutSeconds")
             tell = watch(self.store, target, asked.query)
-            return await self._streams.send(request, tell, float(seconds) if seconds else None)
+            return await self.streams.send(request, tell, float(seconds) if seconds else None)
         return web.json_response(self._list(asked, target, request.headers.get("Accept", "")))
 
     def _list(self, asked: Request, target: Target, accept: str) -> Object:
@@ -244,7 +232,7 @@ class FakeApi:
             raise not_found(target.resource, target.name)
         if target.key not in self.logs:
             raise bad_request("container is waiting to start: ContainerCreating")
-        return await self._streams.send(request, log(self.logs, target.key, asked.query))
+        return await self.streams.send(request, log(self.logs, target.key, asked.query))
 
 
 def _dry(asked: Request) -> bool:

@@ -45,10 +45,13 @@ class StubAggregator(Aggregator):
         return self.last
 
 
-class Kubelet:
+class Kubelet(WebServer):
     """Runs every pod that is created, and ends those that are deleted."""
 
     def __init__(self, api: FakeApi) -> None:
+        super().__init__(
+            web.get("/status", self._status), web.post("/control", self._control), host="0.0.0.0"
+        )
         self.api = api
         self.aggregators: dict[str, StubAggregator] = {}
         """By the pod's address."""
@@ -59,11 +62,7 @@ class Kubelet:
         self._addresses = itertools.count(2)
 
     async def __aenter__(self) -> "Kubelet":
-        application = web.Application()
-        application.router.add_get("/status", self._status)
-        application.router.add_post("/control", self._control)
-        self._server = await WebServer(application, "0.0.0.0").start()
-        self.port = self._server.port
+        await super().__aenter__()
         self._task = asyncio.create_task(self._run())
         return self
 
@@ -71,7 +70,7 @@ class Kubelet:
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
-        await self._server.end()
+        await super().__aexit__()
 
     def aggregator(self, pod: str, namespace: str = "default") -> StubAggregator | None:
         held = self.api.get("pods", pod, namespace)
@@ -97,7 +96,7 @@ class Kubelet:
                     await self._tend(pod)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.1):
-                    await self.api.next_change()
+                    await self.api.streams.next_change()
 
     def _ours(self) -> list[Object]:
         return [pod for pod in self.api.all("pods") if names.ROLE_LABEL in pod["metadata"].get("labels", {})]

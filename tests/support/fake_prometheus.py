@@ -1,6 +1,5 @@
 """A server that answers like Prometheus, or as badly as a test wants it to."""
 
-import asyncio
 import re
 import ssl
 import time
@@ -70,25 +69,16 @@ def scraped_of_whoever(page: Callable[[], str]) -> Handler:
     return handler
 
 
-class FakePrometheus:
+class FakePrometheus(WebServer):
     """Serves on 127.0.0.1; `say` is how it answers."""
 
+    name = "localhost"
+
     def __init__(self, say: Handler, tls: ssl.SSLContext | None = None) -> None:
-        self.say, self._tls = say, tls
+        super().__init__(web.get("/api/v1/query", self._query), tls=tls)
+        self.say = say
         self.requests: list[web.Request] = []
-        self.at_once = 0
-        self.most_at_once = 0
-
-    async def __aenter__(self) -> "FakePrometheus":
-        application = web.Application()
-        application.router.add_get("/api/v1/query", self._query)
-        self._server = await WebServer(application, tls=self._tls).start()
-        scheme = "https" if self._tls else "http"
-        self.url = f"{scheme}://localhost:{self._server.port}"
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._server.end()
+        self.at_once = self.most_at_once = 0
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
         self.requests.append(request)
@@ -97,16 +87,9 @@ class FakePrometheus:
         try:
             if not DURATION.fullmatch(longest := request.query["timeout"]):
                 said = f'cannot parse "{longest}" to a valid duration'
-                return await json_answer({"status": "error", "errorType": "bad_data", "error": said}, 400)(
-                    request
+                return web.json_response(
+                    {"status": "error", "errorType": "bad_data", "error": said}, status=400
                 )
             return await self.say(request)
         finally:
             self.at_once -= 1
-
-
-async def until(predicate: Callable[[], Any]) -> None:
-    """Wait until it holds."""
-    async with asyncio.timeout(30):
-        while not predicate():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)

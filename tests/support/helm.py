@@ -1,17 +1,13 @@
 """The helm binary as tests use it: values in, objects or the words of a refusal out."""
 
-import os
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import pytest
 import yaml
+from tools import ROOT, tool
 
-ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "charts" / "backupsync"
-BUILT = ROOT / ".cluster" / "bin" / "helm"
 
 Object = dict[str, Any]
 
@@ -72,9 +68,5 @@ class Helm(NamedTuple):
 
 
 def find() -> Helm:
-    """Return helm with our chart; without a binary a test is skipped, and fails where REQUIRE_HELM is set."""
-    binary = os.environ.get("HELM") or shutil.which("helm") or shutil.which(str(BUILT))
-    if binary is None:
-        said = "no helm: set HELM, put it on the PATH, or build it (`make cluster`)"
-        (pytest.fail if os.environ.get("REQUIRE_HELM") else pytest.skip)(said)
-    return Helm(Path(binary), CHART)
+    """Return helm with our chart."""
+    return Helm(tool("helm"), CHART)

@@ -3,18 +3,16 @@
 import asyncio
 import contextlib
 import itertools
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from fake_api import FakeApi, Object
 from fake_cluster import Kubelet
 from kubernetes.aio.client import Configuration
+from waiting import until
 
 from backupsync_operator.app import Operator
 from backupsync_operator.settings import Settings
-
-DEADLINE = 60.0
 
 
 def settings(**changes: Any) -> Settings:
@@ -99,15 +97,15 @@ class Cluster:
 
     async def until(self, what: str, predicate: Callable[[], Any]) -> Any:
         """Wait until `predicate` holds; fail at once when the operator has died."""
-        end = time.monotonic() + DEADLINE
-        while not (found := predicate()):
-            for _, task in self._running.values():
-                if task.done():
-                    task.result()
-            if time.monotonic() > end:
-                raise AssertionError(f"{what}: not within {DEADLINE} s\n{self.describe()}")
-            await asyncio.sleep(0.01)
-        return found
+
+        def holds() -> Any:
+            if not (found := predicate()):
+                for _, task in self._running.values():
+                    if task.done():
+                        task.result()
+            return found
+
+        return await until(holds, lambda: f"{what}\n{self.describe()}", pause=0.01)
 
     async def quiet(self) -> None:
         """Wait until every operator has nothing to do and for a while nothing changed but the Lease."""

@@ -1,33 +1,32 @@
 """A real Prometheus as tests use it: told what the chart tells it, with targets on this machine."""
 
-import asyncio
 import copy
 import signal
+import socket
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import aiohttp
 import yaml
+from waiting import until
 
 INTERVAL = "250ms"
-DEADLINE = 60.0
 
 
 class RealPrometheus:
     """A process that is ended at the end of the block; `kill` and `start` in between."""
 
     scheme = "http"
-    authorization = ""
-    """As whom the test itself asks."""
 
     def __init__(self, binary: Path, place: Path, config: dict[str, Any], *arguments: str) -> None:
         self.binary, self.place, self.arguments = binary, place, arguments
         self.config = place / "prometheus.yml"
         self.config.write_text(yaml.safe_dump(config))
         self._process: subprocess.Popen[bytes] | None = None
+        self._headers: dict[str, str] = {}
+        """As whom the test itself asks."""
         self.port = 0
 
     @property
@@ -39,7 +38,7 @@ class RealPrometheus:
         """Have it, once it starts, ask for TLS and a password, as its web configuration says."""
         (self.place / "web.yml").write_text(yaml.safe_dump(web))
         self.arguments = (*self.arguments, f"--web.config.file={self.place / 'web.yml'}")
-        self.scheme, self.authorization = "https", authorization
+        self.scheme, self._headers = "https", {"Authorization": authorization}
 
     def freeze(self, frozen: bool) -> None:
         """Stop it in the middle of whatever it does, or let it go on."""
@@ -50,29 +49,22 @@ class RealPrometheus:
         await self.start()
         return self
 
-    async def __aexit__(
-        self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.kill()
 
     async def start(self) -> None:
         """Start it, on the port that it had before, and wait until it answers."""
         if not self.port:
-            self.port = await _free_port()
-        command = [
-            *(str(self.binary), f"--config.file={self.config}", f"--storage.tsdb.path={self.place / 'data'}"),
-            *(
-                f"--web.listen-address=127.0.0.1:{self.port}",
-                f"--scrape.discovery-reload-interval={INTERVAL}",
-            ),
-            *self.arguments,
-        ]
-        self._launch(command)
+            with socket.create_server(("127.0.0.1", 0)) as free:
+                self.port = free.getsockname()[1]
+        places = f"--config.file={self.config}", f"--storage.tsdb.path={self.place / 'data'}"
+        ours = f"--web.listen-address=127.0.0.1:{self.port}", f"--scrape.discovery-reload-interval={INTERVAL}"
+        self._launch(*places, *ours, *self.arguments)
         await self.until("ready", self._is_ready)
 
-    def _launch(self, command: list[str]) -> None:
+    def _launch(self, *arguments: str) -> None:
         with (self.place / "log").open("ab") as log:
-            self._process = subprocess.Popen(command, stdout=log, stderr=log)
+            self._process = subprocess.Popen([self.binary, *arguments], stdout=log, stderr=log)
 
     def kill(self) -> None:
         """End it as SIGKILL does."""
@@ -83,7 +75,7 @@ class RealPrometheus:
 
     async def _is_ready(self) -> bool:
         assert self._process is not None
-        assert self._process.poll() is None, (self.place / "log").read_text()[-3000:]
+        assert self._process.poll() is None, self.log()
         try:
             async with self._session() as session, session.get(f"{self.url}/-/ready", ssl=False) as answer:
                 return answer.status == 200
@@ -97,26 +89,18 @@ class RealPrometheus:
             return (await answer.json())["data"]
 
     def _session(self) -> aiohttp.ClientSession:
-        return aiohttp.ClientSession(
-            headers={"Authorization": self.authorization} if self.authorization else {}
-        )
+        return aiohttp.ClientSession(headers=self._headers)
 
     async def until(self, what: str, found: Callable[[], Any]) -> Any:
         """Wait until `found`, a coroutine function, returns something true; return that."""
-        try:
-            async with asyncio.timeout(DEADLINE):
-                while not (result := await found()):  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
-        except TimeoutError:
-            raise AssertionError(f"{what}: not within {DEADLINE} s\n{self.log()}") from None
-        return result
+        return await until(found, lambda: f"{what}\n{self.log()}", pause=0.02)
 
     def log(self) -> str:
         """The end of what it logged."""
         return (self.place / "log").read_text()[-3000:]
 
 
-def local(config: dict[str, Any], api: str, ports: dict[str, int] | None = None) -> dict[str, Any]:
+def local(config: dict[str, Any], api: str, ports: dict[str, int]) -> dict[str, Any]:
     """The chart's configuration for this machine: another API server, short intervals.
 
     A target whose port is one of `ports` (declared port: real one) is reached at that.
@@ -127,21 +111,9 @@ def local(config: dict[str, Any], api: str, ports: dict[str, int] | None = None)
     for scrape in made["scrape_configs"]:
         for discovery in scrape["kubernetes_sd_configs"]:
             discovery["api_server"] = api
-        for declared, port in (ports or {}).items():
+        for declared, port in ports.items():
+            rule = {"source_labels": ["__address__"], "target_label": "__address__"}
             scrape["relabel_configs"].append(
-                {
-                    "source_labels": ["__address__"],
-                    "regex": f"(.+):{declared}",
-                    "target_label": "__address__",
-                    "replacement": f"$1:{port}",
-                }
+                rule | {"regex": f"(.+):{declared}", "replacement": f"$1:{port}"}
             )
     return made
-
-
-async def _free_port() -> int:
-    server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
-    port = int(server.sockets[0].getsockname()[1])
-    server.close()
-    await server.wait_closed()
-    return port

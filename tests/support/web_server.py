@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import ssl
-from typing import Final
+from typing import Final, Self
 
 from aiohttp import web
 
@@ -12,27 +12,28 @@ _TURNS: Final = 3
 
 
 class WebServer:
-    """Serves an application at a free port of `host`, over TLS where a context is given."""
+    """Serves routes at a free `port` of `host` while its block runs, over TLS where a context is given."""
+
+    name = "127.0.0.1"
+    """Of the host in its `url`."""
 
     def __init__(
-        self, application: web.Application, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
+        self, *routes: web.RouteDef, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
     ) -> None:
+        application = web.Application(client_max_size=16 * 1024**2)
+        application.add_routes(routes)
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
-        self._socket = socket.create_server((host, 0))
-        self._tls = tls
+        self._host, self._tls = host, tls
 
-    @property
-    def port(self) -> int:
-        """The port that was taken."""
-        return int(self._socket.getsockname()[1])
-
-    async def start(self) -> "WebServer":
-        """Serve from now on."""
+    async def __aenter__(self) -> Self:
+        self._socket = socket.create_server((self._host, 0))
+        self.port: int = self._socket.getsockname()[1]
+        self.url = f"{'https' if self._tls else 'http'}://{self.name}:{self.port}"
         await self._runner.setup()
         await web.SockSite(self._runner, self._socket, ssl_context=self._tls).start()
         return self
 
-    async def end(self) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Stop serving, and drop at once who has not read all.
 
         Who is accepted in the turn of the loop in which a server is closed would be forgotten unclosed, and

@@ -1,0 +1,29 @@
+"""Programs that tests run: those that are built with the cluster of the end-to-end tests, and openssl."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+REQUIRE = {"helm": "REQUIRE_HELM", "prometheus": "REQUIRE_PROMETHEUS", "promtool": "REQUIRE_PROMETHEUS"}
+"""Set on the way to main, where nothing may be skipped in silence."""
+OPENSSL = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=us"
+
+
+def tool(name: str) -> Path:
+    """Return helm, prometheus or promtool; without it a test is skipped, or fails where it must not be."""
+    found = os.environ.get(name.upper()) or shutil.which(ROOT / ".cluster/bin" / name) or shutil.which(name)
+    if found is None:
+        said = f"no {name}: set {name.upper()}, put it on the PATH, or build it (`make cluster`)"
+        (pytest.fail if os.environ.get(REQUIRE[name]) else pytest.skip)(said)
+    return Path(found)
+
+
+def self_signed(place: Path) -> Path:
+    """Write cert.pem and key.pem, a certificate of localhost that signs itself; return where."""
+    files = ("-addext", "subjectAltName=DNS:localhost", "-keyout", "key.pem", "-out", "cert.pem")
+    subprocess.run([*OPENSSL.split(), *files], cwd=place, check=True, capture_output=True)
+    return place

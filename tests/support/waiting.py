@@ -1,0 +1,22 @@
+"""Waiting for a predicate in an event loop."""
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+DEADLINE = 60.0
+
+
+async def until(holds: Callable[[], Any], told: Callable[[], str] = str, pause: float = 0.005) -> Any:
+    """Return the first true answer of `holds`, awaited if need be; a failure ends with what is `told`."""
+    try:
+        async with asyncio.timeout(DEADLINE) as deadline:
+            while True:
+                found = holds()
+                if found := await found if inspect.isawaitable(found) else found:
+                    return found
+                await asyncio.sleep(pause)
+    except TimeoutError:
+        assert not deadline.expired(), f"not within {DEADLINE} s: {told()}"
+        raise
