@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from documents import merged
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from merge_patch import merged
 from msgspec import structs
 from rendering import context_of
 

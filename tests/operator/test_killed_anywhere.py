@@ -9,19 +9,16 @@ from functools import partial
 from typing import Any
 
 import pytest
-from operator_cluster import Cluster, job
+from operator_cluster import Cluster, forever, job
 from refusals import Refusal
 
 from backupsync_operator import app, hands
 
-CLAIM = {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
-
 
 async def whole_life(cluster: Cluster) -> None:
     """Create, train, scale up, suspend, resume, finish; what comes of it must be the same every time."""
-    api, kubelet = cluster.api, cluster.kubelet
-    training = {"iterations": 10**6, "batchSize": 4, "optimizer": {"name": "SGD", "lr": 0.1}}
-    await api.put("backupsyncjobs", job(training=training, checkpoint={"volumeClaimTemplate": CLAIM}))
+    api = cluster.api
+    await api.put("backupsyncjobs", job(**forever(durable=True)))
     await cluster.until("training", lambda: cluster.state() == "Running")
     await api.change("backupsyncjobs", "digits", {"spec": {"aggregation": {"backupWorkers": 2}}})
     await cluster.until("one more", lambda: "digits-worker-3-1" in cluster.running_pods())
@@ -29,9 +26,7 @@ async def whole_life(cluster: Cluster) -> None:
     await cluster.until("suspension", lambda: cluster.state() == "Suspended" and not cluster.pods())
     await api.change("backupsyncjobs", "digits", {"spec": {"runPolicy": {"suspend": False}}})
     await cluster.until("training again", lambda: cluster.state() == "Running")
-    aggregator = kubelet.aggregator("digits-aggregator-2")
-    assert aggregator is not None
-    aggregator.total = 0
+    await cluster.finish("digits-aggregator-2")
     await cluster.until("the end", lambda: cluster.state() == "Succeeded" and not cluster.running_pods())
     await cluster.until("no budget", lambda: not api.all("poddisruptionbudgets"))
 

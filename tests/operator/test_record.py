@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from merge_patch import merged
+from documents import merged
 
 from backupsync.lifecycle.types import JobStatus
 from backupsync_operator.queue import Key

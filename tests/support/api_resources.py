@@ -1,8 +1,9 @@
 """The kinds that a fake API server serves, and what its paths mean."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-Object = dict[str, Any]
+from documents import Object
+
 Key = tuple[str, str, str]
 """(plural, namespace or empty, name)."""
 
@@ -41,11 +42,7 @@ RESOURCES = {
         Resource("", "v1", "secrets", "Secret"),
         Resource("", "v1", "services", "Service"),
         Resource(
-            "apiextensions.k8s.io",
-            "v1",
-            "customresourcedefinitions",
-            "CustomResourceDefinition",
-            namespaced=False,
+            "apiextensions.k8s.io", "v1", "customresourcedefinitions", "CustomResourceDefinition", False
         ),
         Resource("backupsync.dev", "v1alpha1", "backupsyncjobs", "BackupSyncJob", subresources=("status",)),
         Resource("coordination.k8s.io", "v1", "leases", "Lease"),

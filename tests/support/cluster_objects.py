@@ -1,5 +1,7 @@
 """Objects of a job as a cluster holds them."""
 
+from documents import job_document, training
+
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
 
@@ -9,22 +11,10 @@ PODS = "/api/v1/namespaces/team/pods"
 
 
 def job_object(state=None, name="digits", **status):
-    document = {
-        "apiVersion": "backupsync.dev/v1alpha1",
-        "kind": "BackupSyncJob",
-        "metadata": {
-            "name": name,
-            "namespace": "team",
-            "uid": f"uid-{name}",
-            "generation": 2,
-            "creationTimestamp": "2026-01-02T03:04:05Z",
-        },
-        "spec": {
-            "program": {"entrypoint": "digits:Digits"},
-            "aggregation": {"workers": 2, "backupWorkers": 1},
-            "training": {"iterations": 20, "batchSize": 8, "optimizer": {"name": "SGD", "lr": 0.1}},
-        },
-    }
+    held = {"name": name, "namespace": "team", "uid": f"uid-{name}", "generation": 2}
+    document = job_document(
+        held | {"creationTimestamp": "2026-01-02T03:04:05Z"}, {"training": training(20, 8)}
+    )
     return document | ({"status": {"state": state, "observedGeneration": 2} | status} if state else {})
 
 

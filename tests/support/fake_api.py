@@ -11,9 +11,9 @@ from typing import Any
 from aiohttp import web
 from api_resources import RESOURCES, Key, Object, Target, discovery, target_of
 from api_streams import Log, Streams, log, watch
-from merge_patch import merged
+from documents import merged
 from object_store import ObjectStore
-from refusals import Refusal, bad_request, forbidden, not_found, refuse_strays
+from refusals import Refusal, bad_request, forbidden, refuse_strays
 from selection import Selection
 from web_server import WebServer
 
@@ -33,6 +33,11 @@ class Request:
     content_type: str
     target: Target | None
     """None: discovery, or a path that nothing is served at."""
+
+    @property
+    def dry(self) -> bool:
+        """Whether nothing is to be made of it."""
+        return "dryRun" in self.query
 
     @property
     def name(self) -> str:
@@ -87,8 +92,11 @@ class FakeApi(WebServer):
     @property
     def writes(self) -> list[tuple[str, str, str]]:
         """(verb, plural[/subresource], name) of every write, refused ones too, but no dry runs."""
-        asked = [(r.method, r.target, r) for r in self.requests if r.method != "GET" and not _dry(r)]
-        return [(method, target.label, r.name) for method, target, r in asked if target is not None]
+        return [
+            (r.method, r.target.label, r.name)
+            for r in self.requests
+            if r.target and r.method != "GET" and not r.dry
+        ]
 
     @property
     def reads(self) -> list[tuple[str, str]]:
@@ -138,7 +146,10 @@ class FakeApi(WebServer):
             _, _, request[VIA], path = path.split("/", 3)
             path = f"/{path}"
             self._cut_off(request)
-        asked = await _read(request, path)
+        body = json.loads(await request.read() or b"{}")
+        asked = Request(
+            request.method, path, dict(request.query), body, request.content_type, target_of(path)
+        )
         self.requests.append(asked)
         self.asked()
         scripted = next((r for r in self.refusals if r[:2] == (asked.method, path)), None)
@@ -164,7 +175,7 @@ class FakeApi(WebServer):
             request.transport.abort()
 
     def _write(self, request: web.Request, asked: Request, target: Target) -> web.Response:
-        around = (lambda *_: None, lambda *_: None) if _dry(asked) else (self.before, self.after)
+        around = (lambda *_: None, lambda *_: None) if asked.dry else (self.before, self.after)
         around[0](asked.method, target.label, asked.name)
         if request.get(VIA) in self.severed:
             self._cut_off(request)
@@ -183,15 +194,13 @@ class FakeApi(WebServer):
             case "POST" if not target.name:
                 if asked.query.get("fieldValidation") == "Strict":
                     refuse_strays(target.resource, asked.body, self.unknown)
-                return 201, self.store.create(key, asked.body, dry_run=_dry(asked))
+                return 201, self.store.create(key, asked.body, dry_run=asked.dry)
             case "PUT" if target.name:
                 return 200, self.store.replace(key, asked.body, target.sub)
-            case "PATCH" if target.name and asked.content_type == APPLY:
-                # As if this client owned every field it names, and had never named another.
-                if key in self.objects:
-                    return 200, self.store.patch(key, asked.body, target.sub)
+            case "PATCH" if target.name and asked.content_type == APPLY and key not in self.objects:
                 return 201, self.store.create(key, asked.body)
-            case "PATCH" if target.name and asked.content_type == MERGE:
+            case "PATCH" if target.name and asked.content_type in (APPLY, MERGE):
+                # Applied as if this client owned every field it names, and had never named another.
                 return 200, self.store.patch(key, asked.body, target.sub)
             case "PATCH":
                 raise Refusal(415, "UnsupportedMediaType", f"this fake knows no {asked.content_type}")
@@ -203,7 +212,10 @@ class FakeApi(WebServer):
 
     async def _get(self, request: web.Request, asked: Request, target: Target) -> web.StreamResponse:
         if target.sub == "log":
-            return await self._log(request, asked, target)
+            self.store.get(target.key)
+            if target.key not in self.logs:
+                raise bad_request("container is waiting to start: ContainerCreating")
+            return await self.streams.send(request, log(self.logs, target.key, asked.query))
         if target.name:
             return web.json_response(self.store.get(target.key))
         if asked.query.get("watch") not in (None, "false", "0"):
@@ -227,30 +239,6 @@ class FakeApi(WebServer):
             items = [{"metadata": held["metadata"]} for held in items]
         return {"kind": kind, "apiVersion": version, "metadata": meta, "items": items}
 
-    async def _log(self, request: web.Request, asked: Request, target: Target) -> web.StreamResponse:
-        if target.key not in self.objects:
-            raise not_found(target.resource, target.name)
-        if target.key not in self.logs:
-            raise bad_request("container is waiting to start: ContainerCreating")
-        return await self.streams.send(request, log(self.logs, target.key, asked.query))
-
-
-def _dry(asked: Request) -> bool:
-    """Whether nothing is to be made of it."""
-    return "dryRun" in asked.query
-
 
 def _key(plural: str, namespace: str, name: str) -> Key:
     return plural, namespace if RESOURCES[plural].namespaced else "", name
-
-
-async def _read(request: web.Request, path: str) -> Request:
-    said = await request.read() if request.can_read_body else b""
-    return Request(
-        method=request.method,
-        path=path,
-        query=dict(request.query),
-        body=json.loads(said) if said else {},
-        content_type=request.content_type,
-        target=target_of(path),
-    )

@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 
 import msgspec
 from aiohttp import web
-from fake_api import FakeApi, Object
+from documents import Object, running, terminated
+from fake_api import FakeApi
 from planned_aggregator import Aggregator
 from rendering import environment
 from web_server import WebServer
@@ -29,8 +30,8 @@ class StubAggregator(Aggregator):
         self.end_seen = self.mute = False
         self.last: AggregatorStatus | None = None
 
-    def answer(self, running: set[tuple[int, int]]) -> AggregatorStatus:
-        live = [(m.rank, m.attempt) for m in self.desired.members if (m.rank, m.attempt) in running]
+    def answer(self, there: set[tuple[int, int]]) -> AggregatorStatus:
+        live = [(m.rank, m.attempt) for m in self.desired.members if (m.rank, m.attempt) in there]
         if self.desired.suspend:
             self.phase = "Suspended"
         elif len(live) < self.desired.workers and self.iteration < self.total:
@@ -81,12 +82,7 @@ class Kubelet(WebServer):
         held = self.api.get("pods", pod)
         assert held is not None
         role = held["metadata"]["labels"][names.ROLE_LABEL]
-        ended = {"exitCode": code, "message": message, "reason": "Error" if code else "Completed"}
-        status = {
-            "phase": "Failed" if code else "Succeeded",
-            "containerStatuses": [{"name": role, "state": {"terminated": ended}, "restartCount": 0}],
-            "conditions": [],
-        }
+        status = terminated(role, code, "Error" if code else "Completed", message) | {"conditions": []}
         await self.api.change("pods", pod, {"status": status}, held["metadata"]["namespace"])
 
     async def _run(self) -> None:
@@ -122,8 +118,7 @@ class Kubelet(WebServer):
         if labels[names.ROLE_LABEL] == "aggregator":
             return self.aggregators[pod["status"]["podIP"]].end_seen
         ours = (a for a in self.aggregators.values() if a.job_uid == labels[names.UID_LABEL])
-        pair = int(labels[names.RANK_LABEL]), int(labels[names.ATTEMPT_LABEL])
-        return any(a.end_seen and pair in {(m.rank, m.attempt) for m in a.desired.members} for a in ours)
+        return any(a.end_seen and _pair(pod) in a.wanted for a in ours)
 
     async def _start(self, pod: Object) -> None:
         meta = pod["metadata"]
@@ -132,14 +127,8 @@ class Kubelet(WebServer):
         if role == "aggregator":
             self.aggregators[address] = StubAggregator(environment(pod, AggregatorLaunch))
         started = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        status = {
-            "phase": "Running",
-            "podIP": address,
-            "conditions": [{"type": "Ready", "status": "True"}],
-            "containerStatuses": [
-                {"name": role, "state": {"running": {"startedAt": started}}, "ready": True, "restartCount": 0}
-            ],
-        }
+        ready = [{"type": "Ready", "status": "True"}]
+        status = running(role, startedAt=started) | {"podIP": address, "conditions": ready}
         await self.api.change("pods", meta["name"], {"status": status}, meta["namespace"])
 
     def _asked(self, request: web.Request) -> StubAggregator:
@@ -150,16 +139,18 @@ class Kubelet(WebServer):
 
     async def _status(self, request: web.Request) -> web.Response:
         aggregator = self._asked(request)
-        running = set()
-        for pod in self._ours():
-            labels = pod["metadata"]["labels"]
-            ours = labels[names.UID_LABEL] == aggregator.job_uid and labels[names.ROLE_LABEL] == "worker"
-            if ours and (pod.get("status") or {}).get("phase") == "Running":
-                running.add((int(labels[names.RANK_LABEL]), int(labels[names.ATTEMPT_LABEL])))
-        return web.Response(body=msgspec.json.encode(aggregator.answer(running)))
+        ours = {names.UID_LABEL: aggregator.job_uid, names.ROLE_LABEL: "worker"}
+        workers = [pod for pod in self._ours() if ours.items() <= pod["metadata"]["labels"].items()]
+        there = {_pair(pod) for pod in workers if (pod.get("status") or {}).get("phase") == "Running"}
+        return web.Response(body=msgspec.json.encode(aggregator.answer(there)))
 
     async def _control(self, request: web.Request) -> web.Response:
         aggregator = self._asked(request)
         desired = msgspec.json.decode(await request.read(), type=Desired)
         aggregator.apply(desired)
         return web.json_response({}, status=409 if desired.order < aggregator.desired.order else 200)
+
+
+def _pair(pod: Object) -> tuple[int, int]:
+    labels = pod["metadata"]["labels"]
+    return int(labels[names.RANK_LABEL]), int(labels[names.ATTEMPT_LABEL])

@@ -2,14 +2,13 @@
 
 import subprocess
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import yaml
+from documents import Object
 from tools import ROOT, tool
 
 CHART = ROOT / "charts" / "backupsync"
-
-Object = dict[str, Any]
 
 
 class Rendered(list[Object]):

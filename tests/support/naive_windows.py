@@ -16,6 +16,7 @@ from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.window import MemberWindow, Window
 
 AWAY = ("lost", "fenced", "released", "restart", "exhausted")
+LOOK_BACK = 64
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,7 @@ Happened = Line | Evaluates
 
 
 def recompute(
-    lines: Sequence[Happened], iterations: int, seconds: float, *, is_async: bool = False, look_back: int = 64
+    lines: Sequence[Happened], iterations: int, seconds: float, *, is_async: bool = False
 ) -> list[Window]:
     """Every window that the lines close."""
     updates = [index for index, line in enumerate(lines) if isinstance(line, Iteration)]
@@ -42,9 +43,7 @@ def recompute(
         if last + 1 - first < iterations or line.at - began < seconds:
             continue
         after = updates[first - 1] if first else -1
-        naive = _Naive(
-            lines, updates, range(first, last + 1), range(after + 1, index + 1), is_async, look_back
-        )
+        naive = _Naive(lines, updates, range(first, last + 1), range(after + 1, index + 1), is_async)
         windows.append(naive.window(len(windows) + 1, line.at - began))
         first, began = last + 1, line.at
     return windows
@@ -69,18 +68,13 @@ def from_trace(lines: Sequence[Line]) -> list[Happened]:
     return happened
 
 
+@dataclass(frozen=True)
 class _Naive:
-    def __init__(
-        self,
-        lines: Sequence[Happened],
-        updates: list[int],
-        covered: range,
-        segment: range,
-        is_async: bool,
-        look_back: int,
-    ) -> None:
-        self.lines, self.updates, self.covered, self.segment = lines, updates, covered, segment
-        self.is_async, self.look_back = is_async, look_back
+    lines: Sequence[Happened]
+    updates: list[int]
+    covered: range
+    segment: range
+    is_async: bool
 
     def window(self, number: int, seconds: float) -> Window:
         took = [self._update(k).seconds for k in self.covered]
@@ -196,7 +190,7 @@ class _Naive:
             if isinstance(u, Iteration) and u.iteration == line.iteration
         ]  # fmt: skip
         newest = max((u.iteration for u in self.lines[:index] if isinstance(u, Iteration)), default=-1)
-        if not found or newest - line.iteration >= self.look_back:
+        if not found or newest - line.iteration >= LOOK_BACK:
             return None
         update = self.lines[found[0]]
         assert isinstance(update, Iteration)

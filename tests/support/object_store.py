@@ -6,7 +6,6 @@ HTTP, and nothing waits.
 
 import base64
 import copy
-import itertools
 import uuid
 from bisect import bisect_right
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from api_resources import RESOURCES, Key, Object
-from merge_patch import merged
+from documents import merged
 from refusals import already_exists, bad_request, conflict, invalid, not_found
 
 CONDITIONAL = frozenset({"leases", "backupsyncjobs"})
@@ -44,7 +43,6 @@ class ObjectStore:
         """Called after every change."""
         self._uid = uid
         self._history: list[Change] = []
-        self._versions = itertools.count(1)
 
     # ---- what a client may ask for
 
@@ -79,8 +77,7 @@ class ObjectStore:
         if dry_run:
             return _complete(key, body)
         made = self._commit(key, body, None)
-        owners = {owner["uid"] for owner in made["metadata"].get("ownerReferences") or []}
-        if owners and not owners & self._uids():  # made for a job that was deleted meanwhile
+        if self._is_orphan(made):  # made for a job that was deleted meanwhile
             self.remove(key)
         return made
 
@@ -109,16 +106,11 @@ class ObjectStore:
 
     def place(self, key: Key, body: Object) -> Object:
         """Create or replace an object with its status; uid, time and generation may be given."""
-        old = self.objects.get(key)
-        return self._commit(key, copy.deepcopy(body), old)
+        return self._commit(key, copy.deepcopy(body), self.objects.get(key))
 
     def remove(self, key: Key, *, unseen: bool = False) -> None:
         """Remove an object and what it owns, at once; `unseen` tells no watch of it."""
-        old = self.objects.pop(key)
-        self._note(Change(next(self._versions), key, old, old, deleted=True), unseen=unseen)
-        for child in self._orphans(old["metadata"]["uid"]):
-            if child in self.objects:
-                self.remove(child, unseen=unseen)
+        self._drop(key, lambda child: self.remove(child, unseen=unseen), unseen=unseen)
 
     def since(self, version: int) -> list[Change]:
         """What happened after `version`, oldest first."""
@@ -159,7 +151,7 @@ class ObjectStore:
         stored = _complete(key, {**body, "metadata": meta})
         if old is not None and _still(stored) == _still(old):
             return old
-        version = next(self._versions)
+        version = self.version + 1
         stored["metadata"]["resourceVersion"] = str(version)
         self.objects[key] = stored
         self._note(Change(version, key, old, stored))
@@ -174,33 +166,32 @@ class ObjectStore:
                 return old
             told = {"deletionTimestamp": _time(grace), "deletionGracePeriodSeconds": grace}
             return self._commit(key, {**old, "metadata": {**old["metadata"], **told}}, old)
-        del self.objects[key]
-        self._note(Change(next(self._versions), key, old, old, deleted=True))
-        for child in self._orphans(old["metadata"]["uid"]):
-            if child in self.objects:
-                self._take_leave(child, 30)
+        self._drop(key, lambda child: self._take_leave(child, 30))
         return old
 
-    def _uids(self) -> set[str]:
-        return {held["metadata"]["uid"] for held in self.objects.values()}
+    def _drop(self, key: Key, orphaned: Callable[[Key], object], *, unseen: bool = False) -> None:
+        """Remove an object, and hand on what it owned and nobody does any more."""
+        old = self.objects.pop(key)
+        last = {**old, "metadata": {**old["metadata"], "resourceVersion": str(self.version + 1)}}
+        self._note(Change(self.version + 1, key, old, last, deleted=True), unseen=unseen)
+        owned = [child for child, held in self.objects.items() if old["metadata"]["uid"] in _owners(held)]
+        for child in owned:
+            if child in self.objects and self._is_orphan(self.objects[child]):
+                orphaned(child)
 
-    def _orphans(self, uid: str) -> list[Key]:
-        """What the object of this uid owned, and nobody does any more."""
-        found, alive = [], self._uids()
-        for key, held in self.objects.items():
-            owners = {owner["uid"] for owner in held["metadata"].get("ownerReferences") or []}
-            if uid in owners and not owners & alive:
-                found.append(key)
-        return found
+    def _is_orphan(self, held: Object) -> bool:
+        owners = _owners(held)
+        return bool(owners) and owners.isdisjoint(o["metadata"]["uid"] for o in self.objects.values())
 
     def _note(self, change: Change, *, unseen: bool = False) -> None:
         self.version = change.version
-        if change.deleted:
-            meta = {**change.new["metadata"], "resourceVersion": str(change.version)}
-            change = change._replace(new={**change.new, "metadata": meta})
         if not unseen:
             self._history.append(change)
         self.changed()
+
+
+def _owners(held: Object) -> set[str]:
+    return {owner["uid"] for owner in held["metadata"].get("ownerReferences") or []}
 
 
 def _check(key: Key, body: Object) -> None:

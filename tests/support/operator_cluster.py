@@ -6,7 +6,8 @@ import itertools
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
-from fake_api import FakeApi, Object
+from documents import Object, job_document, training
+from fake_api import FakeApi
 from fake_cluster import Kubelet
 from kubernetes.aio.client import Configuration
 from waiting import until
@@ -29,24 +30,14 @@ def settings(**changes: Any) -> Settings:
 
 
 def job(name: str = "digits", workers: int = 2, backups: int = 1, **spec: Any) -> Object:
-    return {
-        "apiVersion": "backupsync.dev/v1alpha1",
-        "kind": "BackupSyncJob",
-        "metadata": {"name": name, "namespace": "default"},
-        "spec": {
-            "program": {"entrypoint": "digits:Digits"},
-            "aggregation": {"workers": workers, "backupWorkers": backups},
-            "training": {"iterations": 5, "batchSize": 4, "optimizer": {"name": "SGD", "lr": 0.1}},
-            **spec,
-        },
-    }
+    small = {"aggregation": {"workers": workers, "backupWorkers": backups}, "training": training(5)}
+    return job_document({"name": name, "namespace": "default"}, small | spec)
 
 
 def forever(*, durable: bool = False) -> Object:
     """Parts of a spec: train until the test says it is enough, with checkpoints that last or not."""
     claim = {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
-    training = {"iterations": 10**6, "batchSize": 4, "optimizer": {"name": "SGD", "lr": 0.1}}
-    return {"training": training} | ({"checkpoint": {"volumeClaimTemplate": claim}} if durable else {})
+    return {"training": training(10**6)} | ({"checkpoint": {"volumeClaimTemplate": claim}} if durable else {})
 
 
 class Cluster:
@@ -134,10 +125,11 @@ class Cluster:
         return next((c for c in self.status(name).get("conditions", []) if c["type"] == kind), {})
 
     def running_pods(self) -> set[str]:
+        ended = "Succeeded", "Failed"
         return {
-            pod["metadata"]["name"]
-            for pod in self.api.all("pods")
-            if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")
+            p["metadata"]["name"]
+            for p in self.api.all("pods")
+            if (p.get("status") or {}).get("phase") not in ended
         }
 
     @contextlib.asynccontextmanager

@@ -27,6 +27,11 @@ class Aggregator:
         """The lowest attempt of a rank that is let in: those below it are fenced for good."""
         self._raise_floor()
 
+    @property
+    def wanted(self) -> dict[tuple[int, int], bool]:
+        """Rank and attempt of each desired member, and whether it is a candidate."""
+        return {(m.rank, m.attempt): m.candidate for m in self.desired.members}
+
     def _raise_floor(self) -> None:
         for member in self.desired.members:
             if not member.candidate:
@@ -37,16 +42,14 @@ class Aggregator:
             return
         self.desired = desired
         self._raise_floor()
-        pairs = {(m.rank, m.attempt) for m in desired.members}
-        self.members = {pair: m for pair, m in self.members.items() if pair in pairs}
+        self.members = {pair: m for pair, m in self.members.items() if pair in self.wanted}
 
     def join(self, rank: int, attempt: int, start: int) -> bool:
-        wanted = next((m for m in self.desired.members if (m.rank, m.attempt) == (rank, attempt)), None)
-        if wanted is None or attempt < self.floor.get(rank, 0):
+        if (rank, attempt) not in self.wanted or attempt < self.floor.get(rank, 0):
             return False
         old = self.members.get((rank, attempt))
         if old is None or old.state == "Lost" or old.start < start:
-            state = "Candidate" if wanted.candidate else "Live"
+            state = "Candidate" if self.wanted[rank, attempt] else "Live"
             commits = old.commits if old else 0
             self.members[rank, attempt] = MemberStatus(
                 rank=rank, attempt=attempt, start=start, state=state, phase="compute", commits=commits

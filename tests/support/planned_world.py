@@ -4,6 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 import msgspec
+from documents import job_document
 from msgspec import structs
 from planned_aggregator import Aggregator
 
@@ -44,15 +45,10 @@ class World:
         self.replicas: dict[ReplicaId, Replica] = {}
         self.aggregator: Aggregator | None = None
         self.frozen: set[ReplicaId] = set()
-        self.silent = False
-        self.stop_requested = False
+        self.silent = self.stop_requested = self.evicted = self.quota = self.pods = self.untried = False
         self.held = ""
-        self.evicted = False
-        self.quota = False
-        self.pods = False
         self.durable: bool | None = None
         self.rejections: tuple[Rejection, ...] = ()
-        self.untried = False
         self.stuck: dict[tuple[str, int], tuple[str, str]] = {}
         """(role, rank) whose pods stay pending, and why."""
         self.term = 0
@@ -62,21 +58,9 @@ class World:
 
     @property
     def job(self) -> BackupSyncJob:
-        return BackupSyncJob.model_validate(
-            {
-                "apiVersion": "backupsync.dev/v1alpha1",
-                "kind": "BackupSyncJob",
-                "metadata": {"name": "digits", "annotations": self.annotations},
-                "spec": {
-                    "program": {"entrypoint": "digits:Digits"},
-                    "aggregation": self.aggregation,
-                    "training": {"iterations": 100, "batchSize": 8, "optimizer": {"lr": 0.1}},
-                    "checkpoint": self.checkpoint,
-                    "stragglers": self.stragglers,
-                    "runPolicy": self.policy,
-                },
-            }
-        )
+        spec = {"aggregation": self.aggregation, "checkpoint": self.checkpoint}
+        spec |= {"stragglers": self.stragglers, "runPolicy": self.policy}
+        return BackupSyncJob.model_validate(job_document({"annotations": self.annotations}, spec))
 
     def observe(self) -> Observed:
         answer = None if self.aggregator is None or self.silent else self.aggregator.status()

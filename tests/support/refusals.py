@@ -5,10 +5,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from api_resources import Resource
+from documents import Object
 
 from backupsync.kube.fields import strays
 
-Object = dict[str, Any]
+MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 SPECS = {"pods": "PodSpec", "persistentvolumeclaims": "PersistentVolumeClaimSpec"}
 
 
@@ -51,9 +52,7 @@ def already_exists(resource: Resource, name: str) -> Refusal:
 
 def conflict(resource: Resource, name: str, why: str = "") -> Refusal:
     """Somebody else was faster, or a precondition does not hold."""
-    why = why or (
-        "the object has been modified; please apply your changes to the latest version and try again"
-    )
+    why = why or MODIFIED
     said = f'Operation cannot be fulfilled on {resource.full_name} "{name}": {why}'
     return Refusal(409, "Conflict", said)
 

@@ -1,6 +1,8 @@
 """Rendering a pod from a manifest, and looking into it."""
 
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from documents import Object, job_document
 
 from backupsync.launch import AggregatorLaunch, WorkerLaunch, from_environment
 from backupsync.lifecycle.types import JobStatus, ReplicaId
@@ -10,33 +12,14 @@ from backupsync_operator.render import Images, JobContext, pod
 L = TypeVar("L", WorkerLaunch, AggregatorLaunch)
 
 
-def resource(spec: dict[str, Any] | None = None, metadata: dict[str, Any] | None = None) -> dict[str, Any]:
+def resource(spec: Object | None = None, metadata: Object | None = None) -> Object:
     """A custom resource as the API server holds it, `spec` laid over a small valid one."""
-    return {
-        "apiVersion": "backupsync.dev/v1alpha1",
-        "kind": "BackupSyncJob",
-        "metadata": {
-            "name": "digits",
-            "namespace": "lab",
-            "uid": "u-1",
-            "generation": 4,
-            "resourceVersion": "17",
-            "creationTimestamp": "2026-01-01T00:00:00Z",
-            **(metadata or {}),
-        },
-        "spec": {
-            "program": {"entrypoint": "digits:Digits"},
-            "aggregation": {"workers": 2, "backupWorkers": 1},
-            "training": {"iterations": 100, "batchSize": 8, "optimizer": {"lr": 0.1}},
-            **(spec or {}),
-        },
-    }
+    held = {"namespace": "lab", "uid": "u-1", "generation": 4, "resourceVersion": "17"}
+    return job_document(held | {"creationTimestamp": "2026-01-01T00:00:00Z"} | (metadata or {}), spec or {})
 
 
 def context_of(
-    spec: dict[str, Any] | None = None,
-    metadata: dict[str, Any] | None = None,
-    status: JobStatus | None = None,
+    spec: Object | None = None, metadata: Object | None = None, status: JobStatus | None = None
 ) -> JobContext:
     """What that resource's objects are rendered from."""
     return JobContext(
@@ -48,19 +31,17 @@ def context_of(
     )
 
 
-def render(
-    replica: ReplicaId, spec: dict[str, Any] | None = None, metadata: dict[str, Any] | None = None
-) -> dict[str, Any]:
+def render(replica: ReplicaId, spec: Object | None = None, metadata: Object | None = None) -> Object:
     """The pod of `replica`."""
     return pod(context_of(spec, metadata), replica)
 
 
-def container(made: dict[str, Any], name: str) -> dict[str, Any]:
+def container(made: Object, name: str) -> Object:
     """A container of a pod by its name."""
     return next(c for c in made["spec"]["containers"] if c["name"] == name)
 
 
-def environment(made: dict[str, Any], kind: type[L]) -> L:
+def environment(made: Object, kind: type[L]) -> L:
     """The launch that the pod's container of that kind reads back."""
     role = "worker" if kind is WorkerLaunch else "aggregator"
     plain = {v["name"]: v["value"].replace("$$", "$") for v in container(made, role)["env"] if "value" in v}

@@ -1,9 +1,9 @@
 """A cluster in memory: raw pods, kubelets on nodes that may fall silent, processes that outlive pods."""
 
 import json
-from typing import Any
 
 import planned_aggregator
+from documents import Object, running, terminated
 from rendering import resource
 
 from backupsync.control import Desired
@@ -16,8 +16,7 @@ UNKNOWN_SECONDS = 40.0
 """After this long a node that is not heard of is Unknown, as the node controller has it."""
 END = 60
 """Iteration at which the training has succeeded."""
-
-Object = dict[str, Any]
+NO_ROOM = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/3 nodes"}
 
 
 class Process:
@@ -79,12 +78,8 @@ class Cluster:
         for name, node in self.nodes.items():
             silent = node["silent"]
             unknown = silent is not None and self.now >= silent + UNKNOWN_SECONDS
-            since = time_of(silent + UNKNOWN_SECONDS) if unknown else time_of(0)
-            condition = {
-                "type": "Ready",
-                "status": "Unknown" if unknown else "True",
-                "lastTransitionTime": since,
-            }
+            status, since = ("Unknown", silent + UNKNOWN_SECONDS) if unknown else ("True", 0)
+            condition = {"type": "Ready", "status": status, "lastTransitionTime": time_of(since)}
             made[name] = {"status": {"conditions": [condition]}}
         return made
 
@@ -98,13 +93,7 @@ class Cluster:
             if found["spec"].get("nodeName"):
                 continue
             if self.full or not open_:
-                said = {
-                    "type": "PodScheduled",
-                    "status": "False",
-                    "reason": "Unschedulable",
-                    "message": "0/3 nodes",
-                }
-                found["status"]["conditions"] = [said]
+                found["status"]["conditions"] = [dict(NO_ROOM)]
             else:
                 load = {n: sum(p["spec"].get("nodeName") == n for p in self.pods.values()) for n in open_}
                 found["spec"]["nodeName"] = min(open_, key=lambda n: load[n])
@@ -117,25 +106,20 @@ class Cluster:
         for name, found in list(self.pods.items()):
             if found["spec"].get("nodeName") not in alive:
                 continue
-            uid, running = found["metadata"]["uid"], self.process(found)
+            uid = found["metadata"]["uid"]
             if "deletionTimestamp" in found["metadata"]:
                 self.processes = [p for p in self.processes if p.uid != uid]
                 del self.pods[name]
             elif found["status"]["phase"] == "Pending":
                 self._start(found, desired_of)
-            elif found["status"]["phase"] == "Running" and running is None:
+            elif found["status"]["phase"] == "Running" and all(p.uid != uid for p in self.processes):
                 self.end(found, 137, "ContainerStatusUnknown")  # its node went down under it
 
     def _start(self, found: Object, desired_of: dict[int, Desired]) -> None:
         id_ = names.replica_of(found["metadata"]["labels"])
         assert id_ is not None
         node, uid = found["spec"]["nodeName"], found["metadata"]["uid"]
-        found["status"] = {
-            "phase": "Running",
-            "containerStatuses": [
-                {"name": id_.role, "state": {"running": {}}, "ready": True, "restartCount": 0}
-            ],
-        }
+        found["status"] = running(id_.role)
         if id_.role == "worker":
             self.processes.append(Process(id_, uid, node))
         elif self.claimed >= id_.attempt:
@@ -146,21 +130,8 @@ class Cluster:
 
     def end(self, found: Object, code: int, reason: str = "Error", message: str = "") -> None:
         """The container of a pod ends."""
-        id_ = names.replica_of(found["metadata"]["labels"])
-        assert id_ is not None
         self.processes = [p for p in self.processes if p.uid != found["metadata"]["uid"]]
-        ended = {"exitCode": code, "reason": reason, "message": message}
-        old = found["status"]
-        found["status"] = {**old, "phase": "Failed" if code else "Succeeded"}
-        found["status"]["containerStatuses"] = [
-            {"name": id_.role, "state": {"terminated": ended}, "restartCount": 0}
-        ]
-
-    def process(self, found: Object) -> Process | None:
-        return next((p for p in self.processes if p.uid == found["metadata"]["uid"]), None)
-
-    def pod_of(self, process: Process) -> Object | None:
-        return next((p for p in self.pods.values() if p["metadata"]["uid"] == process.uid), None)
+        found["status"] |= terminated(found["metadata"]["labels"][names.ROLE_LABEL], code, reason, message)
 
     def reachable(self, process: Process) -> bool:
         return bool(self.nodes[process.node]["reachable"])
@@ -177,14 +148,9 @@ class Cluster:
         told = self.aggregator(epoch)
         if told is None:
             return
-        here = {
-            (p.id.rank, p.id.attempt): p
-            for p in self.processes
-            if p.id.role == "worker" and self.reachable(p)
-        }
-        wanted = {(m.rank, m.attempt) for m in told.desired.members}
+        here = self._workers()
         for pair, process in here.items():
-            if pair not in wanted:
+            if pair not in told.wanted:
                 self.exit(process, 76)
             elif told.phase in ("Joining", "Training"):
                 told.join(*pair, start=0)
@@ -192,6 +158,11 @@ class Cluster:
             told.lose(*pair)
         self._train(told, iterations)
         self._obey(told)
+
+    def _workers(self) -> dict[tuple[int, int], Process]:
+        """Those that can be reached, by rank and attempt."""
+        workers = (p for p in self.processes if p.id.role == "worker")
+        return {(p.id.rank, p.id.attempt): p for p in workers if self.reachable(p)}
 
     def _train(self, told: Aggregator, iterations: int) -> None:
         live = [pair for pair, m in told.members.items() if m.state == "Live"]
@@ -209,14 +180,14 @@ class Cluster:
         if (told.desired.suspend or told.desired.stop) and told.phase in ("Joining", "Training"):
             told.phase = "Suspended"
         if told.phase in ("Suspended", "Succeeded"):
-            for process in [p for p in self.processes if p.id.role == "worker" and self.reachable(p)]:
-                if (process.id.rank, process.id.attempt) in told.members:
+            for pair, process in self._workers().items():
+                if pair in told.members:
                     self.exit(process, 0)
         if told.phase == "Succeeded" or told.desired.stop:
             self.exit(told, 0, encode_ending(told.status()))
 
     def exit(self, process: Process, code: int, message: str = "") -> None:
-        found = self.pod_of(process)
-        if found is not None:
-            self.end(found, code, message=message)
+        for found in self.pods.values():
+            if found["metadata"]["uid"] == process.uid:
+                self.end(found, code, message=message)
         self.processes = [p for p in self.processes if p is not process]

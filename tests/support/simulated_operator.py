@@ -6,33 +6,21 @@ the custom resource's status.
 
 import copy
 import json
-from typing import Any
 
-from merge_patch import merged
+from documents import Object, merged
 from msgspec import structs
 from simulated_cluster import Cluster
 
 from backupsync.control import Desired
 from backupsync.kube import names
 from backupsync.lifecycle import plan, worth_writing
-from backupsync.lifecycle.types import (
-    Action,
-    Delete,
-    JobStatus,
-    Observed,
-    Plan,
-    Rejection,
-    ReplicaId,
-    Start,
-    Stop,
-    Tell,
-)
+from backupsync.lifecycle.types import Action, JobStatus, Observed, Plan, ReplicaId, Start, Stop, Tell
 from backupsync_operator import observe
 from backupsync_operator.cr import job_of
 from backupsync_operator.cr_status import View, difference, memory_of, status_of
 from backupsync_operator.render import Images, JobContext, pod
 
-Object = dict[str, Any]
+IMAGES = Images(worker="w", aggregator="a")
 
 
 class Operator:
@@ -44,8 +32,6 @@ class Operator:
         self.term = 1
         self.desired_of: dict[int, Desired] = {}
         self.started: list[ReplicaId] = []
-        self.deleted = False
-        self.rejections: tuple[Rejection, ...] = ()
         self.restart()
 
     def restart(self) -> None:
@@ -65,14 +51,8 @@ class Operator:
         running = own is not None and own["status"]["phase"] == "Running"
         answer = told.status() if told is not None and running else None
         now = self.cluster.now
-        return Observed(
-            replicas=observe.replicas(self.store.values(), answer, self.nodes, now, 30.0),
-            aggregator=answer,
-            pods=True,
-            durable=True,
-            term=self.term,
-            rejections=self.rejections,
-        )
+        replicas = observe.replicas(self.store.values(), answer, self.nodes, now, 30.0)
+        return Observed(replicas=replicas, aggregator=answer, pods=True, durable=True, term=self.term)
 
     def look(self, *, lose: frozenset[int] = frozenset(), unwritten: bool = False) -> Plan:
         """Plan, write, act: actions whose index is in `lose` are lost, and all of them with the write."""
@@ -82,9 +62,7 @@ class Operator:
             return made
         self.memory = made.status
         if worth_writing(_urgent(memory_of(self.status)), _urgent(made.status)):
-            view = View(
-                job, 1, observed.replicas, Images(worker="w", aggregator="a"), "0.1.0", made.explanation
-            )
+            view = View(job, 1, observed.replicas, IMAGES, "0.1.0", made.explanation)
             new = status_of(made.status, view, self.status, self.cluster.now)
             patch = difference(self.status, new)
             self.status = json.loads(json.dumps(merged(self.status, patch or {}), allow_nan=False))
@@ -106,8 +84,6 @@ class Operator:
                 told = self.cluster.aggregator(self.memory.aggregator_attempt)
                 if told is not None:
                     told.apply(desired)
-            case Delete():
-                self.deleted = True
 
     def _start(self, id_: ReplicaId) -> None:
         written = memory_of(self.status)
@@ -121,9 +97,8 @@ class Operator:
         earlier = [s.attempt for s in self.started if (s.role, s.rank) == (id_.role, id_.rank)]
         assert all(id_.attempt >= attempt for attempt in earlier), "attempts only rise"
         self.started.append(id_)
-        images = Images(worker="w", aggregator="a")
         job = job_of(self.cluster.resource)
-        context = JobContext(job=job, namespace="lab", uid="u-1", images=images, status=written)
+        context = JobContext(job=job, namespace="lab", uid="u-1", images=IMAGES, status=written)
         self.cluster.create(pod(context, id_))
         self._own_write(names.pod_name("digits", id_))
 
@@ -136,8 +111,5 @@ class Operator:
 
 def _urgent(memory: JobStatus) -> JobStatus:
     """What an operator must write before it acts: the rest is found out again by looking."""
-    return structs.replace(
-        memory,
-        aggregator_seen=False,
-        members=tuple(structs.replace(m, seen=False) for m in memory.members),
-    )
+    members = tuple(structs.replace(m, seen=False) for m in memory.members)
+    return structs.replace(memory, aggregator_seen=False, members=members)
