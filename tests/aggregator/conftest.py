@@ -1,6 +1,5 @@
 """Aggregators and scripted peers that are gone when the test is over."""
 
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -8,15 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from running_aggregator import CHUNK, KEY, UID, RunningAggregator, desired, entries, manifest
-from scripted_peer import ScriptedPeer
-
 from backupsync.control import Desired
 from backupsync.launch import AggregatorLaunch
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
+
+from .running_aggregator import CHUNK, KEY, UID, RunningAggregator, desired, entries, manifest
+from .scripted_peer import ScriptedPeer
 
 
 @pytest.fixture

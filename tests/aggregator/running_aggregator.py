@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import socket
 import threading
 import time
 import urllib.error
@@ -164,3 +165,9 @@ class RunningAggregator:
 
 def _text(path: str) -> str:
     return Path(path).read_text() if Path(path).exists() else ""
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]

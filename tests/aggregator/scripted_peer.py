@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import zmq
-from running_aggregator import CHUNK, KEY, SIZE, TARGET, UID, RunningAggregator, entries
 from zmq.utils import z85
 
 from backupsync.wire import messages as wire
@@ -15,6 +14,8 @@ from backupsync.wire.auth import aggregator_proof, derive_key, worker_proof
 from backupsync.wire.frames import decode_from_aggregator, encode
 from backupsync.wire.memory import map_readable, map_writable
 from backupsync.wire.schema import Schema, chunks
+
+from .running_aggregator import CHUNK, KEY, SIZE, TARGET, UID, RunningAggregator, entries
 
 
 class ScriptedPeer:

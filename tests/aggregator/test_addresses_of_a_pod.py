@@ -4,12 +4,12 @@ import socket
 import urllib.request
 
 import pytest
-from running_aggregator import desired
-from test_endpoints_and_exits import free_port
 
 from backupsync_aggregator import control_server
 from backupsync_aggregator.control_server import ControlServer, Desk
 from backupsync_aggregator.network.transport import RouterLink
+
+from .running_aggregator import desired, free_port
 
 both = pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 needs_ipv6 = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="IPv6 is switched off here")

@@ -1,12 +1,13 @@
 """What the aggregator does itself is no work of the workers, such as a checkpoint written meanwhile."""
 
 import pytest
-from running_aggregator import RunningAggregator
 
 from backupsync.trace import Gradient, read_trace
 from backupsync.wire.messages import Heartbeat, Outcome, Timing, Verdict
 from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
 from backupsync_aggregator.network.transport import RouterLink
+
+from .running_aggregator import RunningAggregator
 
 WAIT_MS = 60_000
 

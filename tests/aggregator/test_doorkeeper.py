@@ -6,11 +6,12 @@ from contextlib import ExitStack
 
 import pytest
 import zmq
-from test_endpoints_and_exits import free_port
 
 from backupsync_aggregator.network import doorkeeper
 from backupsync_aggregator.network.limits import RECEIVE_LIMIT
 from backupsync_aggregator.network.transport import RouterLink
+
+from .running_aggregator import free_port
 
 PATIENCE_MS = 60_000
 

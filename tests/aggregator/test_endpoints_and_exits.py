@@ -10,11 +10,7 @@ from backupsync.wire import messages as wire
 from backupsync_aggregator.control_server import ControlServer, Desk
 from backupsync_aggregator.network.transport import CannotBind, RouterLink
 
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+from .running_aggregator import free_port
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])

@@ -9,7 +9,6 @@ import sys
 import msgspec
 import pytest
 import zmq
-from running_aggregator import CHUNK, SIZE, RunningAggregator, desired
 
 from backupsync.errors import CheckpointError
 from backupsync.exits import Exit
@@ -19,6 +18,8 @@ from backupsync.trace import Ended, Gradient, Header, Resumed, read_trace
 from backupsync.wire import messages as wire
 from backupsync.wire.frames import decode_from_aggregator
 from backupsync_aggregator.checkpoints.checkpoint import CheckpointDirectory
+
+from .running_aggregator import CHUNK, SIZE, RunningAggregator, desired
 
 SPARE = {"training": {"iterations": 6}, "checkpoint": {"everyIterations": 2}}
 

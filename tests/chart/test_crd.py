@@ -3,7 +3,8 @@
 import re
 
 import pytest
-from schemas import nodes
+
+from .schemas import nodes
 
 
 @pytest.fixture(scope="module")

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from schemas import defaulted, facts, model_schema, nodes
 
 from backupsync.kube.names import GROUP, PLURAL, VERSION
 from backupsync.spec import parse_manifest
 from backupsync.spec.job import API_VERSION, KIND
+
+from .schemas import defaulted, facts, model_schema, nodes
 
 MODEL = dict(nodes(model_schema()["properties"]["spec"]))
 TEMPLATES = {"checkpoint.volumeClaimTemplate", "worker.template", "aggregator.template"}

@@ -1,10 +1,8 @@
 """What the operator writes into a status survives the API server: nothing pruned, nothing refused."""
 
 import pytest
-from gitops_page import argo_health
-from kstatus import verdict
+from gitops_page import argo_health, verdict
 from msgspec import structs
-from schemas import defaulted, misfits
 
 from backupsync.best import Best
 from backupsync.control import AggregatorStatus, MemberStatus
@@ -22,6 +20,8 @@ from backupsync.spec import parse_manifest
 from backupsync.stragglers import Verdict
 from backupsync_operator.cr_status import View, status_of
 from backupsync_operator.render import Images
+
+from .schemas import defaulted, misfits
 
 NOW = 1_800_000_000.0
 N = 3

@@ -3,9 +3,10 @@
 import json
 
 import pytest
-from fake_kubernetes import FakeKubernetes
 
 from backupsync_client.cluster import Client
+
+from .fake_kubernetes import FakeKubernetes
 
 
 @pytest.fixture

@@ -3,10 +3,11 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from cluster_objects import JOB, job_object
 
 from backupsync_client.cluster.attendance import Holding, unattended
 from backupsync_client.cluster.types import job_of
+
+from .cluster_objects import JOB, job_object
 
 NOW = datetime(2026, 1, 2, 5, 0, tzinfo=UTC)
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/platform/leases/backupsync-operator"

@@ -1,7 +1,6 @@
 """What the client asks of an API server, and what it makes of its answers."""
 
 import pytest
-from cluster_objects import JOB, JOBS, PODS, job_object, pod_object, pod_path
 from refusals import status
 
 from backupsync_client.cluster import (
@@ -16,6 +15,8 @@ from backupsync_client.cluster import (
     Unreachable,
 )
 from backupsync_client.cluster.types import job_of
+
+from .cluster_objects import JOB, JOBS, PODS, job_object, pod_object, pod_path
 
 CLAIM = "/api/v1/namespaces/team/persistentvolumeclaims/digits-checkpoint"
 

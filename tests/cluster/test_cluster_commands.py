@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from cluster_objects import JOB, job_object, pod_object, pod_path
 from refusals import status
 from typer.testing import CliRunner
 
@@ -11,6 +10,8 @@ from backupsync_client.cli import follow
 from backupsync_client.cli.app import app
 from backupsync_client.cli.follow import follow_job
 from backupsync_client.cluster import Unreachable, patience
+
+from .cluster_objects import JOB, job_object, pod_object, pod_path
 
 MANIFEST = json.dumps(
     {key: value for key, value in job_object().items() if key != "metadata"}

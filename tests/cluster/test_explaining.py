@@ -3,7 +3,6 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from cluster_objects import JOB, job_object, pod_object, pod_path
 from refusals import status
 
 from backupsync.lifecycle.types import ReplicaId
@@ -12,6 +11,8 @@ from backupsync_client.cluster.events import belongs
 from backupsync_client.cluster.explain import said_by_pods, said_by_status
 from backupsync_client.cluster.pods import state_of
 from backupsync_client.cluster.types import event_of, job_of
+
+from .cluster_objects import JOB, job_object, pod_object, pod_path
 
 NOW = datetime(2026, 1, 2, 3, 5, tzinfo=UTC)
 EVENTS = "/api/v1/namespaces/team/events"

@@ -3,12 +3,13 @@
 import threading
 
 import pytest
-from cluster_objects import JOB, job_object, pod_object, pod_path
 
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_client.cluster import Invalid, NotFound
 from backupsync_client.cluster import logs as logs_module
 from backupsync_client.cluster.logs import Selection, chosen, fresh
+
+from .cluster_objects import JOB, job_object, pod_object, pod_path
 
 T = "2026-01-02T03:04:0{}.{:09d}Z"
 

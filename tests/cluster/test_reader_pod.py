@@ -1,11 +1,12 @@
 """The pod that reads a checkpoint volume: what it mounts, and how little it may."""
 
 import pytest
-from cluster_objects import job_object
 
 from backupsync.kube.checkpoints import place_of
 from backupsync_client.cluster import ClusterError
 from backupsync_client.cluster.reader_pod import parsed, reader_pod
+
+from .cluster_objects import job_object
 
 CLAIM = {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}}}
 

@@ -4,12 +4,13 @@ import subprocess
 import sys
 
 import pytest
-from cluster_objects import JOB, job_object
 
 from backupsync.kube.checkpoints import place_of
 from backupsync_client.cluster import Invalid
 from backupsync_client.cluster.reader_pod import parsed, reader_pod
 from backupsync_client.cluster.runs import KEEPER, read_runs
+
+from .cluster_objects import JOB, job_object
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 import base64
 
 import pytest
-from cluster_objects import JOB, JOBS, job_object
 from refusals import Refusal, status
 
 from backupsync.errors import BackupSyncError
@@ -19,6 +18,8 @@ from backupsync_client.cluster.program import (
     with_program,
 )
 from backupsync_client.cluster.submission import read_submission
+
+from .cluster_objects import JOB, JOBS, job_object
 
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1

@@ -3,12 +3,13 @@
 import threading
 
 import pytest
-from cluster_objects import JOB, job_object
 from refusals import status
 
 from backupsync_client.cluster import Ended, Forbidden, NotFound, TimedOut, patience, waiting
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.waiting import verdict
+
+from .cluster_objects import JOB, job_object
 
 FAILED = [{"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "rank 1"}]
 ACCEPTED = [{"type": "Accepted", "status": "True", "reason": "Accepted"}]

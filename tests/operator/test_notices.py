@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 from fake_api import Object
-from fake_kueue import FakeKueue
 from operator_cluster import Cluster, forever, job, settings
 
 from backupsync_operator.notices import CORDON, WELL_KNOWN, notice_of, open_to
+
+from .fake_kueue import FakeKueue
 
 SPOT = "aws-node-termination-handler/spot-itn"
 

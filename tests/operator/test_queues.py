@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 from fake_api import Object
-from fake_kueue import FakeKueue
 from operator_cluster import Cluster, forever, job
+
+from .fake_kueue import FakeKueue
 
 FLAVOR = {
     "metadata": {"name": "spot"},

@@ -3,8 +3,7 @@
 from typing import Any
 
 import pytest
-from gitops_page import argo_health
-from kstatus import verdict
+from gitops_page import argo_health, verdict
 from planned_world import World
 
 from backupsync.lifecycle.types import Rejection, ReplicaId

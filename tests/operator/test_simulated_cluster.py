@@ -7,10 +7,11 @@ from drawing import examples
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
-from simulated_cluster import Cluster, Process
-from simulated_operator import Operator
 
 from backupsync.kube import names
+
+from .simulated_cluster import Cluster, Process
+from .simulated_operator import Operator
 
 PICK = st.integers(0, 50)
 NODE = st.sampled_from(["n0", "n1", "n2"])

@@ -5,8 +5,6 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from round_ledger import Ledger
-
 from backupsync.control import DesiredMember
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line
@@ -24,6 +22,8 @@ from backupsync_aggregator.round.effects import (
     TellOutcome,
     WriteDown,
 )
+
+from .round_ledger import Ledger
 
 E = TypeVar("E", bound=Effect)
 L = TypeVar("L", bound=Line)

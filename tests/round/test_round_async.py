@@ -1,9 +1,9 @@
 """Async: every gradient is its own update, however stale, up to maxStaleness."""
 
-from round_dsl import Job
-
 from backupsync.trace import Gradient, Iteration
 from backupsync_aggregator.round import MemberId
+
+from .round_dsl import Job
 
 
 def asynchronous(workers=3, **how):

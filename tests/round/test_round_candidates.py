@@ -1,9 +1,9 @@
 """A successor beside its predecessor: a candidate until its first whole gradient, then the rank's own."""
 
-from round_dsl import Job
-
 from backupsync.trace import Membership
 from backupsync_aggregator.round import MemberId
+
+from .round_dsl import Job
 
 OLD, NEW = MemberId(0, 1), MemberId(0, 2)
 

@@ -1,9 +1,10 @@
 """An N that the aggregator has chosen, beside the one that is desired."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync_aggregator.round import Origin, events
+
+from .round_dsl import Job
 
 ADAPT = {"choose": "Adapt", "belowQuorum": {"policy": "Fail"}}
 

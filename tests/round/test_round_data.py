@@ -3,12 +3,13 @@
 import random
 
 import pytest
-from round_dsl import Job
 
 from backupsync.trace import Iteration
 from backupsync.wire.messages import Reason
 from backupsync_aggregator.round import MemberId, events
 from backupsync_aggregator.round.effects import TellOutcome
+
+from .round_dsl import Job
 
 
 def epochs(workers, backups=0, tickets=5, **how):

@@ -1,10 +1,11 @@
 """Workers say how long their data is: what does not fit together is noticed once, or ends a job of epochs."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync.trace import Ended, Noticed
 from backupsync_aggregator.round import MemberId, Origin, events
+
+from .round_dsl import Job
 
 
 def job_of(training, length=16, **how):

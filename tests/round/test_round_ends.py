@@ -1,9 +1,9 @@
 """How a job ends: by exactly one of iterations, examples, epochs; suspended; or stopped."""
 
-from round_dsl import Job
-
 from backupsync.trace import Ended
 from backupsync_aggregator.round import MemberId, Origin, events
+
+from .round_dsl import Job
 
 
 def test_a_job_ends_after_its_iterations():

@@ -1,9 +1,10 @@
 """Evaluation rides on the backup slack: one worker evaluates while the others train."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync.trace import Evaluation
+
+from .round_dsl import Job
 
 
 def evaluations(job):

@@ -11,9 +11,10 @@ from drawing import examples
 from hypothesis import HealthCheck, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from round_dsl import Job
 
 from backupsync_aggregator.round import MemberId, Origin, events
+
+from .round_dsl import Job
 
 RANKS = st.integers(0, 4)
 

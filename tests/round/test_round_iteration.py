@@ -1,10 +1,11 @@
 """One iteration: the first N gradients are averaged, the others dropped, and everyone is told."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync.trace import Gradient, Iteration
 from backupsync_aggregator.round import MemberId
+
+from .round_dsl import Job
 
 
 def test_the_first_n_gradients_make_the_update_in_order_of_place():

@@ -1,9 +1,9 @@
 """Who may speak: joining, READY, leaving, coming back, and going home."""
 
-from round_dsl import Job
-
 from backupsync.trace import Membership
 from backupsync_aggregator.round import MemberId
+
+from .round_dsl import Job
 
 
 def events_of(heard):

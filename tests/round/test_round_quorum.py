@@ -1,8 +1,8 @@
 """Below N live workers: Wait, Shrink or Fail, and never a hang."""
 
-from round_dsl import Job
-
 from backupsync.trace import Iteration
+
+from .round_dsl import Job
 
 
 def below(policy, deadline=60.0, minimum=1):

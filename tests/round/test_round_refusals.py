@@ -1,9 +1,10 @@
 """Gradients that cannot be used: refused with a reason, and a fresh ticket at once."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync_aggregator.round import MemberId
+
+from .round_dsl import Job
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,9 @@
 """N and b change while the job runs, between iterations."""
 
-from round_dsl import Job
-
 from backupsync.trace import Iteration, Resized
 from backupsync_aggregator.round import MemberId, Origin
+
+from .round_dsl import Job
 
 
 def test_n_falls_at_the_next_boundary():

@@ -3,10 +3,11 @@
 import math
 
 import pytest
-from round_dsl import Job, member
 
 from backupsync.trace import Evaluation, Noticed
 from backupsync_aggregator.round import Origin, events
+
+from .round_dsl import Job, member
 
 PATIENT = {"noBetterFor": 2, "direction": "Minimize"}
 

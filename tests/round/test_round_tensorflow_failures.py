@@ -3,10 +3,10 @@
 The numbers are those of the reports in tensorflow/tensorflow.
 """
 
-from round_dsl import Job
-
 from backupsync.trace import Iteration
 from backupsync_aggregator.round import MemberId, Origin, events
+
+from .round_dsl import Job
 
 
 def test_workers_never_drift_apart_7898():

@@ -1,12 +1,13 @@
 """Tickets: strictly increasing, one ahead, and what comes back."""
 
 import pytest
-from round_dsl import Job
 
 from backupsync.trace import LeftOut
 from backupsync_aggregator.round import MemberId, Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.tickets import Tickets, runs_to_the_end
+
+from .round_dsl import Job
 
 
 def tickets_of(job):

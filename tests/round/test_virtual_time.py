@@ -5,12 +5,13 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from round_dsl import spec_of
 
 from backupsync.inject import Profile
 from backupsync.trace import Ended, Evaluation, Gradient, Iteration
 from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round import MemberId, Origin, VirtualRound, effects, events
+
+from .round_dsl import spec_of
 
 SLOW = {"kind": "Persistent", "factor": 2.5, "ranks": [2]}
 SCATTER = {"kind": "Exponential", "mean": 1.0}

@@ -5,11 +5,12 @@ import json
 
 import pytest
 import yaml
-from refused_manifest import refusal
 
 from backupsync.spec import ManifestError, load_manifest, parse_manifest
 from backupsync.spec.manifest import manifest_remarks
 from backupsync.spec.yaml_subset import load_yaml
+
+from .refused_manifest import refusal
 
 MANIFEST = """\
 apiVersion: backupsync.dev/v1alpha1

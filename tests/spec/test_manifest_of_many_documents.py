@@ -2,9 +2,10 @@
 
 import pytest
 import yaml
-from refused_manifest import refusal
 
 from backupsync.spec import parse_manifest, parse_manifest_file
+
+from .refused_manifest import refusal
 
 CONFIG_MAP = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: program}\ndata: {a.py: 'print(1)'}\n"
 SERVICE = "apiVersion: v1\nkind: Service\n"

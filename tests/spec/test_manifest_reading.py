@@ -4,9 +4,10 @@ import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from refused_manifest import refusal
 
 from backupsync.spec import BackupSyncJob, ManifestError, load_manifest, parse_manifest, yaml_subset
+
+from .refused_manifest import refusal
 
 
 def test_every_problem_is_said_at_once_rules_over_several_fields_included(problems):

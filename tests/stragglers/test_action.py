@@ -1,8 +1,9 @@
 """What is done about a straggler: restart in place, surge, how both end, and when it is given up."""
 
 import pytest
-from judged_job import JudgedJob
 from msgspec import structs
+
+from .judged_job import JudgedJob
 
 QUICK = {"warmUpWindows": 1, "patience": {"withSlack": 2, "withoutSlack": 1}}
 

@@ -1,7 +1,8 @@
 """The circuit breaker: what slows many workers at once is not cured by replacing one of them."""
 
 import pytest
-from judged_job import JudgedJob
+
+from .judged_job import JudgedJob
 
 QUICK = {"warmUpWindows": 1, "patience": {"withSlack": 2, "withoutSlack": 1}, "restartFirst": False}
 

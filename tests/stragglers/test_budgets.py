@@ -2,10 +2,11 @@
 
 import itertools
 
-from judged_job import JudgedJob
 from msgspec import structs
 
 from backupsync.stragglers import remaining, set_back
+
+from .judged_job import JudgedJob
 
 
 def hopeless(**settings: object) -> JudgedJob:

@@ -4,10 +4,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
-from judged_job import JudgedJob
 from msgspec import structs
 
 from backupsync.stragglers import MemberView, unusable
+
+from .judged_job import JudgedJob
 
 
 class Guard(NamedTuple):

@@ -3,10 +3,11 @@
 import math
 
 import pytest
-from judged_job import JudgedJob
 
 from backupsync.spec import StragglerSpec
 from backupsync.stragglers import detection_latency, window_length
+
+from .judged_job import JudgedJob
 
 LENGTHS = {
     "slow iterations: 60 of them": (3.0, 180.0),

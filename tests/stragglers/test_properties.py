@@ -6,13 +6,14 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from judged_job import NODES, JudgedJob
 from msgspec import structs
 
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.stragglers import MemberView, Samples, StragglerHistory, assess, unusable
 from backupsync.stragglers.steps import MOST_NODES
 from backupsync_aggregator.round.tickets import runs_to_the_end
+
+from .judged_job import NODES, JudgedJob
 
 FACTORS = st.sampled_from([0.7, 1.0, 1.0, 1.0, 1.3, 2.0, 8.0])
 RATIOS = st.one_of(st.none(), st.floats(0, 1))

@@ -4,7 +4,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
-from judged_job import JudgedJob
+
+from .judged_job import JudgedJob
 
 
 class AllSlow(NamedTuple):

@@ -3,8 +3,9 @@
 from typing import NamedTuple
 
 import pytest
-from judged_job import JudgedJob
 from msgspec import structs
+
+from .judged_job import JudgedJob
 
 WINDOWS = 20
 

@@ -1,8 +1,9 @@
 """Windows in a row: warm-up, gaps, and what makes the count begin anew."""
 
 import pytest
-from judged_job import JudgedJob
 from msgspec import structs
+
+from .judged_job import JudgedJob
 
 
 def streak(job: JudgedJob, rank: int = 3) -> int:

@@ -1,14 +1,14 @@
-"""What docs/how-to/gitops.md has people copy, as tests run it."""
+"""What Helm, Flux and Argo CD make of a job, and what docs/how-to/gitops.md has people copy."""
 
 import re
 from functools import cache
-from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import lupa.lua51
 import yaml
+from tools import ROOT
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "gitops.md"
+PAGE = ROOT / "docs" / "how-to" / "gitops.md"
 _HEALTH = "resource.customizations.health.backupsync.dev_BackupSyncJob"
 
 
@@ -32,3 +32,21 @@ def argo_health(resource: dict[str, Any]) -> str:
 def _rule() -> str:
     (config,) = blocks("Argo CD")
     return str(yaml.safe_load(config)["data"][_HEALTH])
+
+
+Verdict = Literal["InProgress", "Current", "Failed", "Terminating"]
+
+
+def verdict(resource: dict[str, Any]) -> Verdict:
+    """What Helm, Flux and kpt make of a kind that is new to them: the rules of kstatus, in order."""
+    metadata, status = resource["metadata"], resource.get("status") or {}
+    if metadata.get("deletionTimestamp"):
+        return "Terminating"
+    if status.get("observedGeneration", metadata["generation"]) != metadata["generation"]:
+        return "InProgress"
+    conditions = {condition["type"]: condition["status"] for condition in status.get("conditions") or ()}
+    if conditions.get("Reconciling") == "True":
+        return "InProgress"
+    if conditions.get("Stalled") == "True":
+        return "Failed"
+    return "Current" if conditions.get("Ready", "True") == "True" else "InProgress"

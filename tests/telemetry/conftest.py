@@ -1,7 +1,8 @@
 """A job whose windows are looked at."""
 
 import pytest
-from windowed_job import A, B, C, Job
+
+from .windowed_job import A, B, C, Job
 
 
 @pytest.fixture

@@ -3,7 +3,8 @@
 import math
 
 import pytest
-from windowed_job import A, B, C
+
+from .windowed_job import A, B, C
 
 
 @pytest.mark.parametrize(

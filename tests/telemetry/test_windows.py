@@ -1,12 +1,13 @@
 """What a window says of whom, case by case. Three workers, N = 2, b = 1, windows of four iterations."""
 
 import pytest
-from windowed_job import A, B, C, Job, ratios
 
 from backupsync.trace import Evaluation
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.window import Thinned
 from backupsync_aggregator.telemetry.windows import LOOK_BACK
+
+from .windowed_job import A, B, C, Job, ratios
 
 # ---- when a window closes ------------------------------------------------------------------------------
 

@@ -2,10 +2,11 @@
 
 import msgspec
 import pytest
-from wire_examples import CHALLENGE, HELLO, digest
 
 from backupsync.launch import control_token
 from backupsync.wire.auth import aggregator_proof, derive_key, matches, worker_proof
+
+from .wire_examples import CHALLENGE, HELLO, digest
 
 KEY, OTHER = bytes(range(32)), bytes(range(1, 33))
 CHANGES = {

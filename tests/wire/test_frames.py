@@ -4,11 +4,12 @@ import struct
 
 import msgspec
 import pytest
-from wire_examples import EVERY, FROM_AGGREGATOR, FROM_WORKER
 
 from backupsync.wire import frames
 from backupsync.wire.frames import FrameError, decode_from_aggregator, decode_from_worker, encode
 from backupsync.wire.messages import Heartbeat, Hello, RefusalCode
+
+from .wire_examples import EVERY, FROM_AGGREGATOR, FROM_WORKER
 
 READERS = (decode_from_worker, decode_from_aggregator)
 PREFIX = b"BSYN\x02"

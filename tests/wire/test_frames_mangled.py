@@ -3,10 +3,11 @@
 import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from wire_examples import EVERY
 
 from backupsync.wire.frames import FrameError, decode_from_aggregator, decode_from_worker, encode
 from backupsync.wire.messages import RefusalCode
+
+from .wire_examples import EVERY
 
 READERS = (decode_from_worker, decode_from_aggregator)
 PREFIX = b"BSYN\x02"

@@ -9,11 +9,12 @@ import os
 from pathlib import Path
 
 import pytest
-from wire_examples import CHALLENGE, EVERY, FROM_WORKER, HELLO, TENSORS
 
 from backupsync.wire.auth import aggregator_proof, derive_key, worker_proof
 from backupsync.wire.frames import decode_from_aggregator, decode_from_worker, encode
 from backupsync.wire.schema import Schema
+
+from .wire_examples import CHALLENGE, EVERY, FROM_WORKER, HELLO, TENSORS
 
 GOLDEN = Path(__file__).with_name("golden.json")
 KEY = bytes(range(32))

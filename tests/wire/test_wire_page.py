@@ -4,9 +4,10 @@ import re
 from pathlib import Path
 
 from msgspec.structs import fields
-from wire_examples import FROM_AGGREGATOR, FROM_WORKER
 
 from backupsync.wire.messages import PROTOCOL, Reason, RefusalCode, Region, TensorEntry, Timing
+
+from .wire_examples import FROM_AGGREGATOR, FROM_WORKER
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "wire.md").read_text(encoding="utf-8")
 

@@ -15,8 +15,6 @@ from typing import Any
 
 import pytest
 import torch
-from line_training import TRAINING, line_data, square
-from scripted_aggregator import DEADLINE, ScriptedAggregator
 from torch import nn
 
 from backupsync.launch import WorkerLaunch, to_environment
@@ -26,6 +24,9 @@ from backupsync_client.local.forking import start_process
 from backupsync_worker import session as session_module
 from backupsync_worker.session import Session
 from backupsync_worker.signals import StopRequest
+
+from .line_training import TRAINING, line_data, square
+from .scripted_aggregator import DEADLINE, ScriptedAggregator
 
 PROGRAM = """
 import torch

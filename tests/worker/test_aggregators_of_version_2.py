@@ -1,11 +1,12 @@
 """A worker joins an aggregator of the version before by that version, and says nothing that is newer."""
 
 import torch
-from line_training import finish
 from torch import nn
 from version_2 import require_version_2
 
 from backupsync.wire.messages import Commit, Hello, RefusalCode, Refused
+
+from .line_training import finish
 
 
 def with_teacher():

@@ -5,12 +5,13 @@ import threading
 
 import pytest
 import torch
-from line_training import finish
 from torch import nn
 
 from backupsync.errors import ProgramError
 from backupsync.wire.messages import AbortEvaluation, Evaluated, Heartbeat, Ready
 from backupsync_worker.evaluation import numbers
+
+from .line_training import finish
 
 
 def ones(aggregator):

@@ -2,11 +2,12 @@
 
 import pytest
 import torch
-from line_training import line_data, square
 
 from backupsync.exits import Exit
 from backupsync.wire.memory import SharedMemory
 from backupsync.wire.messages import Parameters, Ready, Region
+
+from .line_training import line_data, square
 
 FINAL = torch.tensor([5.0, 6.0])
 

@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from line_training import TRAINING, finish, line_data, square
 
 from backupsync.errors import ProgramError
 from backupsync.exits import Exit
@@ -17,6 +16,8 @@ from backupsync.wire.messages import (
     Refused,
 )
 from backupsync_worker.connection.membership import StartAgain
+
+from .line_training import TRAINING, finish, line_data, square
 
 
 def ends_when(seen, model, leave=True):

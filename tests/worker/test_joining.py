@@ -4,8 +4,6 @@ import secrets
 
 import pytest
 import zmq
-from line_training import finish
-from scripted_aggregator import DEADLINE
 from torch import nn
 
 from backupsync.errors import BackupSyncError, Refused
@@ -25,6 +23,9 @@ from backupsync.wire.messages import (
 )
 from backupsync_worker.connection.link import ConnectionLost, resolve
 from backupsync_worker.connection.membership import exit_code
+
+from .line_training import finish
+from .scripted_aggregator import DEADLINE
 
 QUICK = {"workers": 2, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 0.4}}
 

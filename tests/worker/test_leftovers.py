@@ -2,12 +2,13 @@
 
 import pytest
 import torch
-from line_training import TRAINING, finish, line_data, square
 from torch import nn
 
 from backupsync.errors import ProgramError
 from backupsync.exits import Exit
 from backupsync.wire.messages import Noticed, Ready
+
+from .line_training import TRAINING, finish, line_data, square
 
 
 @pytest.fixture

@@ -4,11 +4,12 @@ import contextlib
 
 import pytest
 import torch
-from line_training import TRAINING, finish, line_data, square
 from torch import nn
 
 from backupsync.errors import ProgramError
 from backupsync.wire.messages import Goodbye, Ready
+
+from .line_training import TRAINING, finish, line_data, square
 
 
 def test_with_accumulation_every_pass_of_the_loop_is_one_micro_batch(aggregator, start):

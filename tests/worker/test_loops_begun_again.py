@@ -4,10 +4,11 @@ import contextlib
 
 import pytest
 import torch
-from line_training import TRAINING, finish, line_data, square
 
 from backupsync.exits import Exit
 from backupsync.wire.messages import Abandoned, Ready
+
+from .line_training import TRAINING, finish, line_data, square
 
 
 @pytest.fixture

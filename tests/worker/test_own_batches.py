@@ -2,13 +2,14 @@
 
 import pytest
 import torch
-from line_training import TRAINING
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, TensorDataset
 
 from backupsync.exits import Exit
 from backupsync.spec import parse_manifest
 from backupsync.wire.messages import Noticed, Ready
 from backupsync_worker.own_batches import Drawing, OwnBatches, source_of
+
+from .line_training import TRAINING
 
 DATA = TensorDataset(torch.arange(64.0))
 SCRIPT = """

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 import torch
-from line_training import finish
 from torch import nn
 
 from backupsync.errors import Refused
@@ -22,6 +21,8 @@ from backupsync.wire.messages import (
 )
 from backupsync.wire.messages import Refused as RefusedMessage
 from backupsync_worker.connection.membership import StartAgain
+
+from .line_training import finish
 
 QUICK: dict[str, Any] = {"workers": 2, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 0.6}}
 

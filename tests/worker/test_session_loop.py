@@ -5,13 +5,14 @@ import math
 
 import pytest
 import torch
-from line_training import TRAINING, finish, line_data, square
 from torch import nn
 from whole_gradient import compute_gradient
 
 from backupsync.wire.messages import Abandoned, Chunk, Commit, Exhausted, Initial, InitialDone, Ready
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.flat_model import FlatModel
+
+from .line_training import TRAINING, finish, line_data, square
 
 
 def test_a_worker_joins_computes_pushes_and_leaves(aggregator, start):

@@ -2,11 +2,12 @@
 
 import pytest
 import torch
-from line_training import finish, square
 from torch import nn
 
 from backupsync.wire.memory import SharedMemory
 from backupsync.wire.messages import Commit, Ready, Region
+
+from .line_training import finish, square
 
 PARAMETERS = 128
 """Bytes of the moving section of a Linear(2, 1): two tensors, each at a 64-byte boundary."""

@@ -1,11 +1,12 @@
 """Late work is given up at a boundary, unless it was drawn to run to the end."""
 
 import torch
-from line_training import TRAINING, finish
-from scripted_aggregator import DEADLINE
 from torch import nn
 
 from backupsync.wire.messages import Abandoned, Chunk, Commit, Goodbye, Heartbeat, Ready, Stale
+
+from .line_training import TRAINING, finish
+from .scripted_aggregator import DEADLINE
 
 
 def reach_the_gate(aggregator, gate, to_the_end=False, ticket=7):

@@ -3,12 +3,13 @@
 import numpy as np
 import pytest
 import torch
-from line_training import TRAINING, finish
 from torch import nn
 
 from backupsync.errors import ProgramError
 from backupsync.wire.messages import UNSET
 from backupsync_worker.weights import GivenWeights
+
+from .line_training import TRAINING, finish
 
 LENGTHS = [30, 1, 1, 2, 0, 7, 0, 0]
 """Labelled words of each sentence; some mini-batches of one sentence have none."""

@@ -3,9 +3,10 @@
 import pytest
 import torch
 from torch import nn
-from torch_gradients import quadratic, reference
 
 from backupsync_worker.tensors.flat_model import FlatModel
+
+from .torch_gradients import quadratic, reference
 
 CHUNK = 4096
 

@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 import torch
 import whole_gradient
-from lone_worker import Worker, cross_entropy, go_on, network, plain_network
 from torch import Tensor, nn
 from whole_gradient import compute_gradient
 
 from backupsync_worker.data.batches import MicroBatch
 from backupsync_worker.tensors.compute import Abandon, clip_scale
 from backupsync_worker.tensors.flat_model import FlatModel
+
+from .lone_worker import Worker, cross_entropy, go_on, network, plain_network
 
 ELSEWHERE = """
 import hashlib, sys, torch

@@ -4,12 +4,13 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch_gradients import quadratic, reference
 
 from backupsync.errors import ProgramError
 from backupsync.wire.memory import SharedMemory
 from backupsync.wire.schema import shared_stretches
 from backupsync_worker.tensors.flat_model import FlatModel
+
+from .torch_gradients import quadratic, reference
 
 CHUNK = 4096
 

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 import torch
-from lone_worker import Worker, cross_entropy, network, plain_network
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
+
+from .lone_worker import Worker, cross_entropy, network, plain_network
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,11 @@
 
 import pytest
 import torch
-from lone_worker import Worker, cross_entropy, plain_network
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
+
+from .lone_worker import Worker, cross_entropy, plain_network
 
 
 class Outside:

@@ -9,7 +9,6 @@ import json
 
 from documents import Object, merged
 from msgspec import structs
-from simulated_cluster import Cluster
 
 from backupsync.control import Desired
 from backupsync.kube import names
@@ -19,6 +18,8 @@ from backupsync_operator import observe
 from backupsync_operator.cr import job_of
 from backupsync_operator.cr_status import View, difference, memory_of, status_of
 from backupsync_operator.render import Images, JobContext, pod
+
+from .simulated_cluster import Cluster
 
 IMAGES = Images(worker="w", aggregator="a")
 
