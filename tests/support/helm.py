@@ -9,6 +9,8 @@ from documents import Object
 from tools import ROOT, tool
 
 CHART = ROOT / "charts" / "backupsync"
+LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+"""Python's own takes longer to read the CRD than helm to render it."""
 
 
 class Rendered(list[Object]):
@@ -49,7 +51,7 @@ class Helm(NamedTuple):
     ) -> Rendered:
         """Return the objects of the chart. Raises Refused."""
         text = self.run("template", release, str(self.chart), "-n", "system", *arguments, values=values)
-        return Rendered(filter(None, yaml.safe_load_all(text)))
+        return Rendered(filter(None, yaml.load_all(text, LOADER)))
 
     def run(self, *arguments: str, values: Object | None = None) -> str:
         """Run helm; `values` go by its standard input. Returns what it prints. Raises Refused."""
