@@ -3,6 +3,7 @@
 The situations stand in situations/ALERT.yaml: series in promtool's notation, when to look, what fires then.
 """
 
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,8 @@ import yaml
 
 HERE = Path(__file__).parent
 RULES = HERE.parents[1] / "charts" / "backupsync" / "alerts" / "backupsync.yaml"
-ALERTS = {
-    rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]
-}
+GROUPS = yaml.safe_load(RULES.read_text())["groups"]
+ALERTS = {rule["alert"]: rule for group in GROUPS for rule in group["rules"]}
 SHORT = {
     "@aggregator": 'namespace="team",job_name="digits",pod="digits-aggregator-1",role="aggregator"',
     "@operator": 'namespace="system",pod="operator-a"',
@@ -50,6 +50,16 @@ def fired(name: str, told: dict[str, Any]) -> dict[str, Any]:
     return {"exp_labels": rule["labels"] | labels, "exp_annotations": annotations}
 
 
+def concerned(name: str, situation: dict[str, Any]) -> dict[str, Any]:
+    """The alert, and all that read a series of the situation: the rest would be evaluated over nothing."""
+    metrics = {key.partition("{")[0] for key in situation["series"]}
+
+    def reads(rule: dict[str, Any]) -> bool:
+        return rule["alert"] == name or not metrics.isdisjoint(re.findall(r"\w+", rule["expr"]))
+
+    return {"groups": [group | {"rules": list(filter(reads, group["rules"]))} for group in GROUPS]}
+
+
 def as_promtool_has_it(name: str, situation: dict[str, Any]) -> dict[str, Any]:
     looks = [
         {"alertname": name, "eval_time": at, "exp_alerts": [fired(name, told) for told in fires or []]}
@@ -57,12 +67,15 @@ def as_promtool_has_it(name: str, situation: dict[str, Any]) -> dict[str, Any]:
     ]
     given = [series(key, values) for key, values in situation["series"].items()]
     test = {"interval": situation.get("interval", "30s"), "input_series": given, "alert_rule_test": looks}
-    return {"rule_files": [str(RULES)], "evaluation_interval": "30s", "tests": [test]}
+    return {"rule_files": ["rules.yaml"], "evaluation_interval": "30s", "tests": [test]}
 
 
-def tried(promtool: Path, directory: Path, written: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+def tried(
+    promtool: Path, directory: Path, name: str, situation: dict[str, Any]
+) -> subprocess.CompletedProcess[str]:
     file = directory / "test.yaml"
-    file.write_text(yaml.safe_dump(written))
+    file.write_text(yaml.safe_dump(as_promtool_has_it(name, situation)))
+    (directory / "rules.yaml").write_text(yaml.safe_dump(concerned(name, situation)))
     command = [str(promtool), "test", "rules", str(file)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
@@ -71,7 +84,7 @@ def tried(promtool: Path, directory: Path, written: dict[str, Any]) -> subproces
     ("name", "situation"), ALL, ids=[f"{name}: {situation['when']}" for name, situation in ALL]
 )
 def test_it_fires_where_it_should_and_nowhere_else(promtool, tmp_path, name, situation):
-    done = tried(promtool, tmp_path, as_promtool_has_it(name, situation))
+    done = tried(promtool, tmp_path, name, situation)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -87,7 +100,7 @@ def test_every_alert_is_tried_firing_and_silent():
 def test_a_wrong_expectation_is_noticed(promtool, tmp_path):
     name, situation = next((n, s) for n, s in ALL if any(s["at"].values()))
     silenced = situation | {"at": {at: [] for at in situation["at"]}}
-    assert tried(promtool, tmp_path, as_promtool_has_it(name, silenced)).returncode != 0
+    assert tried(promtool, tmp_path, name, silenced).returncode != 0
 
 
 def test_the_rules_pass_prometheus_own_check(promtool):
