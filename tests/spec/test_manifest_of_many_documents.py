@@ -76,6 +76,6 @@ def test_an_alias_reaches_into_no_other_document(valid):
 
 
 def test_the_limit_holds_for_all_documents_together(valid):
-    half = "apiVersion: v1\nkind: x\na: [" + "1," * 60_000 + "]\n"
+    half = f"apiVersion: v1\nkind: x\nrow: &row [{'1,' * 240}]\nrows: [{'*row,' * 250}]\n"  # 60,000 values
     assert parse_manifest(f"{half}---\n{valid}") == parse_manifest(valid)
     assert "holds more than 100000 values" in refusal(f"{half}---\n{valid}---\n{half}")
