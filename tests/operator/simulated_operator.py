@@ -4,9 +4,10 @@ What is started is rendered, what is seen is observed from raw pods, and what is
 the custom resource's status.
 """
 
-import copy
 import json
+from functools import cache
 
+import msgspec
 from documents import Object, merged
 from msgspec import structs
 
@@ -14,6 +15,7 @@ from backupsync.control import Desired
 from backupsync.kube import names
 from backupsync.lifecycle import plan, worth_writing
 from backupsync.lifecycle.types import Action, JobStatus, Observed, Plan, ReplicaId, Start, Stop, Tell
+from backupsync.spec import BackupSyncJob
 from backupsync_operator import observe
 from backupsync_operator.cr import job_of
 from backupsync_operator.cr_status import View, difference, memory_of, status_of
@@ -42,7 +44,7 @@ class Operator:
 
     def sync(self) -> None:
         """The informers catch up."""
-        self.store = copy.deepcopy(self.cluster.pods)
+        self.store = _sent(self.cluster.pods)
         self.nodes = self.cluster.node_objects()
 
     def observe(self) -> Observed:
@@ -57,7 +59,7 @@ class Operator:
 
     def look(self, *, lose: frozenset[int] = frozenset(), unwritten: bool = False) -> Plan:
         """Plan, write, act: actions whose index is in `lose` are lost, and all of them with the write."""
-        job, observed = job_of(self.cluster.resource), self.observe()
+        job, observed = _job_of(json.dumps(self.cluster.resource)), self.observe()
         made = plan(job, observed, self.memory, self.cluster.now)
         if unwritten:
             return made
@@ -98,7 +100,7 @@ class Operator:
         earlier = [s.attempt for s in self.started if (s.role, s.rank) == (id_.role, id_.rank)]
         assert all(id_.attempt >= attempt for attempt in earlier), "attempts only rise"
         self.started.append(id_)
-        job = job_of(self.cluster.resource)
+        job = _job_of(json.dumps(self.cluster.resource))
         context = JobContext(job=job, namespace="lab", uid="u-1", images=IMAGES, status=written)
         self.cluster.create(pod(context, id_))
         self._own_write(names.pod_name("digits", id_))
@@ -107,7 +109,18 @@ class Operator:
         """What the API server answers goes into the store at once."""
         self.store.pop(name, None)
         if name in self.cluster.pods:
-            self.store[name] = copy.deepcopy(self.cluster.pods[name])
+            self.store[name] = _sent(self.cluster.pods[name])
+
+
+@cache
+def _job_of(resource: str) -> BackupSyncJob:
+    """Checking a manifest costs as much as planning, and few of thousands of looks see a new one."""
+    return job_of(json.loads(resource))
+
+
+def _sent(held: Object) -> Object:
+    """A copy, as it comes from the API server."""
+    return msgspec.json.decode(msgspec.json.encode(held))
 
 
 def _urgent(memory: JobStatus) -> JobStatus:

@@ -1,6 +1,8 @@
 """An engine without processes: it carries out plans in a world whose every mishap the test chooses."""
 
+import json
 from collections.abc import Collection
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -28,6 +30,12 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples
+
+
+@cache
+def _validated(manifest: str) -> BackupSyncJob:
+    """Every look and every invariant asks for the job, which is frozen and seldom edited."""
+    return BackupSyncJob.model_validate(json.loads(manifest))
 
 
 class World:
@@ -60,7 +68,7 @@ class World:
     def job(self) -> BackupSyncJob:
         spec = {"aggregation": self.aggregation, "checkpoint": self.checkpoint}
         spec |= {"stragglers": self.stragglers, "runPolicy": self.policy}
-        return BackupSyncJob.model_validate(job_document({"annotations": self.annotations}, spec))
+        return _validated(json.dumps(job_document({"annotations": self.annotations}, spec)))
 
     def observe(self) -> Observed:
         answer = None if self.aggregator is None or self.silent else self.aggregator.status()
