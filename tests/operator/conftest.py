@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -12,7 +13,19 @@ from fake_api import FakeApi
 from fake_cluster import Kubelet
 from operator_cluster import Cluster
 
-from backupsync_operator import app
+from backupsync_operator import app, hands
+
+
+@pytest.fixture(autouse=True)
+def _no_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each client would read the machine's certificates, which is most of what an operator's start costs."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+
+
+@pytest.fixture
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that wait until what was refused is tried again, and do not ask how often."""
+    monkeypatch.setattr(hands, "LONGEST_REJECTION_SECONDS", 0.3)
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from operator_cluster import Cluster, forever, job
 from refusals import Refusal
 
-from backupsync_operator import app, hands
+from backupsync_operator import app
 
 
 async def whole_life(cluster: Cluster) -> None:
@@ -124,11 +124,11 @@ def test_killed_at_any_write_it_brings_about_the_same_objects(
 @pytest.mark.parametrize(
     ("code", "reason"), [(429, "TooManyRequests"), (500, "InternalError"), (409, "Conflict")]
 )
+@pytest.mark.usefixtures("_short_pauses")
 def test_refused_at_every_third_write_it_brings_about_the_same_objects(
     run: Callable[..., Any], wanted: dict[str, Any], monkeypatch: pytest.MonkeyPatch, code: int, reason: str
 ) -> None:
     monkeypatch.setattr(app, "Queue", partial(app.Queue, first_pause=0.05))
-    monkeypatch.setattr(hands, "LONGEST_REJECTION_SECONDS", 0.3)
     asked = itertools.count(1)
 
     def refuse(verb: str, plural: str, name: str, body: dict[str, Any]) -> Refusal | None:

@@ -132,6 +132,7 @@ def test_a_broken_template_stays_refused_for_the_next_operator(run: Callable[...
 
 
 @pytest.mark.parametrize("plural", ["secrets", "services", "poddisruptionbudgets", "persistentvolumeclaims"])
+@pytest.mark.usefixtures("_short_pauses")
 def test_whatever_of_a_job_is_refused_is_told_and_nothing_started_until_it_passes(
     run: Callable[..., Any], plural: str
 ) -> None:
@@ -154,6 +155,7 @@ def test_whatever_of_a_job_is_refused_is_told_and_nothing_started_until_it_passe
     run(body)
 
 
+@pytest.mark.usefixtures("_short_pauses")
 def test_a_webhook_that_does_not_answer_is_named_in_the_condition(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         words = 'Internal error occurred: failed calling webhook "policy.example.com": no endpoints'
@@ -224,6 +226,7 @@ def test_a_backup_worker_beyond_the_quota_holds_up_no_aggregator(
         ("services", "Service", "digits-aggregator"),
     ],
 )
+@pytest.mark.usefixtures("_short_pauses")
 def test_a_name_taken_by_a_stranger_is_told_and_left_alone_until_it_is_free(
     run: Callable[..., Any], plural: str, kind: str, name: str
 ) -> None:
