@@ -1,5 +1,6 @@
 """The manifest's common ground: how every model of it reads, and what it refuses."""
 
+from functools import cache
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, model_validator
@@ -24,12 +25,18 @@ class SpecModel(BaseModel):
         """Read `1e3` as 1000 where a whole number belongs, as an API server does."""
         if not isinstance(given, dict):
             return given
-        fields = {name for name, field in cls.model_fields.items() if int in _kinds(field.annotation)}
-        wanted = fields | {cls.model_fields[name].alias for name in fields}
+        whole = _whole_fields(cls)
         return {
-            key: int(value) if key in wanted and isinstance(value, float) and value.is_integer() else value
+            key: int(value) if key in whole and isinstance(value, float) and value.is_integer() else value
             for key, value in given.items()
         }
+
+
+@cache
+def _whole_fields(model: type[BaseModel]) -> frozenset[str]:
+    """Return names and aliases of the fields that take whole numbers."""
+    fields = [(name, field) for name, field in model.model_fields.items() if int in _kinds(field.annotation)]
+    return frozenset(key for name, field in fields for key in (name, field.alias or name))
 
 
 def _kinds(annotation: Any) -> tuple[Any, ...]:
