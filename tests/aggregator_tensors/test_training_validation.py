@@ -10,6 +10,8 @@ from backupsync_aggregator.tensors.validation import (
     validate_training,
 )
 
+CYCLE = {"name": "OneCycleLR", "max_lr": 1}
+
 
 def test_a_sound_training_section_has_no_problems(toys):
     training = toys.spec(
@@ -89,6 +91,11 @@ def test_a_length_that_does_not_fit_is_remarked_before_anything_runs(toys):
         ({"schedule": {"name": "StepLR", "step_size": 7}}, "has no learning rate left after 21 of 100"),
         ({"schedule": {"name": "ExponentialLR", "gamma": 0.8}}, "in updates, not in epochs"),
         ({"schedule": {"name": "StepLR", "step_size": 30}}, None),
+        ({"optimizer": {"lr": 0.5}, "schedule": CYCLE}, "optimizer.lr = 0.5 has no effect: OneCycleLR"),
+        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE}, "momentum = 0.5 has no effect"),
+        ({"optimizer": {"name": "Adam", "lr": 1, "betas": [0.5, 0.9]}, "schedule": CYCLE}, "betas[0] = 0.5"),
+        ({"optimizer": {"lr": 1, "momentum": 0.9}, "schedule": CYCLE}, None),
+        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE | {"cycle_momentum": False}}, None),
         ({"schedule": {"name": "CosineAnnealingWarmRestarts", "T_0": 10}}, None),
         ({"schedule": {"name": "CosineAnnealingLR"}, "warmup": {"examples": 1600}}, None),
     ],
