@@ -43,6 +43,8 @@ class StepWatch:
         self._abandons, self._kept = aggregation.abandon_late, kept
         self._times: dict[int, tuple[int, deque[float]]] = {}
         """Of each rank: its newest attempt, which may stand on another machine, and the times of that."""
+        self._won: dict[int, deque[float]] = {}
+        """Times of mini-batches that might have been cut short: a worker's slow ones are missing."""
         self._running: list[float] = []
         self._longest = 0.0
         self._warm = False
@@ -73,6 +75,11 @@ class StepWatch:
             self.workers, self.machines = workers, workers + backups
             self.begin_anew()
 
+    def make_do(self) -> None:
+        """Where a run was too short to time every worker fairly, take the times that there are."""
+        if self._iterations < _PATIENCE:
+            self._times = {rank: (0, times) for rank, times in self._won.items()} | self._times
+
     def lack(self) -> str:
         """Say what is still to be seen; nothing once `shown` can be asked."""
         if not self._iterations:
@@ -100,7 +107,10 @@ class StepWatch:
             self._running.append(line.arrival_seconds or 0.0)
             self._longest = max(self._longest, (line.compute_seconds or 0.0) + (line.data_seconds or 0.0))
         uncensored = line.to_the_end or not self._abandons or self.workers == self.machines
-        if not (self._warm and uncensored and line.busy_seconds and line.reason in (None, "late")):
+        if not (self._warm and line.busy_seconds and line.reason in (None, "late")):
+            return
+        if not uncensored:
+            self._won.setdefault(line.rank, deque(maxlen=_PATIENCE)).append(line.busy_seconds)
             return
         attempt, times = self._times.get(line.rank, (0, None))
         if times is None or line.attempt > attempt:
@@ -143,6 +153,7 @@ def seen_in(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = N
         watch.on(line)
         if isinstance(line, Iteration) and isinstance(line.noise, NoiseSample):
             samples.append((line.accepted, line.noise))
+    watch.make_do()
     if lack := watch.lack():
         raise BackupSyncError(f"{source}: {lack}: let it run for longer, with all its workers")
     if newest is not None:  # its rate is still that for the N it began with

@@ -31,12 +31,12 @@ MANIFEST = {
 def trace(tmp_path):
     """A run in which rank 2 is slow for good; `change` is made to its lines."""
 
-    def write(change=lambda line: line, **training):
+    def write(change=lambda line: line, updates=200, **training):
         spec = MANIFEST["spec"] | {"training": MANIFEST["spec"]["training"] | training}
         path = tmp_path / "trace.jsonl"
         with TraceWriter(path) as writer:
             writer.write(structs.replace(header("BackupSync"), manifest=MANIFEST | {"spec": spec}))
-            for line in long_trace(1, 200)[1:]:
+            for line in long_trace(1, updates)[1:]:
                 if isinstance(line, Gradient):
                     busy = line.compute_seconds * (10 if line.rank == 2 else 1)
                     line = structs.replace(line, busy_seconds=busy, to_the_end=True)
@@ -139,3 +139,28 @@ def test_an_iteration_of_more_machines_has_their_longer_exchange_in_it(trace):
     advice = json.loads(call("--trace", trace(exchanges_of(3.0)), "--machines", 30, "-o", "json").stdout)
     assert advice["exchanging"]["exchangeSeconds"] == pytest.approx(30)
     assert advice["divisions"][-1]["iterationSeconds"] == pytest.approx(30.1, abs=1)
+
+
+def test_a_schedule_that_would_undo_the_advised_momentum_is_told_not_to(trace):
+    training = {"optimizer": {"name": "AdamW", "lr": 1}, "schedule": {"name": "OneCycleLR", "max_lr": 1}}
+    said = call("--trace", trace(exchanges_of(3.0), **training)).stdout
+    assert "--set training.schedule.cycle_momentum=false" in said
+
+
+def test_a_run_too_short_to_draw_every_worker_is_planned_by_the_times_that_there_are(trace):
+    def undrawn(line):
+        drawn = not isinstance(line, Gradient) or line.rank != 0
+        return line if drawn else structs.replace(line, to_the_end=False)
+
+    answer = call("--trace", trace(undrawn, updates=14))
+    assert answer.exit_code == 0, answer.output
+    assert answer.stdout.splitlines()[3].split()[:2] == ["2", "1"]
+
+
+def test_a_job_that_should_be_left_alone_is_the_recommended_line(trace):
+    def even(line):
+        return structs.replace(line, busy_seconds=0.1) if isinstance(line, Gradient) else line
+
+    lines = call("--trace", trace(even), "--noise-scale", 0.2).stdout.splitlines()
+    assert "The job's own N = 2, b = 1 is within 5 % of the best: leave it." in lines
+    assert lines[3].endswith("recommended, the job's")

@@ -90,7 +90,7 @@ def _try(manifest: Path, changes: SaidBeside, virtual: Path | None) -> Seen:
 def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | None, output: Output) -> None:
     # They need numpy, which is no part of what every command needs.
     from backupsync.dividing import advise, exchanging  # noqa: PLC0415
-    from backupsync_client.cli.plan_view import advice_in_words  # noqa: PLC0415
+    from backupsync_client.cli.plan_view import advice_in_words, recommended  # noqa: PLC0415
 
     if machines < 2:
         raise BackupSyncError("a single worker cannot be divided: say --machines, for how many you ask")
@@ -112,7 +112,7 @@ def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | N
     if plot is not None:
         from backupsync_client.plotting.dividing import plot as draw  # noqa: PLC0415
 
-        draw(advice, plot)
+        draw(advice, plot, recommended(advice, seen))
     if output is Output.JSON:
         print_structures(advice)
     else:

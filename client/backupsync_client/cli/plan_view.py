@@ -14,15 +14,24 @@ from backupsync_client.figures import seconds
 _ROWS: Final = 12
 
 
+def recommended(advice: Advice, seen: Seen) -> Division:
+    """Return the best division; or the job's own, where a change is not worth it."""
+    now = _running(advice, seen)
+    return now if now is not None and advice.best.speed < WORTH * now.speed else advice.best
+
+
+def _running(advice: Advice, seen: Seen) -> Division | None:
+    return advice.of(len(seen.shown.arrivals)) if advice.machines == len(seen.shown.times) else None
+
+
 def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
     """Yield the lines, the recommended division first."""
-    best, everyone, shown = advice.best, advice.divisions[0], seen.shown
-    now = advice.of(len(shown.arrivals)) if advice.machines == len(shown.times) else None
+    best, everyone, now = recommended(advice, seen), advice.divisions[0], _running(advice, seen)
     noise = "too large to be measured" if advice.noise_scale >= ENDLESS else f"{advice.noise_scale:,.1f}"
     yield f"{advice.machines} machines, noise scale {noise}\n"
     yield f"{'N':>5} {'b':>5} {'iteration':>10} {'progress/s':>11} {'speed':>6}  learning rate"
     near = sorted(advice.divisions, key=lambda division: abs(division.workers - best.workers))[1:_ROWS]
-    rows = (best, *(d for d in advice.divisions if d is not best and d in (*near, everyone, now)))
+    rows = (best, *(d for d in advice.divisions if d is not best and d in (*near, everyone, now, advice.best)))
     for each in rows:
         marks = [word for word, its in (("recommended", best), ("the job's", now)) if its is each]
         yield (
@@ -31,15 +40,19 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
         ).rstrip()
     if left := len(advice.divisions) - len(rows):
         yield f"    … and {left} more, with -o json"
-    if best is not everyone:
+    if advice.best is not everyone:
         yield f"\n{advice.against(everyone)}.".replace(": ", ":\n")
     else:
         yield "\nBackup workers gain nothing here: what they save in time, they cost in gradients."
-    if now is best:
+    if now is advice.best:
         yield "That is how the job runs: leave N and b."
-    elif now is not None and best.speed < WORTH * now.speed:
+    elif now is best:
         yield f"The job's own {now.split} is within 5 % of the best: leave it."
     else:
+        if any(
+            round(each.speed, 2) > round(best.speed, 2) and each.workers >= advice.fewest for each in rows
+        ):
+            yield "More backups would gain less than 1 %."
         yield _settings(_changes(best, seen.job.spec))
     if (found := advice.exchanging) is not None:
         yield from _local_steps(found, seen.job.spec)
@@ -74,6 +87,8 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     if 1 in (steps, before) and training.optimizer.name in ("Adam", "AdamW"):
         second = training.optimizer.keywords.get("betas", [0.999])[-1]
         fields["training.optimizer.betas"] = f"[{0.9 if steps == 1 else 0.5},{second}]"
+        if steps > 1 and training.schedule is not None and "max_lr" in training.schedule.keywords:
+            fields["training.schedule.cycle_momentum"] = "false"  # or it would set the first of them
     return fields
 
 

@@ -10,16 +10,16 @@ from backupsync_client.plotting.sheet import COLOURS, dress, write
 from backupsync_client.plotting.times import unit_up_to
 
 if TYPE_CHECKING:
-    from backupsync.dividing import Advice
+    from backupsync.dividing import Advice, Division
 
 
-def plot(advice: "Advice", out: Path) -> None:
+def plot(advice: "Advice", out: Path, marked: "Division | None" = None) -> None:
     """Draw it into `out` (png, svg or pdf). Raises PlotError."""
-    write(draw(advice), out)
+    write(draw(advice, marked), out)
 
 
-def draw(advice: "Advice") -> Figure:
-    """Return both sides of the trade, and what is left of it, over N."""
+def draw(advice: "Advice", marked: "Division | None" = None) -> Figure:
+    """Return both sides of the trade, and what is left of it, over N; the best is `marked` unless told."""
     figure = Figure(figsize=(12, 4.5), layout="constrained")
     FigureCanvasAgg(figure)
     time, speed = figure.subplots(1, 2)
@@ -39,7 +39,7 @@ def draw(advice: "Advice") -> Figure:
         color=COLOURS[0],
         label="speed of training",
     )
-    best = advice.best
+    best = marked or advice.best
     speed.plot(best.workers, best.speed, "o", color=COLOURS[0], markersize=13)
     speed.annotate(f"N = {best.workers}, b = {best.backup_workers}", (best.workers, best.speed),
                    xytext=(0, 12), textcoords="offset points", ha="center")  # fmt: skip
