@@ -86,12 +86,13 @@ def test_iterations_beyond_the_axis_are_marked_at_its_end():
     assert any("slowest 3%, up to 6" in text.get_text() for text in times.get_legend().get_texts())
 
 
-def test_the_training_loss_is_always_drawn_and_an_evaluation_where_every_run_has_it():
+def test_the_training_loss_is_always_drawn_and_an_evaluation_where_a_run_has_one():
     losses, evaluations = draw([report()]).axes[3:5]
     assert losses.get_ylabel() == "training loss"
     assert evaluations.get_ylabel() == "evaluated accuracy"
-    none = draw([report(), empty()]).axes[4]
-    assert [t.get_text() for t in none.texts] == ["no metric that every run evaluated"]
+    assert len(draw([report(), empty()]).axes[4].lines) == 1
+    none = draw([empty()]).axes[4]
+    assert [t.get_text() for t in none.texts] == ["no evaluation that the runs have in common"]
 
 
 def test_where_nothing_was_evaluated_what_programs_logged_is_drawn():
@@ -181,3 +182,30 @@ def test_the_table_has_seconds_as_seconds_and_names_whole_where_there_is_room():
     (table,) = draw(runs).axes[5].tables
     texts = [cell.get_text().get_text() for cell in table.get_celld().values()]
     assert {*names, "742 ms", "5.69 s"} <= set(texts)
+
+
+def test_the_pause_before_a_resume_is_left_out_of_the_time():
+    whole = report()
+
+    def later(points):
+        night = [8 * 3600 * (point.wall_seconds > 2) for point in points]
+        return [
+            msgspec.structs.replace(point, wall_seconds=point.wall_seconds + pause)
+            for point, pause in zip(points, night, strict=True)
+        ]
+
+    changes = {"curve": later(whole.curve), "evaluations": later(whole.evaluations), "resumes": 2}
+    *_, losses, evaluations, _ = draw([msgspec.structs.replace(whole, **changes)]).axes
+    assert list(losses.lines[0].get_xdata()) == list(range(10))
+    assert list(evaluations.lines[0].get_xdata()) == list(range(5))
+    assert "without pauses" in losses.get_title()
+
+
+def test_a_diverged_run_is_named_and_takes_no_picture_from_the_others():
+    curve = [CurvePoint(i * 1.0, i * 10, 2.0 * 1e5**i) for i in range(7)]
+    ending = {"outcome": "Failed", "reason": "Diverged"}
+    figure = draw([report(), msgspec.structs.replace(report("boom", evaluations=0), curve=curve, **ending)])
+    *_, losses, evaluations, _ = figure.axes
+    assert figure.legends[0].get_texts()[1].get_text().endswith("failed: Diverged")
+    assert losses.get_ylim() == pytest.approx((0.1, 40))
+    assert evaluations.get_ylabel() == "evaluated accuracy"

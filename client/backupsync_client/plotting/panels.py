@@ -21,6 +21,10 @@ FIGURES: Final = (
 
 MARKED: Final = 60
 """Points of a curve up to which each has a mark."""
+_FLATTENS: Final = 20
+"""A peak so many times as high as a curve's median flattens that curve on a linear scale."""
+_DIVERGED: Final = 1e6
+"""One so many times as high as any curve begins would flatten the others on any scale."""
 _NAME: Final = 51
 """Characters that the names of all runs have room for in the table."""
 
@@ -42,19 +46,22 @@ class DrawnReport(NamedTuple):
         )
         if r.resized_to is not None:
             size += " → N={}, b={}".format(*r.resized_to)
-        return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''})"
+        failed = f"  failed: {r.reason}" if r.outcome == "Failed" else ""
+        return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''}){failed}"
 
 
 def made_logarithmic(axes: Axes) -> bool:
     """Where a curve explodes and would flatten the others, take a logarithmic scale; say whether."""
     curves = [values for line in axes.lines if len(values := np.asarray(line.get_ydata()))]
-    if (
-        not curves
-        or min(map(np.min, curves)) <= 0
-        or max(map(np.max, curves)) < 100 * min(map(np.median, curves))
-    ):
+    if not curves:
+        return False
+    lowest, highest, usual = min(map(np.min, curves)), max(map(np.max, curves)), min(map(np.median, curves))
+    if lowest <= 0 or highest < _FLATTENS * usual:
         return False
     axes.set_yscale("log")
+    sane = max(usual, *(curve[0] for curve in curves))
+    if highest > _DIVERGED * sane:  # it leaves the picture at the top
+        axes.set_ylim(lowest / 2, _FLATTENS * sane)
     return True
 
 
@@ -121,7 +128,7 @@ def arrivals(axes: Axes, runs: Sequence[DrawnReport]) -> None:
     marks = [Line2D([], [], **grey, label="median, bar from p10 to p90")]
     if any(arrival.k > run.report.required for run in shown for arrival in run.report.arrivals):
         marks.append(
-            Line2D([], [], **grey, markerfacecolor="white", label="beyond N: k counts no abandoned ones")
+            Line2D([], [], **grey, markerfacecolor="white", label="late, of those that were not abandoned")
         )
     if any(arrival.ideal_mean is not None for run in shown for arrival in run.report.arrivals):
         ideal: dict[str, Any] = {"color": "0.15", "marker": "_", "linestyle": "", "markersize": 11}
@@ -152,16 +159,17 @@ def losses(axes: Axes, runs: Sequence[DrawnReport]) -> None:
 
 
 def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
-    """The first metric that every run evaluated (the best model's, then accuracy) or, if none, logged."""
+    """The first metric that all evaluations have (the best model's, then accuracy) or, if none, all logs."""
     evaluated = [_series(run.report.evaluations) for run in runs]
     logged = [_series(run.report.logged) for run in runs]
     for word, series in (("evaluated", evaluated), ("logged", logged)):
-        shared = set.intersection(*map(set, series))
+        told = [(run, known) for run, known in zip(runs, series, strict=True) if known]
+        shared = set.intersection(*(set(known) for _, known in told)) if told else set()
         if not shared:
             continue
         wanted = [*(run.report.best.metric for run in runs if run.report.best), "accuracy", min(shared)]
         metric = next(name for name in wanted if name in shared)
-        for run, known in zip(runs, series, strict=True):
+        for run, known in told:
             at, values = zip(*known[metric], strict=True)
             marker = "o" if len(values) <= MARKED else ""
             axes.plot(at, values, color=run.colour, linewidth=1.6, marker=marker, markersize=3.5)
@@ -172,7 +180,7 @@ def evaluations(axes: Axes, runs: Sequence[DrawnReport]) -> None:
         axes.set_xlim(left=0)
         return
     axes.set_title(f"Evaluation against {_time(runs)}")
-    _nothing(axes, "no metric that every run evaluated")
+    _nothing(axes, "no evaluation that the runs have in common")
 
 
 def outcomes(axes: Axes, runs: Sequence[DrawnReport]) -> None:
@@ -193,7 +201,7 @@ def outcomes(axes: Axes, runs: Sequence[DrawnReport]) -> None:
             highest = max(highest, bottom)
     axes.set_ylim(0, highest * 1.14)  # room for the legend
     ranks = sorted({worker.rank for run in runs for worker in run.report.workers})
-    axes.set_xticks(ranks if len(ranks) <= 24 else ranks[:: -(-len(ranks) // 24)])
+    axes.set_xticks(ranks if len(ranks) <= 24 else ranks[:: -(-len(ranks) // 13)])
     axes.set(title="Gradients per worker", xlabel="rank", ylabel="gradients")
     kinds = [
         Patch(color="0.3", label="accepted"),
@@ -209,9 +217,10 @@ def figures(axes: Axes, runs: Sequence[DrawnReport]) -> None:
     axes.set_axis_off()
     axes.set_title("In figures")
     cells = [_figures_of(run.report) for run in runs]
+    rows = {name: row for name, *row in zip(FIGURES, *cells, strict=True) if set(row) != {"-"}}
     table = axes.table(
-        cellText=[list(row) for row in zip(*cells, strict=True)],
-        rowLabels=[name.replace("wall time", _time(runs)) for name in FIGURES],
+        cellText=list(rows.values()),
+        rowLabels=[name.replace("wall time", _time(runs)) for name in rows],
         colLabels=[_short(run.report.name, _NAME // len(runs)) for run in runs],
         loc="center",
         cellLoc="right",
@@ -261,7 +270,9 @@ def _series(points: Sequence[EvaluationPoint | LoggedPoint]) -> dict[str, list[t
 
 
 def _time(runs: Sequence[DrawnReport]) -> str:
-    return "virtual time" if all(run.report.virtual for run in runs) else "wall time"
+    if all(run.report.virtual for run in runs):
+        return "virtual time"
+    return "time without pauses" if any(run.report.resumes for run in runs) else "wall time"
 
 
 def _short(name: str, room: int) -> str:

@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 from backupsync.errors import BackupSyncError
 from backupsync.report import Report
 from backupsync_client.plotting import panels
+from backupsync_client.plotting.pauses import without_pauses
 from backupsync_client.plotting.series import series
 
 FORMATS: Final = ("png", "svg", "pdf")
@@ -58,7 +59,9 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
     figure = Figure(figsize=(17, sum(heights)), layout="constrained")
     FigureCanvasAgg(figure)
     grid = figure.add_gridspec(len(heights), 3, height_ratios=heights)
-    runs = [panels.DrawnReport(report, COLOURS[index]) for index, report in enumerate(reports)]
+    runs = [
+        panels.DrawnReport(without_pauses(report), COLOURS[index]) for index, report in enumerate(reports)
+    ]
     drawn: list[panels.Panel] = [*panels.ALL, *(partial(series, name=name) for name in names)]
     for index, panel in enumerate(drawn):
         axes = figure.add_subplot(grid[index])
