@@ -10,6 +10,8 @@ from backupsync.spec.training import OptimizerSpec
 
 MOST_WORKERS: Final = 1000
 """N + b at most: every rank has its place in the status of the job, which is one object on a cluster."""
+OUTER: Final = {"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True}
+"""The outer optimizer of a job that names none."""
 
 
 class Mode(StrEnum):

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal, Self
 from pydantic import Field, StringConstraints, WithJsonSchema, field_validator, model_validator
 
 from backupsync.best import Direction
-from backupsync.spec.aggregation import AggregationSpec, Transport
+from backupsync.spec.aggregation import OUTER, AggregationSpec, Transport
 from backupsync.spec.base import SpecModel
 from backupsync.spec.gpus import gpus_in
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
@@ -37,7 +37,7 @@ _NUMBER_OR_AUTO: Final = WithJsonSchema(
         "x-kubernetes-int-or-string": True,  # the one union that a CRD can have
     }
 )
-_OUTER: Final = OptimizerSpec.model_validate({"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True})
+_OUTER: Final = OptimizerSpec.model_validate(OUTER)
 
 
 class ProgramSpec(SpecModel):

@@ -9,12 +9,17 @@ import shlex
 from typing import Any, Final, NamedTuple, Self
 
 from backupsync.errors import BackupSyncError
+from backupsync.spec.aggregation import OUTER
 from backupsync.spec.yaml_subset import YamlProblem, load_yaml
 
 _EXAMPLE: Final = "--set training.optimizer.lr=0.01"
 _PART: Final = re.compile(r"((?:\\.|[^.\[\]\\])+)((?:\[\d+\])*)(?:\.|$)")
 """A key, in which a backslash stands before a dot, and positions in the list that it holds."""
 _TOP: Final = ("apiVersion", "kind", "metadata", "spec")
+_UNSET: Final[dict[tuple[str | int, ...], dict[str, Any]]] = {
+    ("spec", "aggregation", "outerOptimizer"): OUTER
+}
+"""Sections that mean something else while absent than while empty: setting one field keeps the others."""
 
 
 class FieldValue(NamedTuple):
@@ -66,7 +71,7 @@ class FieldValue(NamedTuple):
             elif last:
                 place[key] = self.value
             elif place.get(key) is None:
-                place[key] = {}
+                place[key] = {} if self.path[-1] == "name" else dict(_UNSET.get(self.path[: index + 1], {}))
             place = None if last else place[key]
 
     def _misplaced(self, index: int, place: Any) -> BackupSyncError:
@@ -76,6 +81,8 @@ class FieldValue(NamedTuple):
         if isinstance(place, list | dict):
             what = f"a list of {len(place)}" if isinstance(place, list) else "a mapping"
         missing = f"which has no {self.path[index]!r}"
+        if isinstance(place, list) and isinstance(self.path[index], str):
+            missing += f"; a position is written as in {self.path[index - 1]}[0]"
         return BackupSyncError(f"--set {self.said}: {held} is {what} in the manifest, {missing}")
 
 

@@ -109,3 +109,15 @@ def test_runs_of_one_manifest_have_names_and_checkpoints_of_their_own():
 def test_what_was_said_can_be_said_again():
     changes = SaidBeside.parse(["program.args.text=it's"], "lr-1")
     assert changes.said == """ --name lr-1 --set 'program.args.text=it'"'"'s'"""
+
+
+@pytest.mark.parametrize(
+    ("said", "outer"),
+    [
+        ("lr=0.7", {"name": "SGD", "lr": 0.7, "momentum": 0.5, "nesterov": True}),
+        ("name=Adam", {"name": "Adam"}),
+    ],
+)
+def test_a_sweep_of_the_outer_rate_keeps_the_outer_momentum(said, outer):
+    changed = SaidBeside.parse([f"aggregation.outerOptimizer.{said}"], None).applied({"spec": {}})
+    assert changed["spec"]["aggregation"]["outerOptimizer"] == outer
