@@ -31,6 +31,8 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     metrics: dict[str, float]
     """The newest evaluation, the last of what the program logged, and the recent training loss."""
     best: Best | None = None
+    reason: str = ""
+    """One word for the outcome, such as Diverged."""
 
     @classmethod
     def of_report(cls, report: Report) -> Self:
@@ -87,5 +89,8 @@ def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, item in value.items():
             yield from _leaves(item, f"{path}.{key}")
+    elif isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+        for index, item in enumerate(value):
+            yield from _leaves(item, f"{path}[{index}]")
     else:
         yield path, value

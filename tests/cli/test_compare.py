@@ -38,6 +38,19 @@ def test_a_sweep_is_compared(tmp_path, monkeypatch):
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"tiny-slow", "tiny-fast"}
     assert "error" in CliRunner().invoke(app, ["compare", "slow", "none"]).stderr
 
+    assert "earlier" not in call("get-model", "slow", "--local")
+    assert "in place of an earlier one" in call("get-model", "fast", "--local")
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    assert "of this machine, say --local" in CliRunner().invoke(app, ["get-model", "fast"]).stderr
+
+    other = "training.optimizer={lr: 1e30, momentum: 0.9, groups: [{match: [bias], weight_decay: 0.5}]}"
+    CliRunner().invoke(app, ["run", "tiny.yaml", "--name", "odd", "--set", other, "--quiet"])
+    turned = {name: values for name, *values in map(str.split, call("compare", "slow", "odd").splitlines())}
+    assert turned["JOB"] == ["slow", "odd"]
+    assert turned["training.optimizer.groups[0].match"] == ["–", '["bias"]']
+    assert turned["STATE"] == ["Succeeded", "Failed:", "Diverged"]
+
 
 def test_a_run_without_a_trace_stands_beside_the_others(tmp_path, monkeypatch):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))

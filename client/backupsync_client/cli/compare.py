@@ -1,8 +1,9 @@
 """`backupsync compare`: local runs side by side, as after a sweep."""
 
+import json
 import sys
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 from msgspec import structs
@@ -21,6 +22,8 @@ from backupsync_client.cli.local_jobs import Local
 from backupsync_client.cli.options import Output, OutputOption, StateDir
 from backupsync_client.figures import clock, number
 from backupsync_client.local.home import JobDirectory, state_root
+
+_SETTINGS_IN_A_LINE: Final = 3
 
 
 def compare_jobs(
@@ -60,7 +63,7 @@ def _result(directory: JobDirectory) -> Result:
         else:
             return seen
         # A job may fail though its aggregator was only stopped.
-        return structs.replace(told, outcome=seen.outcome, best=seen.best or told.best)
+        return structs.replace(told, outcome=seen.outcome, best=seen.best or told.best, reason=seen.reason)
     return seen
 
 
@@ -74,29 +77,48 @@ def _as_last_seen(status: JobStatus) -> Result:
         wall_seconds=seen.virtual.seconds if seen and seen.virtual else status.active_seconds,
         metrics={**loss, **seen.metrics, **told_apart(seen.evaluation, seen.metrics)} if seen else {},
         best=seen.best if seen else None,
+        reason=next(
+            (c.reason for c in status.conditions if (c.type, c.status) == (status.phase, "True")), ""
+        ),
     )
 
 
 def _table(runs: list[Compared]) -> Table:
+    """Return a line for each run; where runs differ in many fields, a column for each."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
     bests = [run.best for run in runs if run.best]
     settings = list(runs[0].settings)
-    for heading in ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics, *(["BEST"] if bests else [])):
-        right = heading in metrics or heading in ("ITERATIONS", "WALL")
-        table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
+    headings = ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics, *(["BEST"] if bests else []))
     highest = {name: best(runs, name) for name in metrics}
-    for run in runs:
-        table.add_row(
-            run.job,
-            *(Text("–" if run.settings[name] is None else str(run.settings[name])) for name in settings),
-            run.outcome or "running",
-            f"{run.iterations:,}",
-            clock(run.wall_seconds),
+    rows = [
+        [
+            Text(run.job),
+            *(_setting(run.settings[name]) for name in settings),
+            Text(f"Failed: {run.reason}" if run.outcome == "Failed" else run.outcome or "running"),
+            Text(f"{run.iterations:,}"),
+            Text(clock(run.wall_seconds)),
             *(_metric(run.metrics.get(name), highest[name]) for name in metrics),
             *([_best(run.best, bests)] if bests else []),
-        )
+        ]
+        for run in runs
+    ]
+    if len(settings) > max(_SETTINGS_IN_A_LINE, len(runs)):
+        names, *rows = map(list, zip(map(Text, headings), *rows, strict=True))
+        for name in names:
+            table.add_column(name, overflow="fold")
+    else:
+        for heading in headings:
+            right = heading in metrics or heading in ("ITERATIONS", "WALL")
+            table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
+    for row in rows:
+        table.add_row(*row)
     return table
+
+
+def _setting(value: Any) -> Text:
+    """Return a value as a manifest has it."""
+    return Text("–" if value is None else value if isinstance(value, str) else json.dumps(value))
 
 
 def _best(own: Best | None, everyone: list[Best]) -> Text:

@@ -21,7 +21,12 @@ def get_model(
     jobs: Jobs,
     job: JobName,
     out: Annotated[
-        str, typer.Option("--out", metavar="DIRECTORY", help="Where the files are written; may be s3://…")
+        str,
+        typer.Option(
+            "--out",
+            metavar="DIRECTORY",
+            help="Where the files are written, over those of the same name; may be s3://…",
+        ),
     ] = ".",
     ema: Annotated[
         bool, typer.Option("--ema", help="The moving average of the parameters (model-ema.safetensors) too.")
@@ -45,6 +50,7 @@ def get_model(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     store = _store_at(str(out))
     sizes = {}
+    there = set(store.names()) if store else {file.name for file in Path(out).glob("*.safetensors")}
     with tempfile.TemporaryDirectory(prefix="backupsync-") as passing:
         for file in jobs.get_model(
             job, Path(passing if store else out), averaged=ema, best=best, image=image
@@ -52,7 +58,10 @@ def get_model(
             if store:
                 store.upload(file, file.name)
             sizes[f"{store.address}/{file.name}" if store else str(file)] = file.stat().st_size
-    text = [f"{file}  ({size:,} bytes)" for file, size in sizes.items()]
+    text = [
+        f"{file}  ({size:,} bytes{', in place of an earlier one' if Path(file).name in there else ''})"
+        for file, size in sizes.items()
+    ]
     give(CommandResult(text=text, data={"job": job, "files": list(sizes)}), output)
 
 

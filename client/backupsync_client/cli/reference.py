@@ -24,10 +24,10 @@ _CLI: Final = """# The command line
 
 ## Where a command works
 
-`run`, `validate`, `plan`, `plot`, `compare` and `simulate` work here. `submit`, `wait`, `get-model` and
-`checkpoints` work on a cluster: that of the kubeconfig's current context, unless `--context` or
-`--kubeconfig` names another. Every other command works on either, and must be told which; it is never
-guessed:
+`run`, `validate`, `plot`, `compare` and `simulate` work here. `submit`, `wait` and `checkpoints` work on a
+cluster: that of the kubeconfig's current context, unless `--context` or `--kubeconfig` names another.
+Every other command works on either. `plan` and `export` look here unless told, and `get-model` looks on the
+cluster unless an option tells it. The rest must be told:
 
 | said | the job is |
 |---|---|

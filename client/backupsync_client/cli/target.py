@@ -6,7 +6,7 @@
 import inspect
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Annotated, Any, Concatenate, Final, ParamSpec
 
@@ -15,7 +15,7 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync_client.cli.cluster_jobs import Cluster
 from backupsync_client.cli.jobs import Jobs
-from backupsync_client.cli.local_jobs import Local
+from backupsync_client.cli.local_jobs import Local, directories
 from backupsync_client.cli.options import PANEL, StateDir
 from backupsync_client.local.home import state_root
 
@@ -91,8 +91,22 @@ def here_unless_said(command: Callable[Concatenate[Jobs, P], None]) -> Callable[
 
 
 def on_cluster_unless_said(command: Callable[Concatenate[Jobs, P], None]) -> Callable[..., None]:
-    """The same for one that looks at the current context."""
-    return _with_options(command, _EITHER, partial(_unless_said, "cluster"))
+    """The same for one that looks at the current context; where that fails, it points to a local namesake."""
+    call = _with_options(command, _EITHER, partial(_unless_said, "cluster"))
+
+    @wraps(call)
+    def hinting(**given: Any) -> None:
+        try:
+            call(**given)
+        except BackupSyncError as error:
+            unsaid = not any(given[name] for name in _EITHER)
+            if unsaid and any(each.name == given["job"] for each in directories(state_root(None))):
+                raise BackupSyncError(
+                    f"{error}\nfor the job {given['job']} of this machine, say --local"
+                ) from error
+            raise
+
+    return hinting
 
 
 def _unless_said(place: str, given: dict[str, Any]) -> Jobs:

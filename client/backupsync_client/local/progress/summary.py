@@ -87,6 +87,8 @@ def _figures(report: Report) -> RenderableType:
         clock(report.wall_seconds)
     )
     rate = report.examples_per_second
+    if report.resumes and rate and not report.virtual:
+        text.append(f" ({clock(report.examples / rate)} without pauses)")
     text.append("   examples/s ", "dim").append(f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}")
     return Group(*([final] if report.final else []), text)
 
@@ -110,9 +112,11 @@ def _labelled(name: str, said: str, style: str = "") -> Text:
 
 def _places(ending: Ending) -> Iterator[tuple[str, str]]:
     checkpoints = Path(ending.checkpoints)
-    for name in (MODEL, AVERAGED):
-        if (checkpoints / name).exists():
-            yield "model", str(checkpoints / name)
+    if (checkpoints / MODEL).exists():
+        yield "model", str(checkpoints / MODEL)
+    if (checkpoints / AVERAGED).exists():
+        evaluated = ending.report is not None and ending.report.evaluations
+        yield "average", f"{checkpoints / AVERAGED}{'  (this one was evaluated)' if evaluated else ''}"
     if is_address(ending.checkpoints) and ending.status.phase == "Succeeded":
         yield "model", f"{ending.checkpoints}/{MODEL}"
     if (progress := ending.status.progress) and progress.best:
