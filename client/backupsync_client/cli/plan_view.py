@@ -31,7 +31,10 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
     yield f"{advice.machines} machines, noise scale {noise}\n"
     yield f"{'N':>5} {'b':>5} {'iteration':>10} {'progress/s':>11} {'speed':>6}  learning rate"
     near = sorted(advice.divisions, key=lambda division: abs(division.workers - best.workers))[1:_ROWS]
-    rows = (best, *(d for d in advice.divisions if d is not best and d in (*near, everyone, now, advice.best)))
+    rows = (
+        best,
+        *(d for d in advice.divisions if d is not best and d in (*near, everyone, now, advice.best)),
+    )
     for each in rows:
         marks = [word for word, its in (("recommended", best), ("the job's", now)) if its is each]
         yield (
