@@ -54,3 +54,12 @@ def test_a_job_that_still_trains_is_no_beginning_unless_one_names_the_place(jobs
     assert "spec.checkpoint.from.job = first: it still trains (pid" in second.output
     second.write(training=SHORT, checkpoint={"from": {"path": str(first.home.checkpoints)}})
     assert second.run() == 0, second.explain()
+
+
+def test_a_job_is_not_replaced_by_one_that_would_begin_with_what_is_deleted(job):
+    assert job.write(training=SHORT).run() == 0, job.explain()
+    model = job.home.checkpoints / "model.safetensors"
+    for beginning in (f"training.initFrom={model}", "checkpoint.from.job=tiny"):
+        assert job.run("--replace", "--set", beginning, "--set", "checkpoint.path=elsewhere") == 2
+        assert model.exists()
+    assert job.output.count("would be deleted; give the job another name (--name)") == 2

@@ -13,16 +13,16 @@ from backupsync_client.local.home import JobDirectory, has_checkpoint
 _FIELD: Final = "spec.checkpoint.from"
 
 
-def with_earlier(job: BackupSyncJob, directory: JobDirectory, checkpoints: Path) -> BackupSyncJob:
+def with_earlier(job: BackupSyncJob, directory: JobDirectory, *emptied: Path) -> BackupSyncJob:
     """Return `job` with the place of the earlier one as an absolute path.
 
-    `checkpoints` is where the new job writes its own, and may delete what is there. Raises BackupSyncError
-    where there is nothing to begin with.
+    `emptied` are the folders in which the new job may delete what is there: its state, and its checkpoints.
+    Raises BackupSyncError where there is nothing to begin with.
     """
     wanted, weights = job.spec.checkpoint.from_, job.spec.training.init_from
     if weights is not None:
         field = "spec.training.initFrom"
-        return begun_at(job, None, _apart(field, _existing(field, weights), job, checkpoints))
+        return begun_at(job, None, _apart(field, _existing(field, weights), job, emptied))
     if wanted is None:
         return job
     if wanted.claim is not None:
@@ -30,7 +30,7 @@ def with_earlier(job: BackupSyncJob, directory: JobDirectory, checkpoints: Path)
             f"{_FIELD}.claim = {wanted.claim}: there are no claims on this machine; name a job or a path"
         )
     place = _place_of(wanted.job, directory) if wanted.job else _existing(f"{_FIELD}.path", wanted.path or "")
-    return begun_at(job, EarlierSpec(path=_apart(_FIELD, place, job, checkpoints)))
+    return begun_at(job, EarlierSpec(path=_apart(_FIELD, place, job, emptied)))
 
 
 def begun_at(job: BackupSyncJob, earlier: EarlierSpec | None, weights: str | None = None) -> BackupSyncJob:
@@ -49,13 +49,14 @@ def _existing(field: str, said: str) -> str:
     return place
 
 
-def _apart(field: str, place: str, job: BackupSyncJob, checkpoints: Path) -> str:
+def _apart(field: str, place: str, job: BackupSyncJob, emptied: tuple[Path, ...]) -> str:
     own = job.spec.checkpoint.path
     in_store = is_address(own) and f"{place}/".startswith(f"{own.rstrip('/')}/")
-    if in_store or (not is_address(place) and Path(place).resolve().is_relative_to(checkpoints.resolve())):
+    within = not is_address(place) and any(Path(place).resolve().is_relative_to(f.resolve()) for f in emptied)
+    if in_store or within:
         raise BackupSyncError(
-            f"{field}: {place} is where this job writes its own checkpoints; give it another metadata.name, "
-            "or another spec.checkpoint.path"
+            f"{field}: {place} is where this job writes its own checkpoints or state, and would be deleted; "
+            "give the job another name (--name), or copy it elsewhere first"
         )
     return place
 

@@ -93,7 +93,7 @@ def examine(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) ->
         _examine_stopped(job, directory, options)
     else:
         ownership.check(checkpoint_path(job, directory), job.metadata.name, replace=options.replace)
-        with_earlier(job, directory, checkpoint_path(job, directory))
+        with_earlier(job, directory, directory.path, checkpoint_path(job, directory))
         if is_address(address := job.spec.checkpoint.path):
             stored.check(address, job.metadata.name, replace=options.replace)
     require_capacity(job.spec, _virtual_processes(job, directory, options))
@@ -165,7 +165,7 @@ def _begin(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options:
     )
     # Once more: while the job was examined nobody held the directory.
     ownership.check(checkpoints, name, replace=options.replace)
-    job = with_earlier(job, directory, checkpoints)
+    job = with_earlier(job, directory, directory.path, checkpoints)
     if is_address(facts.checkpoint_directory):
         stored.take(facts.checkpoint_directory, name, facts.uid)
     ownership.claim(checkpoints, name, facts.uid)
