@@ -57,6 +57,17 @@ def looping(job, steps=4, training=None, **args):
     )
 
 
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_ticket_reaches_across_epochs_of_the_programs_own(jobs, processes):
+    job = jobs("across").write(
+        program={"entrypoint": None, "script": "short_epochs.py"},
+        worker={"processes": processes},
+        aggregation={"workers": 1, "localSteps": 8, "outerOptimizer": {"lr": 1}},
+        training={"iterations": 3, "batchSize": 2, "device": "cpu", "optimizer": {"lr": 1}},
+    )
+    assert result(job)["seen"] == [4] * 6
+
+
 def test_a_schedule_counts_the_steps_that_a_short_ticket_has(jobs):
     job = looping(jobs("short"), 8, {"schedule": {"name": "StepLR", "step_size": 10, "gamma": 0.5}})
     assert result(job)["plain"] == [10 + 5 + 2.5]

@@ -23,13 +23,9 @@ def pushes(session, model):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_what_a_loop_was_left_with_is_given_back_and_may_come_again(aggregator, start, line, accumulate):
-    """With two micro-batches it is left after the first, which has no part in the gradient that follows."""
-
     def body(session):
         session.attach(line, line_data())
         for _ in session:
-            if accumulate > 1:
-                pushes(session, line)
             break
         for _ in session:
             pushes(session, line)
@@ -50,6 +46,28 @@ def test_what_a_loop_was_left_with_is_given_back_and_may_come_again(aggregator, 
     assert (commit.ticket, commit.examples) == (again.ticket, again.examples) == (3, 4)
     assert gradient == same
     finish(aggregator, worker)
+
+
+@pytest.mark.parametrize("takes", [False, True])
+def test_a_ticket_goes_on_in_the_next_loop_as_if_none_had_been_left(aggregator, start, line, takes):
+    def body(session):
+        session.attach(line, line_data())
+        first = iter(session)
+        next(first)
+        pushes(session, line)
+        if takes:
+            next(first)
+            session.batch()
+        for _ in session:
+            first.close()
+            pushes(session, line)
+
+    worker = start({"training": TRAINING | {"accumulate": 2}}, model=line, body=body)
+    aggregator.welcome()
+    broken, whole = (aggregator.one_iteration(iteration, 3)[1] for iteration in range(2))
+    finish(aggregator, worker)
+    assert broken == whole
+    assert not any(isinstance(message, Abandoned) for message in aggregator.heard)
 
 
 def test_a_loop_that_is_closed_late_takes_nothing_from_the_next(aggregator, start, line):

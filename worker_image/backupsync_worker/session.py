@@ -68,8 +68,9 @@ class Session:
     that has succeeded the model has the final parameters, those of `model.safetensors`, but for what the
     program itself has written to it since its last `push`.
 
-    A loop may be left and begun again, as for epochs of one's own: a mini-batch that was not pushed is given
-    back. Once the job is over a loop has no passes; a program that begins 10,000 of them ends there.
+    A loop may be left and begun again, as for epochs of one's own. A ticket of which some micro-batches were
+    pushed goes on in the next loop; one of which none was is given back. Once the job is over a loop has no
+    passes; a program that begins 10,000 of them ends there.
     """
 
     def __init__(self, launch: WorkerLaunch, stop: StopRequest = STOP) -> None:
@@ -101,6 +102,8 @@ class Session:
         self._work: Work | None = None
         self._begun: Work | None = None
         """The newest, also when the program has left the loop."""
+        self._loop: object = None
+        """Stands for the loop that makes its passes."""
         self._empty = 0
         """Loops begun since the job was over."""
         self._autocast: AbstractContextManager[Any] | None = None
@@ -108,8 +111,8 @@ class Session:
         self._told: set[str] = set()
         self._own_batches = OwnBatches(self._spec, self.notice)
         self._weighted: bool | None = None
-        self._weights = GivenWeights()
         """Whether losses come with a weight; None before the first."""
+        self._weights = GivenWeights()
         self.computed = False
         """Whether a gradient was ever pushed whole: the program works, whatever it raises later."""
         self.closed = False
@@ -334,8 +337,12 @@ class Session:
         return self._work
 
     def _next(self, turns: Turns) -> Work | None:
-        """Return the next mini-batch to compute; one that a loop was left with is given back first."""
+        """Return the ticket that a loop was left in the middle of; else the next one to compute."""
         self._autocast_off()
+        left = self._begun
+        if left is not None and not left.over and left.pushed and not turns.finishing:
+            left.go_on()
+            return left
         self._give_up()
         return turns.next()
 
@@ -356,6 +363,7 @@ class Session:
         assert self._flat is not None
         assert self._turns is not None
         self._work = self._begun = work
+        self._loop = loop = object()
         try:
             while not work.over:
                 before = work.pushed
@@ -372,7 +380,7 @@ class Session:
                         raise ProgramError("a pass of the loop ended without session.push(loss)")
                     self._give_up()
         finally:
-            if self._work is work:  # else another loop has begun before this one was closed
+            if self._loop is loop:  # else another loop has begun before this one was closed
                 self._autocast_off()
                 self._work = None
 

@@ -117,6 +117,11 @@ class Work:
         self._taken += 1
         return self.batches[self._taken - 1].data
 
+    def go_on(self) -> None:
+        """Go on after the last push, in another loop: a micro-batch that was only taken comes again."""
+        self._taken = min(self._taken, self._pushed)
+        self._member.enter("compute")
+
     def check(self) -> None:
         """Look at what the aggregator says. Raises Abandon, Stopped, ConnectionLost, errors.Refused."""
         self._member.check_stop()
