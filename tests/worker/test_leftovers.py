@@ -147,3 +147,24 @@ def test_a_program_that_expects_torchrun_is_told_what_to_leave_out(spawn, tmp_pa
     worker = spawn({"program": {"script": "group.py"}})
     assert worker.wait() == Exit.BAD_INPUT
     assert "leave out init_process_group()" in worker.output
+
+
+@pytest.mark.parametrize(("frozen", "told"), [(lambda step: step >= 1, 1), (lambda step: step % 6, 0)])
+def test_freezing_for_good_is_told_and_taking_turns_is_not(aggregator, start, frozen, told):
+    model = nn.Linear(2, 1)
+
+    def body(session):
+        session.attach(model, line_data())
+        for step in session:
+            model.bias.requires_grad_(not frozen(step.iteration))
+            session.push(square(model, session.batch()))
+
+    worker = start(model=model, body=body)
+    aggregator.welcome()
+    for iteration in range(12):
+        aggregator.one_iteration(iteration, iteration)
+    finish(aggregator, worker)
+    notices = [message for message in aggregator.heard if isinstance(message, Noticed)]
+    assert [(each.reason, "frozen bias" in each.fact) for each in notices] == [
+        ("FrozenInOneWorker", True)
+    ] * told

@@ -91,6 +91,7 @@ class Work:
         assert flat.changes is not None
         flat.changes.tell = self._grow
         flat.changes.notice = self._member.notice
+        flat.changes.before_ticket()
         flat.gradient.write_into(self._member.gradient_memory)
         self._making = self._accumulation(flat)
         self._member.enter("compute")

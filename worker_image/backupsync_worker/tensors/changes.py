@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 _NEEDS_GRADIENT: Final = attrgetter("requires_grad")
 _RESHAPED_AT_MOST: Final = 16
 """Times that buffers take another shape: the job is laid out anew each time."""
+_FOR_GOOD: Final = 6
+"""Tickets in a row from which a frozen parameter is no turn of two networks that train against each other."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,7 +60,7 @@ class ModelWatch:
         self.looks_on = False
         """A loop of the program's own may write to the model after its gradient has left."""
         self._absent: tuple[int, ...] = ()
-        self._reshaped = 0
+        self._reshaped = self._frozen_for = 0
         self._replaced = False
         """The program has put a module in another's place, and may do it again."""
         self._modules = {id(module) for module in flat.model.modules()}
@@ -106,6 +108,21 @@ class ModelWatch:
             self._watch.load(section, *self._quiet[section], source)
         if section == "moving":
             self._afterwards.restore(self._flat)
+
+    def before_ticket(self) -> None:
+        """Tell of parameters that the program has frozen for good: the job cannot pass that on."""
+        trainable = self._flat.trainable
+        self._frozen_for = 0 if all(map(_NEEDS_GRADIENT, trainable)) else self._frozen_for + 1
+        if self._frozen_for == _FOR_GOOD:
+            slots = zip(self._flat.schema.gradient, trainable, strict=True)
+            frozen = [slot.entry.name for slot, parameter in slots if not parameter.requires_grad]
+            self.notice(
+                "FrozenInOneWorker",
+                f"the program has frozen {_few(frozen)} while training, which holds in that worker alone; a "
+                "late worker skips iterations, and a new one begins with the model as it was made",
+                "nothing, if it freezes at every step from then on (`step >= 5`); if only once (`step == 5`), "
+                "other workers go on training it",
+            )
 
     def before_backward(self, loss: Tensor, *, first: bool) -> None:
         """Let parameters that have thawed take part; `first`: of a mini-batch.
