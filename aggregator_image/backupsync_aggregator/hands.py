@@ -189,7 +189,7 @@ class RoundHands:
             self._post.send_moving(peer, effect.iteration, model)
         elif peer.maps and model.shared_memory is not None:  # it may have returned them, and reads them again
             peer.leases = [LentParameters(model.shared_memory, model.published())]
-        epoch, rates = peer.challenge.epoch, model.rate.local() or UNSET
+        epoch, rates = peer.challenge.epoch, model.rate.local(effect.workers) or UNSET
         self._post.send(
             peer,
             wire.Assign(epoch, effect.iteration, effect.ticket, effect.next_ticket, effect.to_the_end, rates),

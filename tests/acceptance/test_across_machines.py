@@ -73,6 +73,14 @@ def test_a_schedule_counts_the_steps_that_a_short_ticket_has(jobs):
     assert result(job)["plain"] == [10 + 5 + 2.5]
 
 
+def test_a_schedule_goes_through_a_ticket_at_the_pace_of_the_workers_there_are(jobs):
+    """One worker makes a step of the schedule in two of its own, where the rate was tuned for two."""
+    halving = {"name": "StepLR", "step_size": 5, "gamma": 0.5}
+    job = looping(jobs("fewer"), 8, {"schedule": halving, "referenceWorkers": 2})
+    assert result(job)["plain"] == [10 + 5 + 2.5]
+    assert replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
+
+
 @pytest.mark.parametrize(("steps", "fill"), [(1, 7), (4, 6), (4, 2)])
 def test_what_is_written_just_before_a_parameter_thaws_stays(jobs, steps, fill):
     assert result(looping(jobs("thaws"), steps, fill=fill, thaw=7))["thawed"] == [100 + 24]

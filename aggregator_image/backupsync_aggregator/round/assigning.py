@@ -44,7 +44,11 @@ def offer(state: State, seat: Seat) -> None:
     seat.assignment = Assignment(state.iteration, ticket, state.now, state.iteration_began, to_the_end)
     send = seat.holds != state.iteration
     seat.holds = state.iteration
-    state.emit(AssignTicket(seat.member, state.iteration, ticket, seat.reserved, to_the_end, send))
+    state.emit(
+        AssignTicket(
+            seat.member, state.iteration, ticket, seat.reserved, to_the_end, send, state.quorum.nominal
+        )
+    )
 
 
 def _empty_handed(state: State, seat: Seat) -> int:

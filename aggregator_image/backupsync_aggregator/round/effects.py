@@ -18,6 +18,8 @@ class AssignTicket:
     next_ticket: int | None
     to_the_end: bool
     send_parameters: bool
+    workers: int | None = None
+    """N of that iteration."""
 
 
 @dataclass(frozen=True, slots=True)

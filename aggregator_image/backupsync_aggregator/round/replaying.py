@@ -233,7 +233,7 @@ class ReplayRound:
             if not todo or todo[0].iteration != self.iteration or rank in self._done:
                 continue
             gradient, seat = todo.popleft(), self._seats[rank]
-            send = seat.holds != self.iteration
+            send, workers = seat.holds != self.iteration, self._lines[self.iteration].required
             self._waiting.discard(rank)
             self._computing[rank] = gradient
             seat.assignment = Assignment(
@@ -241,9 +241,7 @@ class ReplayRound:
             )
             seat.holds = self.iteration
             self._effects.append(
-                AssignTicket(
-                    seat.member, gradient.iteration, gradient.ticket, None, True, send_parameters=send
-                )
+                AssignTicket(seat.member, gradient.iteration, gradient.ticket, None, True, send, workers)
             )
             handed = True
         return handed

@@ -90,19 +90,20 @@ class LearningRate:
         groups = zip(self._schedule.groups(), factors, strict=True)
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 
-    def local(self) -> tuple[Keywords, ...]:
+    def local(self, workers: int | None = None) -> tuple[Keywords, ...]:
         """Return the rates of each local step of the next update; nothing where there are none.
 
-        The schedule goes on through them as if N gradients were applied after each.
+        The schedule goes on through them as if the gradients of so many `workers` were applied after each.
         """
         if self._local_steps == 1 or self._local:
             return self._local
         pace = self._pace() or Pace()
         first, made = self._steps(pace, self.examples), []
-        workers = pace.gradients // self._local_steps if pace.gradients else self._reference
+        workers = workers or self._reference
+        each = pace.gradients // self._local_steps if pace.gradients else workers
         self._ahead = {key: groups for key, groups in self._ahead.items() if key[1] >= first}
         for index in range(self._local_steps):
-            step = first + index * workers // self._reference
+            step = first + index * each // self._reference
             if (pace.steps, step) not in self._ahead:
                 self._schedule.advance(step, pace.steps)
                 self._ahead[pace.steps, step] = self._schedule.groups()
