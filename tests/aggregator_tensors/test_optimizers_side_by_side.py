@@ -15,17 +15,18 @@ def model() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
 
 
-def test_two_classes_step_as_two_optimizers_do_at_home(toys):
+@pytest.mark.parametrize(
+    ("name", "keywords"), [("StepLR", {"step_size": 2}), ("OneCycleLR", {"max_lr": 0.02, "total_steps": 9})]
+)
+def test_two_classes_step_as_two_optimizers_do_at_home(toys, name, keywords):
     worker, home = toys.seen(model()), model()
-    state = worker.state(
-        toys.spec(optimizer=MUON | {"groups": [REST]}, schedule={"name": "StepLR", "step_size": 2})
-    )
+    state = worker.state(toys.spec(optimizer=MUON | {"groups": [REST]}, schedule={"name": name, **keywords}))
     matrices, rest = ([p for p in home.parameters() if p.dim() == dim] for dim in (2, 1))
     optimizers = [
         torch.optim.Muon(matrices, lr=0.02, weight_decay=0.1),
         torch.optim.AdamW(rest, lr=0.003, betas=(0.8, 0.9), fused=True),
     ]
-    schedules = [torch.optim.lr_scheduler.StepLR(optimizer, 2) for optimizer in optimizers]
+    schedules = [getattr(torch.optim.lr_scheduler, name)(optimizer, **keywords) for optimizer in optimizers]
     for step in range(5):
         data = torch.randn(4, 4, generator=torch.Generator().manual_seed(step))
         worker.load(state.published())

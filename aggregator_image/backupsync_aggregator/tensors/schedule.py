@@ -5,16 +5,19 @@ follow the job is said in `pace`. Its state is a function of the steps alone, so
 they are counted by. Rates follow the k accepted gradients and never N+b (Chen et al., appendix A.2: 0.045·N).
 """
 
+import inspect
 import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import cache
+from typing import Any
 
 import torch
 
 from backupsync.noise import NoiseMeter, rate_factor, worth
-from backupsync.optimizing.optimizer import Group, assign_groups, build
+from backupsync.optimizing.mixed import KIND
+from backupsync.optimizing.optimizer import Group, assign_groups, build, optimizer_classes
 from backupsync.spec import OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec
 from backupsync.trace import Pace
 from backupsync.wire.messages import Keywords
@@ -22,9 +25,6 @@ from backupsync_aggregator.tensors.pace import Paces, pace_by
 from backupsync_aggregator.tensors.schedule_making import Made, make, takes_length, words_of
 
 _log = logging.getLogger(__name__)
-
-# Further keys of a group that CyclicLR and OneCycleLR move along with the rate.
-_CYCLED: Final = ("momentum", "betas")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +178,19 @@ class Schedule:
     def groups(self) -> list[dict[str, Any]]:
         """Return `lr`, and what else the schedule moves, of every group."""
         moves = self._made is not None and getattr(self._made.scheduler, "cycle_momentum", False)
-        keys = ("lr", *_CYCLED) if moves else ("lr",)
-        return [{k: g[k] for k in keys if k in g} for g in self._shadow.param_groups]
+        return [{"lr": g["lr"], **(self._cycled(g) if moves else {})} for g in self._shadow.param_groups]
+
+    def _cycled(self, group: dict[str, Any]) -> dict[str, Any]:
+        """Return the momentum as the group's own class names it; torch names it as the first group's does."""
+        momentum = group["betas"][0] if "betas" in self._shadow.defaults else group["momentum"]
+        if _has_betas(group.get(KIND, self._optimizer.name)):
+            return {"betas": (momentum, *group["betas"][1:])}
+        return {"momentum": momentum}
+
+
+@cache
+def _has_betas(optimizer: str) -> bool:
+    return "betas" in inspect.signature(optimizer_classes()[optimizer]).parameters
 
 
 def _shadow(groups: Sequence[Group], spec: OptimizerSpec) -> torch.optim.Optimizer:
