@@ -70,6 +70,8 @@ class FieldValue(NamedTuple):
                 place.pop(key, None)
             elif last:
                 place[key] = self.value
+            elif place.get(key) is None and isinstance(self.path[index + 1], int):
+                raise BackupSyncError(f"--set {self.said}: the manifest has no {key}; set the whole list")
             elif place.get(key) is None:
                 place[key] = {} if self.path[-1] == "name" else dict(_UNSET.get(self.path[: index + 1], {}))
             place = None if last else place[key]

@@ -66,6 +66,9 @@ def test_a_keyword_that_is_a_number_or_a_list_to_its_author_alone_is_told_how_it
     assert found(optimizer=sgd | {"groups": [{"match": ["*"], "weight_decay": "None"}]}) == [
         ("weight_decay", "is a text: for none write null, or leave it out")
     ]
+    assert found(optimizer=sgd | {"maximize": "false"}) == [
+        ("maximize", "is a text, which torch would take for true: write false, without quotes")
+    ]
     assert found(schedule={"name": "MultiStepLR", "milestones": "10, 20"}) == [
         ("milestones", "is a text: write a list as [10, 20]")
     ]

@@ -93,8 +93,9 @@ def _checked(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
     wanted = optimizer_of(spec)
     if document["optimizer"] != wanted:
+        field = "aggregation.outerOptimizer" if spec.aggregation.steps > 1 else "training.optimizer"
         raise CheckpointError(
-            f"checkpoint: was written with optimizer {document['optimizer']}, spec.training.optimizer.name "
+            f"checkpoint: was written with optimizer {document['optimizer']}, spec.{field}.name "
             f"is {wanted}: set it back, or set spec.checkpoint.path to a directory of its own"
         )
     return written

@@ -131,6 +131,9 @@ def _mistyped(value: object) -> str:
         return f"is a list of four, as commas divide its items: write [{first}, {second}] if these are meant"
     if not isinstance(value, str):
         return ""
+    if (word := value.lower()) in ("true", "yes", "on", "false", "no", "off"):
+        meant = "true" if word in ("true", "yes", "on") else "false"
+        return f"is a text, which torch would take for true: write {meant}, without quotes"
     if value == "None":
         return "is a text: for none write null, or leave it out"
     if re.fullmatch(r"\(.*\)|[^\[,]+(, [^,]+)+", value):
