@@ -135,3 +135,11 @@ def test_a_job_does_not_go_on_with_another_seed(job):
     assert job.write(training={"iterations": 5}).run() == 0, job.explain()
     assert job.write(training={"iterations": 9, "seed": 77}).run("--resume") == 2
     assert "spec.training.seed = 77: job tiny was stopped with" in job.output
+
+
+def test_a_job_that_goes_on_without_its_average_leaves_none_of_its_earlier_end(job):
+    average = job.home.checkpoints / "model-ema.safetensors"
+    assert job.write(training={"iterations": 2, "emaDecay": 0.9}).run() == 0, job.explain()
+    assert average.exists()
+    assert job.write(training={"iterations": 4}).run("--resume") == 0, job.explain()
+    assert not average.exists()

@@ -22,7 +22,7 @@ from backupsync.checkpoint_names import DOCUMENT, STATE, SUMS, CheckpointKey
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync_aggregator.checkpoints.claims import Claims, sync_folder
-from backupsync_aggregator.checkpoints.model_files import write_models
+from backupsync_aggregator.checkpoints.model_files import outdated_by, write_models
 from backupsync_aggregator.checkpoints.snapshot import describe, restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import file_digest, write_pieces, write_tensors
 from backupsync_aggregator.tensors.model_state import ModelState
@@ -129,6 +129,8 @@ class CheckpointDirectory:
             self.verify_claim()
             for name in names:
                 (scratch / name).replace(self.path / name)
+            for name in outdated_by(names):
+                (self.path / name).unlink(missing_ok=True)
             sync_folder(self.path)
         return [self.path / name for name in names]
 

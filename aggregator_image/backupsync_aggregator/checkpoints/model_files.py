@@ -40,6 +40,11 @@ def write_models(state: ModelState, folder: Path) -> list[str]:
     return [MODEL, AVERAGED]
 
 
+def outdated_by(written: list[str]) -> list[str]:
+    """Return files that must go with these: an earlier end's average would pass for that of this model."""
+    return [AVERAGED] if MODEL in written and AVERAGED not in written else []
+
+
 def _tensors(slots: tuple[Slot, ...], data: Buffer) -> Iterator[tuple[Slot, torch.Tensor]]:
     section = copy_in(data)
     for slot in slots:

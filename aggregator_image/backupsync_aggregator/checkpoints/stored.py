@@ -37,6 +37,7 @@ from backupsync_aggregator.checkpoints.checkpoint import (
     verified,
     write_checkpoint,
 )
+from backupsync_aggregator.checkpoints.model_files import outdated_by
 from backupsync_aggregator.checkpoints.snapshot import restore
 from backupsync_aggregator.tensors.model_state import ModelState
 
@@ -98,7 +99,8 @@ class CheckpointStore:
         """Publish each file that `write` puts into a folder, at once."""
         aside = f"{SCRATCH}{self._epoch:08d}-{uuid.uuid4().hex}"
         with self._staging() as folder:
-            for name in write(folder):
+            names = write(folder)
+            for name in names:
                 self.store.upload(folder / name, aside)
                 try:
                     self._verify()
@@ -106,6 +108,7 @@ class CheckpointStore:
                 finally:
                     with suppress(StoreError):
                         self.store.remove(aside)
+            self.store.remove(*outdated_by(names))
 
     def head(self, name: str, size: int) -> bytes:
         """Return the first bytes of a file; nothing where there is none."""
