@@ -28,7 +28,7 @@ from backupsync_aggregator.tensors.pages import Page, Recycler
 from backupsync_aggregator.tensors.schedule import LearningRate, Rates
 from backupsync_aggregator.tensors.sections import MasterStore, copy_in, read_only, slot_view
 from backupsync_aggregator.tensors.stepping import Scalar, Scalars, SteppedPart, Stepper
-from backupsync_aggregator.tensors.validation import check_training
+from backupsync_aggregator.tensors.validation import check_training, refuse_infinite
 
 __all__ = ["Applied", "ModelState", "WeightedGradient"]
 
@@ -95,7 +95,10 @@ class ModelState:
             found, wanted = memoryview(data).nbytes, schema.section_bytes(slots)
             if found != wanted:
                 raise BackupSyncError(f"initial state: section {name} has {found} bytes, must have {wanted}")
-        return cls(schema, spec, moving, frozen)
+        state = cls(schema, spec, moving, frozen)
+        if state._local or spec.aggregation.wire.packs:
+            refuse_infinite(state.masters.infinite(), spec)
+        return state
 
     def knows(self, schema: Schema) -> bool:
         """Whether a model with these tensors is the job's, now or as it was before roles grew."""
@@ -160,14 +163,14 @@ class ModelState:
         else:
             rates, scale = self.rate.at(examples_before, len(gradients)), self._clip(mean, norm)
             self._stepper.set(rates.groups)
-        decay = self._decay()
+        decay, masks = self._decay(), self.averaged and self._masks
 
         def change(step: SteppedPart, room: Room) -> None:
             if written:
                 step.overwrite(written)
             step.make(mean.take(step.piece.parts, room))
             if self.average is not None:
-                self.average.lerp_piece(self.masters, 1 - decay, step.piece)
+                self.average.lerp_piece(self.masters, 1 - decay, step.piece, masks=masks)
 
         self._publish_next(change)
         self.updates += 1
@@ -257,6 +260,10 @@ class ModelState:
     def frozen_tensors(self) -> list[torch.Tensor]:
         """Return the frozen tensors, by position, as views into the state."""
         return [slot_view(self._frozen, slot) for slot in self.schema.frozen]
+
+    @cached_property
+    def _masks(self) -> bool:
+        return bool(self.masters.infinite())
 
     def _decay(self) -> float:
         """Decay of the average, small at first: min(d, (1+t)/(10+t)) after t updates."""

@@ -210,10 +210,18 @@ class MasterStore:
         for mine, theirs in zip(self._cuts, other._cuts, strict=True):
             mine.copy_(theirs)
 
-    def lerp_piece(self, other: "MasterStore", weight: float, piece: Piece) -> None:
-        """Move one piece towards that of `other` by `weight`."""
+    def lerp_piece(self, other: "MasterStore", weight: float, piece: Piece, *, masks: bool = False) -> None:
+        """Move one piece towards that of `other` by `weight`; with `masks` its infinities are taken over."""
         mine, theirs = self._cuts[piece.span], other._cuts[piece.span]
-        mine[piece.elements].lerp_(theirs[piece.elements], weight)
+        here, there = mine[piece.elements], theirs[piece.elements]
+        here.lerp_(there, weight)
+        if masks:  # between -inf and -inf lies NaN
+            torch.where(there.isinf(), there, here, out=here)
+
+    def infinite(self) -> list[str]:
+        """Return the names of tensors that hold an infinity, as masked logits do."""
+        found = zip(self._slots(), self.views, strict=True)
+        return [slot.entry.name for slot, view in found if not view.sum().isfinite() and view.isinf().any()]
 
     def _slots(self) -> list[Slot]:
         return [slot for span in self._spans for slot in span.slots]

@@ -51,6 +51,14 @@ def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec 
         raise ManifestError("manifest", problems)
 
 
+def refuse_infinite(names: list[str], spec: JobSpec) -> None:
+    """Raise ManifestError for trainable parameters with infinities, in a job that sends differences."""
+    field = "localSteps" if spec.aggregation.steps > 1 else "wire.compression"
+    why = f"holds an infinity, and spec.aggregation.{field} sends differences; mask with -1e9, or by a buffer"
+    if names:
+        raise ManifestError("manifest", [Problem("spec.program", f"parameter {name}", why) for name in names])
+
+
 def _model_problems(schema: Schema) -> list[Problem]:
     if not schema.trainable:
         return [
