@@ -1,5 +1,7 @@
 """`backupsync.run`, from a script and from a notebook."""
 
+import importlib
+import sys
 import threading
 from pathlib import Path
 
@@ -77,3 +79,28 @@ def test_what_cannot_run_is_refused_before_anything_is_written(job, given, said)
     with pytest.raises(BackupSyncError, match=said):
         backupsync.run(job.write().manifest, state_dir=job.state, **given)
     assert not job.state.exists()
+
+
+def test_what_the_caller_has_assigned_to_an_imported_program_trains(job, monkeypatch):
+    source = """
+from tiny import Tiny
+CONFIG = {"decay": 0}
+class Assigned(Tiny):
+    target = 0
+    def evaluate(self, model):
+        return {"target": self.target, **CONFIG}
+"""
+    (job.directory / "assigned.py").write_text(source)
+    monkeypatch.syspath_prepend(job.directory)
+    module = importlib.import_module("assigned")
+    try:
+        module.Assigned.target, module.CONFIG["decay"] = 3, 0.5
+        final = backupsync.run(job.write().manifest, module.Assigned, state_dir=job.state, quiet=True).final
+    finally:
+        del sys.modules["assigned"], sys.modules["tiny"]
+    assert (final["target"], final["decay"]) == (3, 0.5)
+
+
+def test_a_key_that_would_become_a_text_is_refused(job):
+    with pytest.raises(BackupSyncError, match="the key 0: a manifest's keys are texts"):
+        backupsync.run(job.write().manifest, settings={"program.args": {"weights": {0: 5.0}}})

@@ -99,17 +99,22 @@ def _read(job: Any, changes: SaidBeside) -> tuple[Path, BackupSyncJob]:
 
 def _plain(value: Any) -> Any:
     """Return what a manifest's file could hold, of paths and of NumPy's numbers too."""
-
-    def convert(other: Any) -> Any:
-        if isinstance(other, os.PathLike):
-            return os.fspath(other)
-        if isinstance(other, Mapping):
-            return dict(other)
-        if hasattr(other, "tolist"):
-            return other.tolist()
-        raise BackupSyncError(f"{other!r}: a manifest holds only numbers, texts, lists and mappings")
-
-    return json.loads(json.dumps(value, default=convert))
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Mapping):
+        for key in value:
+            if not isinstance(key, str):
+                raise BackupSyncError(
+                    f"the key {key!r}: a manifest's keys are texts; write '{key}', or a list"
+                )
+        return {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(item) for item in value]
+    if hasattr(value, "tolist"):
+        return _plain(value.tolist())
+    if value is None or isinstance(value, str | int | float):
+        return json.loads(json.dumps(value))  # of an enumeration, its value
+    raise BackupSyncError(f"{value!r}: a manifest holds only numbers, texts, lists and mappings")
 
 
 def _serve(order: RunOrder, programs: str, observer: Observer) -> Ending:
