@@ -53,8 +53,9 @@ def _settings(program: type) -> list[tuple[object, str, object]]:
     A class that can be imported travels by its name alone, without what the caller has assigned since.
     """
     classes = [kind for kind in program.__mro__ if kind.__module__.partition(".")[0] not in _NOT_THE_USERS]
-    names = dict.fromkeys(kind.__module__ for kind in classes if kind.__module__ != "__main__")
-    owners = [*classes, *(sys.modules[name] for name in names if name in sys.modules)]
+    homes = {kind: sys.modules.get(kind.__module__) for kind in classes if kind.__module__ != "__main__"}
+    named = {kind: home for kind, home in homes.items() if getattr(home, kind.__name__, None) is kind}
+    owners = [*named, *dict.fromkeys(named.values())]
     return [
         (owner, name, value)
         for owner in owners
