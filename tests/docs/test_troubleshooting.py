@@ -30,6 +30,7 @@ SHARED = (
     "worker_image/backupsync_worker/data/batches.py",
     "worker_image/backupsync_worker/leftovers.py",
     "worker_image/backupsync_worker/own_batches.py",
+    "worker_image/backupsync_worker/tensors/changes.py",
     "worker_image/backupsync_worker/tensors/places.py",
     "worker_image/backupsync_worker/tensors/strangers.py",
 )
@@ -82,7 +83,7 @@ NO_REASONS = {
     *("RuntimeDefault", "F16", "F32", "F64", "I8", "I16", "I32", "I64", "U8"),
     # Names of torch's classes and of our own.
     *filter(CAMEL.fullmatch, ELEMENTWISE),
-    *("CosineAnnealingLR", "LinearLR", "OneCycleLR", "PolynomialLR"),
+    *("CosineAnnealingLR", "CyclicLR", "LinearLR", "OneCycleLR", "PolynomialLR"),
     *("ChainedScheduler", "LambdaLR", "MultiplicativeLR", "ReduceLROnPlateau", "SequentialLR", "SparseAdam"),
     *("MasterStore", "ModelState", "Replay"),
     # A condition that repeats another's reason.
@@ -112,6 +113,7 @@ NO_REASONS = {
     *("PodsReady", "Preempted", "NodeFailures", "NoReservation", "WaitForStart", "Started"),
     # The API server's answers and what the trace says, which no condition shows.
     *("AlreadyExists", "NoAnswer", "Resized", "Terminated", "LoginError"),
+    "FlatModel",  # an annotation
 }
 
 

@@ -120,8 +120,7 @@ class ModelWatch:
                 "FrozenInOneWorker",
                 f"the program has frozen {_few(frozen)} while training, which holds in that worker alone; a "
                 "late worker skips iterations, and a new one begins with the model as it was made",
-                "nothing, if it freezes at every step from then on (`step >= 5`); if only once (`step == 5`), "
-                "other workers go on training it",
+                "make sure that it freezes at every step from then on (`step >= 5`, not `== 5`)",
             )
 
     def before_backward(self, loss: Tensor, *, first: bool) -> None:
