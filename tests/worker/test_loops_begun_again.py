@@ -1,7 +1,9 @@
 """Loops that are left and begun again, as for epochs of one's own; and those begun when the job is over."""
 
 import contextlib
+import random
 
+import numpy as np
 import pytest
 import torch
 
@@ -68,6 +70,26 @@ def test_a_ticket_goes_on_in_the_next_loop_as_if_none_had_been_left(aggregator, 
     finish(aggregator, worker)
     assert broken == whole
     assert not any(isinstance(message, Abandoned) for message in aggregator.heard)
+
+
+def test_what_is_drawn_and_derived_between_two_loops_is_no_part_of_the_ticket(aggregator, start, line):
+    def noisy(session):
+        session.push(square(line, session.batch()) * torch.rand(()) * random.random() * np.random.rand())
+
+    def body(session):
+        session.attach(line, line_data())
+        for _ in session:
+            noisy(session)
+            break
+        (line(torch.rand(2)).sum() * random.random() * np.random.rand()).backward()
+        for _ in session:
+            noisy(session)
+
+    worker = start({"training": TRAINING | {"accumulate": 2}}, model=line, body=body)
+    aggregator.welcome()
+    broken, whole = (aggregator.one_iteration(iteration, 3)[1] for iteration in range(2))
+    finish(aggregator, worker)
+    assert broken == whole
 
 
 def test_a_loop_that_is_closed_late_takes_nothing_from_the_next(aggregator, start, line):

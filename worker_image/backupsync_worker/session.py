@@ -383,6 +383,7 @@ class Session:
             if self._loop is loop:  # else another loop has begun before this one was closed
                 self._autocast_off()
                 self._work = None
+                work.leave()
 
     def _checked(self, weight: float | Tensor | None) -> float | None:
         """Return the weight as a number. Raises ProgramError where only some losses have one."""

@@ -1,6 +1,7 @@
 """One ticket in the making: from the assignment to COMMIT, or to giving it up."""
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -29,6 +30,7 @@ from backupsync_worker.pacing import hold_after_backward, hold_before_backward
 from backupsync_worker.signals import Stopped
 from backupsync_worker.tensors.compute import Abandon, Accumulation, Computed, clip_scale
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.seeding import remembered
 from backupsync_worker.timing import Stopwatch
 from backupsync_worker.weights import Weights
 
@@ -69,6 +71,7 @@ class Work:
         self._aside: list[tuple[nn.Parameter, Tensor]] = []
         """What earlier micro-batches have added up, where the program cannot zero it."""
         self._taken = self._pushed = 0
+        self._put_back_generators: Callable[[], None] | None = None
 
     @property
     def count(self) -> int:
@@ -118,9 +121,18 @@ class Work:
         self._taken += 1
         return self.batches[self._taken - 1].data
 
+    def leave(self) -> None:
+        """Take note that the program has left its loop; what it draws until the next is not the ticket's."""
+        if not self.over and self.batches is not None:  # data of its own it may be shuffling anew
+            self._put_back_generators = remembered()
+
     def go_on(self) -> None:
         """Go on after the last push, in another loop: a micro-batch that was only taken comes again."""
         self._taken = min(self._taken, self._pushed)
+        self._flat.model.zero_grad()  # of a backward between the loops: the ticket's own are aside
+        if self._put_back_generators is not None:
+            self._put_back_generators()
+            self._put_back_generators = None
         self._member.enter("compute")
 
     def check(self) -> None:
