@@ -27,6 +27,7 @@ SOURCES = (
 SHARED = (
     "backupsync/control.py",
     "backupsync/termination.py",
+    "client/backupsync_client/calling/assigned.py",
     "worker_image/backupsync_worker/data/batches.py",
     "worker_image/backupsync_worker/leftovers.py",
     "worker_image/backupsync_worker/own_batches.py",

@@ -4,6 +4,7 @@ import importlib
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import torch
 import backupsync
 from backupsync.errors import BackupSyncError
 from backupsync_client.calling import caller
+from backupsync_client.calling.assigned import Assigned, take_over
 from backupsync_client.local.observer import Silent
 
 
@@ -94,7 +96,7 @@ class Assigned(Tiny):
     monkeypatch.syspath_prepend(job.directory)
     module = importlib.import_module("assigned")
     try:
-        module.Assigned.target, module.CONFIG["decay"] = 3, 0.5
+        module.Assigned.target, module.CONFIG["decay"] = np.float64(3), 0.5
         final = backupsync.run(job.write().manifest, module.Assigned, state_dir=job.state, quiet=True).final
     finally:
         del sys.modules["assigned"], sys.modules["tiny"]
@@ -104,3 +106,10 @@ class Assigned(Tiny):
 def test_a_key_that_would_become_a_text_is_refused(job):
     with pytest.raises(BackupSyncError, match="the key 0: a manifest's keys are texts"):
         backupsync.run(job.write().manifest, settings={"program.args": {"weights": {0: 5.0}}})
+
+
+def test_a_flag_does_not_travel_without_the_data_that_it_stands_for():
+    module, told = SimpleNamespace(__name__="mine", LOADED=False, DATA=None), []
+    take_over([Assigned(module, {"LOADED": True}, ["DATA"])], lambda *said: told.append(said[1]))
+    assert module.LOADED is False
+    assert told == ["workers import mine anew, and lack what the caller has assigned to it: DATA, LOADED"]
