@@ -16,10 +16,7 @@ _EXAMPLE: Final = "--set training.optimizer.lr=0.01"
 _PART: Final = re.compile(r"((?:\\.|[^.\[\]\\])+)((?:\[\d+\])*)(?:\.|$)")
 """A key, in which a backslash stands before a dot, and positions in the list that it holds."""
 _TOP: Final = ("apiVersion", "kind", "metadata", "spec")
-_UNSET: Final[dict[tuple[str | int, ...], dict[str, Any]]] = {
-    ("spec", "aggregation", "outerOptimizer"): OUTER
-}
-"""Sections that mean something else while absent than while empty: setting one field keeps the others."""
+_OUTER: Final = ("spec", "aggregation", "outerOptimizer")
 
 
 class FieldValue(NamedTuple):
@@ -73,7 +70,7 @@ class FieldValue(NamedTuple):
             elif place.get(key) is None and isinstance(self.path[index + 1], int):
                 raise BackupSyncError(f"--set {self.said}: the manifest has no {key}; set the whole list")
             elif place.get(key) is None:
-                place[key] = {} if self.path[-1] == "name" else dict(_UNSET.get(self.path[: index + 1], {}))
+                place[key] = {}
             place = None if last else place[key]
 
     def _misplaced(self, index: int, place: Any) -> BackupSyncError:
@@ -107,9 +104,20 @@ class SaidBeside(NamedTuple):
         document = copy.deepcopy(document)
         if self.name is not None:
             self._rename(document, self.name)
-        for setting in self.settings:
+        for setting in (*self._kept_of_the_outer(document), *self.settings):
             setting.put(document)
         return document
+
+    def _kept_of_the_outer(self, document: dict[str, Any]) -> list[FieldValue]:
+        """Return the default outer optimizer's other fields, where only some of them are set."""
+        said = {each.path[3:]: each.value for each in self.settings if each.path[:3] == _OUTER}
+        held: Any = document
+        for key in _OUTER:
+            held = held.get(key) if isinstance(held, dict) else None
+        if held is not None or not said or said.get(("name",), "SGD") != "SGD":
+            return []
+        kept = OUTER | ({} if said.get(("momentum",), 1) else {"nesterov": None})
+        return [self.settings[0]._replace(path=(*_OUTER, key), value=value) for key, value in kept.items()]
 
     @property
     def said(self) -> str:

@@ -114,10 +114,11 @@ def test_what_was_said_can_be_said_again():
 @pytest.mark.parametrize(
     ("said", "outer"),
     [
-        ("lr=0.7", {"name": "SGD", "lr": 0.7, "momentum": 0.5, "nesterov": True}),
-        ("name=Adam", {"name": "Adam"}),
+        (["lr=0.7"], {"name": "SGD", "lr": 0.7, "momentum": 0.5, "nesterov": True}),
+        (["momentum=0"], {"name": "SGD", "lr": 1, "momentum": 0}),
+        (["lr=0.1", "name=Adam"], {"name": "Adam", "lr": 0.1}),
     ],
 )
 def test_a_sweep_of_the_outer_rate_keeps_the_outer_momentum(said, outer):
-    changed = SaidBeside.parse([f"aggregation.outerOptimizer.{said}"], None).applied({"spec": {}})
-    assert changed["spec"]["aggregation"]["outerOptimizer"] == outer
+    settings = SaidBeside.parse([f"aggregation.outerOptimizer.{each}" for each in said], None)
+    assert settings.applied({"spec": {}})["spec"]["aggregation"]["outerOptimizer"] == outer
