@@ -58,18 +58,19 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
 
 
 def _state_untraced(trace: Path, iteration: int) -> str | None:
-    """What left a worker's optimizer, by `iteration`, in another state than a replay gives it."""
+    """What last left a worker's optimizer, by `iteration`, in another state than a replay gives it."""
+    cause = None
     for line in read_trace(trace) if iteration else ():
         match line:
             case Gradient() if line.outcome != "accepted" and line.iteration < iteration:
-                return f"a ticket of worker {line.rank} was {line.outcome} in iteration {line.iteration}"
+                cause = f"a ticket of worker {line.rank} was {line.outcome} in iteration {line.iteration}"
             case Membership() if (line.attempt, line.start) != (1, 0) and line.iteration <= iteration:
-                return f"worker {line.rank} began anew in iteration {line.iteration}"
+                cause = f"worker {line.rank} began anew in iteration {line.iteration}"
             case Resumed() if line.iteration <= iteration:
-                return f"the job went on from the checkpoint of iteration {line.iteration}"
+                cause = f"the job went on from the checkpoint of iteration {line.iteration}"
             case Summary():
-                return f"{line.iteration} iterations were summed up"
-    return None
+                cause = f"{line.iteration} iterations were summed up"
+    return cause
 
 
 def _recompute(

@@ -36,6 +36,11 @@ class DrawnReport(NamedTuple):
     colour: str
 
     @property
+    def most_required(self) -> int:
+        """N at its beginning or its end, whichever is higher."""
+        return max(self.report.required, (self.report.resized_to or (0, 0))[0])
+
+    @property
     def label(self) -> str:
         """Name, mode, N and b."""
         r = self.report
@@ -108,7 +113,7 @@ def arrivals(axes: Axes, runs: Sequence[DrawnReport]) -> None:
     for index, run in enumerate(shown):
         shift = (index - (len(shown) - 1) / 2) * 0.14
         for arrival in run.report.arrivals:
-            late = arrival.k > run.report.required
+            late = arrival.k > run.most_required
             x, (p10, p50, p90) = arrival.k + shift, unit.of((arrival.p10, arrival.p50, arrival.p90))
             axes.vlines(x, p10, p90, color=run.colour, alpha=0.35, linewidth=4)
             face = "white" if late else run.colour
@@ -126,7 +131,7 @@ def arrivals(axes: Axes, runs: Sequence[DrawnReport]) -> None:
     axes.set_ylim(0, axes.get_ylim()[1] * 1.2)  # room for the legend
     grey: dict[str, Any] = {"color": "0.3", "marker": "o", "linestyle": ""}
     marks = [Line2D([], [], **grey, label="median, bar from p10 to p90")]
-    if any(arrival.k > run.report.required for run in shown for arrival in run.report.arrivals):
+    if any(arrival.k > run.most_required for run in shown for arrival in run.report.arrivals):
         marks.append(
             Line2D([], [], **grey, markerfacecolor="white", label="late, of those that were not abandoned")
         )
