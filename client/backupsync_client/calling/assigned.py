@@ -1,6 +1,7 @@
 """What a caller has assigned to a class or its module: workers import those anew, and would miss it."""
 
 import sys
+from inspect import ismodule
 from numbers import Number
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
@@ -28,7 +29,11 @@ def assigned_to(program: type) -> list[Assigned]:
     named = {kind: home for kind, home in homes.items() if getattr(home, kind.__name__, None) is kind}
     found = []
     for owner in (*named, *dict.fromkeys(named.values())):
-        own = {name: value for name, value in vars(owner).items() if not name.startswith("__")}
+        own = {
+            name: value
+            for name, value in vars(owner).items()
+            if not name.startswith("__") and not ismodule(value)
+        }
         plain = {name: value for name, value in own.items() if _is_plain(value)}
         found.append(Assigned(owner, plain, [name for name in own if name not in plain]))
     return found
