@@ -65,3 +65,14 @@ def test_the_mean_over_words_does_not_depend_on_how_batches_are_cut(jobs):
         assert job.run() == 0, job.explain()
         found.append(job.lines(Evaluation)[-1].metrics["mean_over_words"])
     assert found == pytest.approx([found[0]] * 3, rel=1e-4)
+
+
+@pytest.mark.parametrize("transport", ["Auto", "Tcp"])
+def test_what_is_written_between_epochs_of_its_own_counts(jobs, transport):
+    job = jobs("target").write(
+        program={"entrypoint": None, "script": "target_network.py"},
+        aggregation={"workers": 1, "wire": {"transport": transport}},
+        training={"iterations": 6, "optimizer": {"lr": 1}},
+    )
+    assert job.run() == 0, job.explain()
+    assert load_file(job.home.checkpoints / "model.safetensors")["trained"].item() == 2 * (0 + 1 + 2)

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 import torch
 
+from backupsync.errors import ProgramError
 from backupsync.exits import Exit
-from backupsync.wire.messages import Abandoned, Ready
+from backupsync.wire.messages import Abandoned, Ready, Stale
 
 from .line_training import TRAINING, finish, line_data, square
 
@@ -90,6 +91,45 @@ def test_what_is_drawn_and_derived_between_two_loops_is_no_part_of_the_ticket(ag
     broken, whole = (aggregator.one_iteration(iteration, 3)[1] for iteration in range(2))
     finish(aggregator, worker)
     assert broken == whole
+
+
+def test_a_loop_left_after_its_push_is_not_blamed_for_the_parameters_that_come_next(aggregator, start, line):
+    def body(session):
+        session.attach(line, line_data())
+        for _ in session:
+            pushes(session, line)
+            break
+        for step in session:
+            session._member.inbox.take(Stale(step.iteration), None)
+            pushes(session, line)
+
+    worker = start(model=line, body=body)
+    aggregator.welcome()
+    aggregator.one_iteration(0, 0)
+    aggregator.parameters(1, b"?" * aggregator.schema.section_bytes(aggregator.schema.moving))
+    aggregator.assign(1, 1)
+    assert aggregator.receive(Abandoned).ticket == 1
+    finish(aggregator, worker)
+
+
+def test_a_write_between_two_loops_is_refused_as_any_after_a_push(aggregator, start, line):
+    def body(session):
+        session.attach(line, line_data())
+        for _ in session:
+            pushes(session, line)
+            break
+        line.weight.data = line.weight.data.clone()  # put back after an evaluation: no write
+        line.bias.data += 1
+        with pytest.raises(ProgramError, match="'bias': was written after push"):
+            next(iter(session))
+        refused.append(True)
+
+    refused = []
+    worker = start(model=line, body=body)
+    aggregator.welcome()
+    aggregator.one_iteration(0, 0)
+    finish(aggregator, worker)
+    assert refused
 
 
 def test_a_loop_that_is_closed_late_takes_nothing_from_the_next(aggregator, start, line):

@@ -339,6 +339,8 @@ class Session:
     def _next(self, turns: Turns) -> Work | None:
         """Return the ticket that a loop was left in the middle of; else the next one to compute."""
         self._autocast_off()
+        if self._flat is not None and self._flat.changes is not None and not turns.finishing:
+            self._flat.changes.look_after_push()  # a loop that was left has not, nor at what came after it
         left = self._begun
         if left is not None and not left.over and left.pushed and not turns.finishing:
             left.go_on()

@@ -59,6 +59,21 @@ class Glance:
                 found |= dict.fromkeys(_differing(self._owners[device], sizes, _bytes(now), _bytes(before)))
         return list(found)
 
+    def of_other_values(self) -> list[str]:
+        """As `changed`, but without those that have only moved, as a copy does that was put back."""
+        addresses, owners = list(map(_ADDRESS, self._tensors)), self._owners
+        if addresses == self._addresses:
+            return self.changed()
+        moved = self.changed()
+        self._addresses = addresses
+        self._aim()
+        if self._owners == owners and all(
+            len(_read(v)) == len(self._before[d]) for d, v in self._views.items()
+        ):
+            return self.changed()
+        self.remember()
+        return moved
+
     def _aim(self) -> None:
         """Choose what to look at."""
         self._views, self._owners = {}, {}

@@ -87,7 +87,8 @@ class WatchedParameters:
 
     def written_since(self, section: Section) -> list[str]:
         """Return which of the watched tensors look different since `settle`."""
-        return self._glances[section].changed()
+        glance = self._glances[section]
+        return glance.of_other_values() if section == "moving" else glance.changed()
 
     def _look(self, section: Section, *, thorough: bool) -> list[Written]:
         slots, tensors, source, before = self._watched[section]
