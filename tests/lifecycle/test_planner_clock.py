@@ -2,10 +2,9 @@
 
 import pytest
 from msgspec import structs
+from slow_workers import begin, told
 
 from backupsync.stragglers import Step, StragglerHistory
-
-from .slow_workers import begin, told
 
 DAY = 86_400.0
 

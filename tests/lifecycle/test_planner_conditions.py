@@ -1,13 +1,12 @@
 """Conditions by the API conventions, and what is worth writing down."""
 
 import pytest
+from slow_workers import begin
 
 from backupsync.lifecycle import worth_writing
 from backupsync.lifecycle.types import Announce
 from backupsync.remarks import Remark
 from backupsync.stragglers import unusable
-
-from .slow_workers import begin
 
 TYPES = [
     "Accepted", "Ready", "Suspended", "Succeeded", "Failed", "StragglersPresent", "MetricsAvailable",

@@ -15,12 +15,11 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from msgspec import structs
+from slow_workers import RULE, SECONDS, SlowWorkers
 
 from backupsync.lifecycle import at_rest, plan, with_candidate, with_restart, worth_writing
 from backupsync.lifecycle.types import Announce, ReplicaId, Start
 from backupsync.stragglers import unusable
-
-from .slow_workers import RULE, SECONDS, SlowWorkers
 
 CODES = st.sampled_from([0, 1, 1, 1, 69, 75, 76, 134, 137, 139])
 PICK = st.integers(0, 50)

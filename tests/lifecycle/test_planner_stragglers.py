@@ -4,12 +4,11 @@ from typing import Any
 
 import pytest
 from msgspec import structs
+from slow_workers import RULE, SlowWorkers, begin, members, message, stopped, surged, told
 
 from backupsync.control import DesiredMember
 from backupsync.lifecycle import plan, worth_writing
 from backupsync.lifecycle.types import ReplicaId, Start
-
-from .slow_workers import RULE, SlowWorkers, begin, members, message, stopped, surged, told
 
 # ---- the whole story
 

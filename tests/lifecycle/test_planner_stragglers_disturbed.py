@@ -2,12 +2,11 @@
 
 import pytest
 from msgspec import structs
+from slow_workers import members, stopped, surged, told
 
 from backupsync.lifecycle import at_rest
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.stragglers import unusable
-
-from .slow_workers import members, stopped, surged, told
 
 
 def test_a_successor_that_cannot_start_is_withdrawn_and_the_slow_one_kept(make_world):

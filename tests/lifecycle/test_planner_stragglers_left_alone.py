@@ -2,11 +2,10 @@
 
 import pytest
 from msgspec import structs
+from slow_workers import begin, members, stopped, told
 
 from backupsync.lifecycle.stragglers import PAUSE_ANNOTATION, starving
 from backupsync.lifecycle.types import Announce
-
-from .slow_workers import begin, members, stopped, told
 
 
 @pytest.mark.parametrize("mode", ["Observe", "DryRun"])
