@@ -126,6 +126,7 @@ def together(commands: Sequence[Command], beats: Callable[[Path], list[Beat]]) -
     @contextmanager
     def start(directory: Path) -> Iterator[Side]:
         processes = dict[Path, "subprocess.Popen[bytes]"]()
+        side = Side(processes, partial(beats, directory))
         try:
             for number, (words, environment) in enumerate(commands):
                 log = directory / f"{number}.log"
@@ -138,8 +139,9 @@ def together(commands: Sequence[Command], beats: Callable[[Path], list[Beat]]) -
                         stderr=problems,
                         start_new_session=True,
                     )
-            yield Side(processes, partial(beats, directory))
+            yield side
         finally:
+            side.go_on()  # a helper in a session of its own would stay stopped for ever
             for process in processes.values():
                 with suppress(ProcessLookupError):  # it has ended by itself
                     os.killpg(process.pid, signal.SIGKILL)
