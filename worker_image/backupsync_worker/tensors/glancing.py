@@ -61,18 +61,18 @@ class Glance:
 
     def of_other_values(self) -> list[str]:
         """As `changed`, but without those that have only moved, as a copy does that was put back."""
-        addresses, owners = list(map(_ADDRESS, self._tensors)), self._owners
-        if addresses == self._addresses:
-            return self.changed()
-        moved = self.changed()
-        self._addresses = addresses
-        self._aim()
-        if self._owners == owners and all(
-            len(_read(v)) == len(self._before[d]) for d, v in self._views.items()
-        ):
-            return self.changed()
+        if not (found := self.changed()):
+            return []
+        before, shown = self._before, self._shown()
         self.remember()
-        return moved
+        if self._shown() != shown:
+            return found
+        self._before = before
+        return self.changed()
+
+    def _shown(self) -> tuple[object, object]:
+        """Return which tensors the views show, and how many bytes of each."""
+        return self._owners, {device: list(map(len, views)) for device, views in self._views.items()}
 
     def _aim(self) -> None:
         """Choose what to look at."""
