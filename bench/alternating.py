@@ -59,8 +59,12 @@ class Side:
         self, processes: Mapping[Path, "subprocess.Popen[bytes]"], beats: Callable[[], list[Beat]]
     ) -> None:
         """Take processes by the file into which each says what is wrong."""
-        self.beats, self.pids = beats, [process.pid for process in processes.values()]
-        self._processes = processes
+        self.beats, self._processes = beats, processes
+
+    @property
+    def pids(self) -> list[int]:
+        """Of the processes that were started for it, in that order."""
+        return [process.pid for process in self._processes.values()]
 
     def settle(self) -> None:
         """Wait until it trains steadily, and stop it. Raises RuntimeError as `_wait`."""
@@ -102,7 +106,7 @@ class Side:
                 process.resume()
 
     def _tree(self) -> list[psutil.Process]:
-        roots = [psutil.Process(process.pid) for process in self._processes.values()]
+        roots = [psutil.Process(pid) for pid in self.pids]
         return [process for root in roots for process in (root, *root.children(recursive=True))]
 
 

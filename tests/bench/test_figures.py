@@ -1,7 +1,9 @@
 """The figures of `make bench` are made rightly of what was measured, and both sides do the same work."""
 
 import json
+import os
 
+import psutil
 import pytest
 from msgspec import structs
 
@@ -163,6 +165,13 @@ def test_an_iteration_counts_that_began_and_ended_in_its_turn(bench):
     beats = [cut, whole, other, alternating.Beat("a", 40.0, 28.0), alternating.Beat("b", 11.5, 0.5)]
     assert alternating.medians(alternating.within(beats, (10.0, 12.2))) == {"a": 1.0, "b": 0.5}
     assert not alternating.within(beats, (12.0, 12.5))
+
+
+def test_a_side_knows_its_processes_in_the_order_of_their_commands(bench, tmp_path):
+    alternating = bench("alternating")
+    commands = [alternating.Command(["sleep", seconds], os.environ) for seconds in ("600", "601")]
+    with alternating.together(commands, lambda _: [])(tmp_path) as side:
+        assert [psutil.Process(pid).cmdline()[-1] for pid in side.pids] == ["600", "601"]
 
 
 def test_sides_that_take_turns_tell_of_their_own_iterations(bench, plan):
