@@ -153,3 +153,18 @@ def test_an_event_says_when_what_and_of_whom():
 )
 def test_ages_are_kubectls(seconds, said):
     assert age(datetime.fromtimestamp(NOW.timestamp() - seconds, UTC), NOW) == said
+
+
+def test_a_straggler_is_shown_with_how_slow_it_is_and_a_nodes_name_stays_text():
+    ranks = [
+        {"rank": 0, "attempt": 1, "phase": "Running", "node": "[red]a", "busyRatio": 1.02},
+        {"rank": 1, "attempt": 1, "phase": "Running", "node": "b", "busyRatio": 2.36, "slow": True},
+        {"rank": 2, "attempt": 1, "phase": "Pending", "slow": True},
+    ]
+    rows = [line.split() for line in drawn(render_job(job(ranks=ranks), now=NOW)).splitlines()]
+    at = rows.index(["rank", "pod", "node"])
+    assert rows[at + 1 : at + 4] == [
+        ["0", "running", "[red]a"],
+        ["1", "running", "b", "slow", "2.4×"],
+        ["2", "pending", "–", "slow"],
+    ]

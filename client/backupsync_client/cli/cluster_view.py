@@ -12,12 +12,11 @@ from backupsync.report.comparison import told_apart
 from backupsync_client.cluster.types import Event, Job, Member
 from backupsync_client.figures import clock, count, figures, number
 from backupsync_client.local.progress.view import PHASE_STYLES, figure_line, progress_bar
+from backupsync_client.worker_table import WorkerRow, worker_table
 
 _STYLES: Final = PHASE_STYLES | {"Running": "bold green"}
-_PHASES: Final = {"Running": "green", "Pending": "yellow", "Exited": "red", "Absent": "dim"}
 _MOST_ROWS: Final = 40
 _COUNTERS: Final = ("crashes_total", "losses", "evictions", "restarts")
-_HEADINGS: Final = {"crashes_total": "crashes"}
 
 
 def render_job(job: Job, rows: int = _MOST_ROWS, now: datetime | None = None) -> RenderableType:
@@ -151,39 +150,8 @@ def _ranks(job: Job, rows: int) -> RenderableType:
     """Return the ranks; those that do not run come first where there is no room for all."""
     shown = list(job.ranks)
     if len(shown) > rows:
-        shown = sorted(shown, key=lambda member: (member.phase == "Running", member.rank))[:rows]
-    # A column that says the same everywhere, or nothing, is left out.
-    attempts = any(member.attempt > 1 for member in shown)
-    counters = [name for name in _COUNTERS if any(getattr(member, name) for member in shown)]
-    nodes = any(member.node for member in shown)
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
-    table.add_column("rank", justify="right", no_wrap=True)
-    if attempts:
-        table.add_column("attempt", justify="right", no_wrap=True)
-    table.add_column("pod", no_wrap=True)
-    if nodes:
-        table.add_column("node", overflow="ellipsis", no_wrap=True)
-    for name in counters:
-        table.add_column(_HEADINGS.get(name, name), justify="right", no_wrap=True)
-    table.add_column("", no_wrap=True)
-    for member in shown:
-        table.add_row(*_row(member, attempts, nodes, counters))
-    left = len(job.ranks) - len(shown)
-    return Group(table, Text(f"… and {left} more", style="dim")) if left else table
-
-
-def _row(member: Member, attempts: bool, nodes: bool, counters: list[str]) -> list[RenderableType]:
-    cells: list[RenderableType] = [str(member.rank)]
-    if attempts:
-        cells.append(Text(str(member.attempt), style="yellow" if member.attempt > 1 else "dim"))
-    cells.append(Text(member.phase.lower() or "–", style=_PHASES.get(member.phase, "")))
-    if nodes:
-        cells.append(member.node or "–")
-    for name in counters:
-        value = getattr(member, name)
-        cells.append(Text(count(value), style="yellow" if value else "dim"))
-    cells.append(Text("slow" if member.slow else "", style="bold red"))
-    return cells
+        shown = sorted(shown, key=lambda member: (member.phase == "Running", member.rank))
+    return worker_table([WorkerRow.of(member) for member in shown], rows)
 
 
 def _aggregator(job: Job) -> Text:

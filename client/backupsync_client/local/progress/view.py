@@ -1,21 +1,19 @@
 """The picture of a job in a terminal: how far, how fast, who is accepted, dropped, slow."""
 
-from collections.abc import Mapping, Sequence
-from typing import Literal
-
 from msgspec import structs
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from backupsync.control import AggregatorStatus, MemberStatus
+from backupsync.control import AggregatorStatus
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.comparison import told_apart
 from backupsync.spec import BackupSyncJob
-from backupsync_client.figures import clock, count, number, seconds, share_done, slowness
+from backupsync_client.figures import clock, count, number, share_done, slowness
 from backupsync_client.local.observer import Snapshot
 from backupsync_client.local.progress.flow import Flow
+from backupsync_client.worker_table import WorkerRow, worker_table
 
 PHASE_STYLES = {
     "Training": "bold green",
@@ -26,26 +24,6 @@ PHASE_STYLES = {
     "Interrupted": "bold yellow",
     "Stopping": "bold yellow",
 }
-_STATES = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
-_COLUMNS: dict[str, Literal["left", "right"]] = {
-    "rank": "right",
-    "attempt": "right",
-    "state": "left",
-    "doing": "left",
-    "accepted": "right",
-    "  ": "left",
-    "dropped": "right",
-    "refused": "right",
-    "busy p50": "right",
-    " ": "left",
-}
-_WIDE = 100
-_ROOM = {"  ": 78, "state": 68, "doing": 57}
-"""Columns that give way first, and the width of the table with them."""
-_MORE = 9
-"""What `attempt` and `refused` need each, where they are shown."""
-_WIDE_BAR = 16
-_NARROW_BAR = 8
 
 
 def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableType:
@@ -57,8 +35,8 @@ def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableTyp
         return Group(*parts)
     parts += [progress_bar(status), figure_line(status), Text()]
     if status.members:
-        slow = slowness(status.members, snapshot.job.spec.stragglers.slow.ratio)
-        parts.append(_workers(status, slow, rows, width, active=snapshot.status.active))
+        workers = _workers(status, snapshot.job.spec.stragglers.slow.ratio)
+        parts.append(worker_table(workers, rows, width, active=snapshot.status.active))
     return Group(*parts)
 
 
@@ -162,55 +140,11 @@ def figure_line(status: AggregatorStatus) -> RenderableType:
     return flow
 
 
-def _workers(
-    status: AggregatorStatus, slow: Mapping[int, float], rows: int, width: int, *, active: bool
-) -> RenderableType:
+def _workers(status: AggregatorStatus, ratio: float) -> list[WorkerRow]:
+    """Return the members by rank; those that were replaced only where there are no others."""
+    slow = slowness(status.members, ratio)
     members = sorted(status.members, key=lambda member: (member.rank, member.attempt))
-    shown = [m for m in members if m.state != "Fenced"] or members
-    hidden = _hidden(shown, width, active=active)
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
-    for heading, justify in _COLUMNS.items():
-        if heading not in hidden:
-            table.add_column(heading.strip(), justify=justify, no_wrap=True)
-    bar = _WIDE_BAR if width >= _WIDE else _NARROW_BAR
-    for member in shown[:rows]:
-        cells = _row(member, slow.get(member.rank), bar)
-        table.add_row(*(cell for heading, cell in cells.items() if heading not in hidden))
-    if len(shown) <= rows:
-        return table
-    return Group(table, Text(f"… and {len(shown) - rows} more", style="dim"))
-
-
-def _hidden(members: Sequence[MemberStatus], width: int, *, active: bool) -> set[str]:
-    """What a worker did last is no news once all are gone, nor is a column that says the same everywhere."""
-    hidden = set() if active else {"state", "doing"}
-    if all(member.attempt == 1 for member in members):
-        hidden.add("attempt")
-    if not any(member.refused for member in members):
-        hidden.add("refused")
-    left = width - _MORE * len({"attempt", "refused"} - hidden)
-    return hidden | {heading for heading, room in _ROOM.items() if left < room}
-
-
-def _row(member: MemberStatus, slow: float | None, bar: int) -> dict[str, RenderableType]:
-    cells: tuple[RenderableType, ...] = (
-        str(member.rank),
-        Text(str(member.attempt), style="dim" if member.attempt == 1 else "yellow"),
-        Text(member.state.lower(), style=_STATES[member.state]),
-        member.phase,
-        count(member.accepted),
-        _share(member, bar),
-        Text(count(member.dropped), style="yellow" if member.dropped else "dim"),
-        Text(count(member.refused), style="red" if member.refused else "dim"),
-        seconds(member.busy_p50_seconds),
-        Text(f"slow {slow:.1f}×" if slow else "", style="bold red"),
-    )
-    return dict(zip(_COLUMNS, cells, strict=True))
-
-
-def _share(member: MemberStatus, bar: int) -> Text:
-    whole = member.accepted + member.dropped
-    if not whole:
-        return Text("╶" * bar, style="bright_black")
-    taken = round(bar * member.accepted / whole)
-    return Text.assemble(("━" * taken, "green"), ("━" * (bar - taken), "yellow"))
+    return [
+        structs.replace(WorkerRow.of(member), slow=member.rank in slow, busy_ratio=slow.get(member.rank))
+        for member in [member for member in members if member.state != "Fenced"] or members
+    ]

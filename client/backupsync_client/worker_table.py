@@ -1,0 +1,132 @@
+"""The table of a job's workers in a terminal: the same for processes and pods. A column is an entry here."""
+
+from collections.abc import Callable, Sequence
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from backupsync_client.figures import count, seconds
+
+_STATES: Final = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
+_PHASES: Final = {"Running": "green", "Pending": "yellow", "Exited": "red", "Absent": "dim"}
+_RARE_WIDTH: Final = 9
+"""What each column needs that only some jobs have."""
+
+
+class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker's figures, under the names that `control.MemberStatus` and `cluster.Member` give them."""
+
+    rank: int
+    attempt: int
+    state: str | None = None
+    """None for a pod."""
+    phase: str = ""
+    node: str = ""
+    accepted: int = 0
+    dropped: int = 0
+    refused: int = 0
+    busy_p50_seconds: float | None = None
+    crashes_total: int = 0
+    losses: int = 0
+    evictions: int = 0
+    restarts: int = 0
+    slow: bool = False
+    busy_ratio: float | None = None
+
+    @classmethod
+    def of(cls, member: object) -> "WorkerRow":
+        """Take those figures that `member` has."""
+        return msgspec.convert(member, cls, from_attributes=True)
+
+    @property
+    def is_process(self) -> bool:
+        """Whether an aggregator tells of it, and not an operator."""
+        return self.state is not None
+
+
+class _Column(NamedTuple):
+    heading: str
+    cell: Callable[[WorkerRow], RenderableType]
+    news: Callable[[WorkerRow], object] = lambda _: True
+    """The column is shown if this holds for any worker."""
+    justify: Literal["left", "right"] = "right"
+    room: int = 0
+    """It gives way in a terminal that is narrower."""
+    rare: bool = False
+
+
+def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
+    def at_work(row: WorkerRow) -> bool:
+        return row.is_process and active  # what a worker did last is no news once all are gone
+
+    return (
+        _Column("rank", lambda row: str(row.rank)),
+        _Column("attempt", _attempt, lambda row: row.attempt > 1, rare=True),
+        _Column("state", lambda row: _word(row.state, _STATES), at_work, "left", room=68),
+        _Column("doing", lambda row: Text(row.phase), at_work, "left", room=57),
+        _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not row.is_process, "left"),
+        _Column("node", lambda row: Text(row.node or "–"), lambda row: row.node, "left"),
+        _Column("accepted", lambda row: count(row.accepted), _is_process),
+        _Column("", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", room=78),
+        _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _is_process),
+        _mishaps("refused", lambda row: row.refused, "red"),
+        _Column("busy p50", lambda row: seconds(row.busy_p50_seconds), _is_process),
+        _mishaps("crashes", lambda row: row.crashes_total),
+        _mishaps("losses", lambda row: row.losses),
+        _mishaps("evictions", lambda row: row.evictions),
+        _mishaps("restarts", lambda row: row.restarts),
+        _Column("", _slowness, justify="left"),
+    )
+
+
+def worker_table(
+    workers: Sequence[WorkerRow], rows: int, width: int = 80, *, active: bool = True
+) -> RenderableType:
+    """Return the first `rows` workers, in the columns that have something to say and fit into `width`."""
+    shown = workers[:rows]
+    columns = [column for column in _columns(width, active=active) if any(map(column.news, shown))]
+    left = width - _RARE_WIDTH * sum(column.rare for column in columns)
+    columns = [column for column in columns if not column.room or column.room <= left]
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    for column in columns:
+        table.add_column(column.heading, justify=column.justify, no_wrap=True)
+    for worker in shown:
+        table.add_row(*(column.cell(worker) for column in columns))
+    more = len(workers) - len(shown)
+    return Group(table, Text(f"… and {more} more", style="dim")) if more else table
+
+
+def _is_process(row: WorkerRow) -> bool:
+    return row.is_process
+
+
+def _mishaps(heading: str, number: Callable[[WorkerRow], int], style: str = "yellow") -> _Column:
+    return _Column(heading, lambda row: _counted(number(row), style), number, rare=True)
+
+
+def _counted(number: int, style: str) -> Text:
+    return Text(count(number), style=style if number else "dim")
+
+
+def _attempt(row: WorkerRow) -> Text:
+    return Text(str(row.attempt), style="yellow" if row.attempt > 1 else "dim")
+
+
+def _word(word: str | None, styles: dict[str, str]) -> Text:
+    return Text(word.lower(), style=styles.get(word, "")) if word else Text("–")
+
+
+def _slowness(row: WorkerRow) -> Text:
+    times = f" {row.busy_ratio:.1f}×" if row.busy_ratio else ""
+    return Text(f"slow{times}" if row.slow else "", style="bold red")
+
+
+def _share(row: WorkerRow, length: int) -> Text:
+    whole = row.accepted + row.dropped
+    if not whole:
+        return Text("╶" * length, style="bright_black")
+    taken = round(length * row.accepted / whole)
+    return Text.assemble(("━" * taken, "green"), ("━" * (length - taken), "yellow"))
