@@ -12,8 +12,7 @@ from backupsync_client.figures import count, seconds
 
 _STATES: Final = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
 _PHASES: Final = {"Running": "green", "Pending": "yellow", "Exited": "red", "Absent": "dim"}
-_RARE_WIDTH: Final = 9
-"""What each column needs that only some jobs have."""
+_GAP: Final = 2
 
 
 class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +55,7 @@ class _Column(NamedTuple):
     room: int = 0
     """It gives way in a terminal that is narrower."""
     rare: bool = False
+    """Few jobs have it, so `room` does not reckon with it."""
 
 
 def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
@@ -88,9 +88,9 @@ def worker_table(
     """Return the first `rows` workers, in the columns that have something to say and fit into `width`."""
     shown = workers[:rows]
     columns = [column for column in _columns(width, active=active) if any(map(column.news, shown))]
-    left = width - _RARE_WIDTH * sum(column.rare for column in columns)
+    left = width - sum(len(column.heading) + _GAP for column in columns if column.rare)
     columns = [column for column in columns if not column.room or column.room <= left]
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    table = Table(box=None, padding=(0, _GAP, 0, 0), header_style="dim", show_edge=False)
     for column in columns:
         table.add_column(column.heading, justify=column.justify, no_wrap=True)
     for worker in shown:

@@ -31,11 +31,11 @@ spec:
 """
 
 
-def member(rank, *, attempt=1, state="Live", accepted=100, dropped=10, busy=0.1, refused=0):
+def member(rank, *, attempt=1, state="Live", accepted=100, dropped=10, busy=0.1, refused=0, start=0):
     return MemberStatus(
         rank=rank,
         attempt=attempt,
-        start=0,
+        start=start,
         state=state,
         phase="compute",
         accepted=accepted,
@@ -205,6 +205,15 @@ def test_refused_gradients_are_shown_where_there_are_any():
     shot = snapshot(member(0, refused=7), member(1))
     assert "refused" in drawn(shot, 80)
     assert "refused 7" in progress_line(shot)
+
+
+@pytest.mark.parametrize("width", [76, 80, 100])
+def test_restarts_in_place_are_shown_and_other_columns_make_room(width):
+    workers = member(0), member(1), member(2, attempt=2, refused=3, start=4, busy=0.3)
+    lines = drawn(snapshot(*workers), width).splitlines()
+    assert lines[-4].split()[-1] == "restarts"
+    assert lines[-1].split()[-3:] == ["4", "slow", "3.0×"]
+    assert "…" not in "".join(lines)
 
 
 def test_a_line_names_no_more_figures_than_can_be_read():

@@ -145,6 +145,6 @@ def _workers(status: AggregatorStatus, ratio: float) -> list[WorkerRow]:
     slow = slowness(status.members, ratio)
     members = sorted(status.members, key=lambda member: (member.rank, member.attempt))
     return [
-        structs.replace(WorkerRow.of(member), slow=member.rank in slow, busy_ratio=slow.get(member.rank))
-        for member in [member for member in members if member.state != "Fenced"] or members
+        structs.replace(WorkerRow.of(m), restarts=m.start, slow=m.rank in slow, busy_ratio=slow.get(m.rank))
+        for m in [m for m in members if m.state != "Fenced"] or members
     ]
