@@ -90,6 +90,17 @@ def test_the_short_mini_batches_can_be_left_out_of_every_pass():
     assert until_the_end(Batches(Counting(5), 3, seed=1, passes=3, loader=loader)) == [[0, 1, 2]] * 3
 
 
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("steps", [2, 4, 16])
+def test_local_steps_read_the_same_mini_batches_of_a_stream_as_single_ones(steps, drop_last):
+    given = {"seed": 1, "passes": 2, "loader": LoaderSpec(drop_last=drop_last)}
+    local, tickets = Batches(Counting(23), 3, steps=steps, **given), []
+    with pytest.raises(EndOfData):
+        while len(tickets) < 100:
+            tickets.append([micro.data.tolist() for micro in local.get(len(tickets))])
+    assert flat(tickets) == until_the_end(Batches(Counting(23), 3, **given))
+
+
 def test_every_pass_of_a_stream_that_shuffles_has_an_order_of_its_own():
     mini_batches = until_the_end(Batches(Shuffled(40), 10, seed=1, passes=3))
     passes = [flat(mini_batches[n : n + 4]) for n in (0, 4, 8)]

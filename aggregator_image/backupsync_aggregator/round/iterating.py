@@ -148,7 +148,10 @@ def _end_completed(state: State) -> None:
     """Succeed, unless mini-batches were handed out and not one of them was ever applied."""
     training = state.spec.training
     if state.tickets.next and not state.iteration:
-        end(state, "Failed", "NothingTrained", "the data ended before the first update")
+        remedy = "look whether it yields anything"
+        if training.loader.drop_last:
+            remedy = f"loader.dropLast needs at least batchSize = {training.batch_size} examples"
+        end(state, "Failed", "NothingTrained", f"the data ended before the first update: {remedy}")
         return
     done = f"{state.iteration} iterations, {state.examples} examples"
     if training.epochs is not None:

@@ -109,6 +109,7 @@ class Batches:
                 passes=passes,
                 drop_last=self._loader.drop_last,
                 rank=None if self._share is None else rank,
+                steps=steps,
             )
         elif not self.batches_per_epoch:
             raise ProgramError(

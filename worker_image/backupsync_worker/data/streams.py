@@ -82,10 +82,13 @@ class StreamReader:
         passes: int = 1,
         drop_last: bool = False,
         rank: int | None = None,
+        steps: int = 1,
     ) -> None:
-        """`rank` is that of the worker whose own share `dataset` is."""
+        """`rank` is that of the worker whose own share `dataset` is; `batch_size` covers local `steps`."""
         self._dataset, self._seed, self._batch_size = dataset, seed, batch_size
-        self._passes, self._fewest = passes, batch_size if drop_last else 1
+        self._passes = passes
+        self._unit = batch_size // steps if drop_last else 1
+        """What is left over of so many examples at the end of a pass is dropped."""
         self._stream = ("stream",) if rank is None else ("stream", rank)
         self._begins = [0]
         """The first mini-batch of each pass, as far as is known."""
@@ -127,7 +130,8 @@ class StreamReader:
                 set_epoch(cursor.turn)  # as torch's samplers and Hugging Face's streams have it
             cursor.iterator = iter(self._dataset)
         examples = list(islice(cursor.iterator, self._batch_size))
-        if len(examples) >= self._fewest:
+        del examples[len(examples) - len(examples) % self._unit :]
+        if examples:
             cursor.number += 1
             return examples
         empty = cursor.number == self._begins[cursor.turn]
