@@ -44,8 +44,12 @@ def left_out(account: Account, standing: Standing) -> Iterator[Remark]:
     if not account.left_out or not (account.accepted or standing.over):
         return  # until something is applied, nobody knows whether it is the item or the program
     count = account.left_out
-    last = account.left_out_last if count == 1 else f"the last: {account.left_out_last}"
-    fact = f"{counted(count, 'mini-batch', 'mini-batches')} {was(count)} left out ({last})"
+    lost, last = counted(count, "mini-batch", "mini-batches"), account.left_out_last
+    if standing.steps > 1:
+        lost = f"{counted(count, 'ticket')} of up to {standing.steps} mini-batches"
+        last = last.replace("mini-batch", "ticket", 1)
+    last = last if count == 1 else f"the last: {last}"
+    fact = f"{lost} {was(count)} left out ({last})"
     remedy = "mend what cannot be read or computed, or take it out of the data set"
     if not account.accepted:
         fact = f"no mini-batch was ever applied ({last})"

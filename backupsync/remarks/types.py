@@ -43,6 +43,8 @@ class Standing(Struct, frozen=True, kw_only=True):
     """Mini-batches of one pass over the data; None where it has no length."""
     over: bool = False
     """Whether the run has ended."""
+    steps: int = 1
+    """H. With local steps, what is counted here are tickets of so many mini-batches."""
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **known: Any) -> Self:
@@ -56,6 +58,7 @@ class Standing(Struct, frozen=True, kw_only=True):
             epochs=training.get("epochs"),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
             requeues=dropping.requeues(every_example=training.get("epochs") is not None),
+            steps=aggregation.get("localSteps") or 1,
             **known,
         )
 

@@ -177,6 +177,11 @@ def test_floating_buffers_are_averaged_by_examples_and_integer_ones_come_from_pl
     assert got["mean"].tolist() == got["half"].tolist() == got["wide"].tolist() == [2.0] * 3
     assert got["steps"].item() == 7
     assert got["seen"].tolist() == [True, False]
+    short_first = [sent(5.0, 2, [False, True], 1), sent(1.0, 8, [True, False], 3)]
+    for local_steps, counted in ((False, 2), (True, 8)):
+        BufferMean(schema, local_steps=local_steps).take(short_first, section)
+        got = toys.values(schema, bytes(64) + section.numpy().tobytes())
+        assert (got["steps"].item(), got["mean"].tolist()) == (counted, [2.0] * 3)
 
 
 @pytest.mark.parametrize("constant", [0.1, 1 / 3, float("inf"), float("-inf")])

@@ -84,6 +84,13 @@ def test_a_mini_batch_that_is_left_out_is_named_with_its_error(run):
     assert run.said()["MiniBatchesLeftOut"].startswith("2 mini-batches were left out")
 
 
+def test_with_local_steps_it_is_said_that_a_whole_ticket_is_left_out(run):
+    run.account.take(LeftOut(at=0.0, iteration=3, ticket=7, error="OSError: truncated"))
+    steps = Standing.of({"spec": {"aggregation": {"localSteps": 8}}}).steps
+    said = run.said(steps=steps)["MiniBatchesLeftOut"]
+    assert said.startswith("1 ticket of up to 8 mini-batches was left out (ticket 7: OSError: truncated)")
+
+
 def test_where_nothing_was_applied_it_is_the_program_and_no_item():
     run = Run()
     run.account.take(LeftOut(at=0.0, iteration=0, ticket=2, error="OSError: the store is away"))

@@ -40,11 +40,13 @@ def compare(state: State, seat: Seat, length: int | None) -> None:
     resumed, state.data_seen = state.origin.next_ticket > 0 and not state.data_seen, True
     if length == before:
         return
+    steps = state.spec.aggregation.steps
+    found = f"{length} mini-batches" if steps == 1 else f"{length} tickets of {steps} mini-batches"
     if not resumed:
-        fact = f"the data set of worker {seat.member.rank} has {length} mini-batches, that of others {before}"
+        fact = f"the data set of worker {seat.member.rank} has {found}, that of others {before}"
         _notice(state, "DataDiffers", fact, "give every worker the same data, in the same order")
         return
-    fact = f"a pass over the data has {length} mini-batches, and had {before} when the job was stopped"
+    fact = f"a pass over the data has {found}, and had {before} when the job was stopped"
     if state.spec.training.epochs is None:
         state.batches_per_epoch = length
         _notice(state, "DataChanged", fact, "nothing, if data or batchSize were changed on purpose")

@@ -16,10 +16,12 @@ from backupsync_aggregator.tensors.sections import DTYPES, Span, copy_in, slot_v
 class BufferMean:
     """Buffers of an update: the floating ones averaged over the accepted, the others from place 0.
 
-    Of parameters that the program writes, the mean is over those who wrote an element.
+    Of parameters that the program writes, the mean is over those who wrote an element. With `local_steps` a
+    short ticket has counted fewer steps, so integers come from the first of the longest.
     """
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, schema: Schema, *, local_steps: bool = False) -> None:
+        self._local_steps = local_steps
         self._payload = schema.section_bytes(schema.buffer_section)
         self._held = schema.section_bytes(schema.buffer_slots)
         self._spans = spans(schema.buffer_slots, self._held)
@@ -43,8 +45,9 @@ class BufferMean:
             return {}
         written = [(slot, _written(slot, gradients)) for slot in self._written]
         old = [slot_view(section, slot).clone() for slot in self._written]
+        counting = [max(gradients, key=lambda g: g.examples)] if self._local_steps else gradients
         for span in self._spans:
-            self._average(span, gradients, section)
+            self._average(span, gradients if span.dtype in FLOATING else counting, section)
         for (slot, new), before in zip(written, old, strict=True):
             slot_view(section, slot).copy_(torch.where(new.isnan(), before.to(new.dtype), new))
         return {position: _written(slot, gradients) for position, slot in self._overwritten.items()}

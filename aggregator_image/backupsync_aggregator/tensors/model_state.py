@@ -74,7 +74,7 @@ class ModelState:
         self.average = self._store() if spec.training.ema_decay is not None else None
         if self.average is not None:
             self.average.copy_from(self.masters)
-        self._buffer_mean = BufferMean(schema)
+        self._buffer_mean = BufferMean(schema, local_steps=spec.aggregation.steps > 1)
         self._stepper = Stepper(spec.central_optimizer, schema.trainable, self.masters)
         self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
         self._memory = Recycler(self._split + self._buffers.numel())
