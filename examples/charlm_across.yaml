@@ -124,7 +124,7 @@ spec:
     schedule: {name: CosineAnnealingLR, eta_min: 0.0003}
     warmup: {examples: 512}
     clipNorm: 1.0
-    emaDecay: 0.99
+    emaDecay: 0.85  # 0.99 a step
     evaluation: {everyIterations: 5}
   checkpoint:
     path: out/charlm-across

@@ -31,8 +31,10 @@ MANIFEST = {
 def trace(tmp_path):
     """A run in which rank 2 is slow for good; `change` is made to its lines."""
 
-    def write(change=lambda line: line, updates=200, **training):
+    def write(change=lambda line: line, updates=200, aggregation=(), **training):
         spec = MANIFEST["spec"] | {"training": MANIFEST["spec"]["training"] | training}
+        spec["aggregation"] = spec["aggregation"] | dict(aggregation)
+        (tmp_path / "job.yaml").write_text(json.dumps(MANIFEST | {"spec": spec}))
         path = tmp_path / "trace.jsonl"
         with TraceWriter(path) as writer:
             writer.write(structs.replace(header("BackupSync"), manifest=MANIFEST | {"spec": spec}))
@@ -70,7 +72,7 @@ def test_another_number_of_machines_and_another_noise_are_taken_as_said(trace):
     assert "6 machines, noise scale 1,000,000" in answer.stdout
     assert "--set aggregation.workers=3 --set aggregation.backupWorkers=3" in answer.stdout
     assert "--set training.scaling=None" in answer.stdout, "the rate that is said has it in it"
-    assert answer.stderr == ""
+    assert "assumed" not in answer.stderr
 
 
 def test_rates_that_a_schedule_names_itself_are_moved_by_scaling(trace):
@@ -99,6 +101,7 @@ def test_an_unknown_noise_is_said(trace):
     [
         ((), "name a job or its manifest, or a trace"),
         (("none", "--virtual", "p.yaml"), "are for a manifest"),
+        (("none", "--exchange", "inf"), "--exchange inf: must be a finite number"),
         (("none",), "no job has run here"),
     ],
 )
@@ -124,12 +127,48 @@ def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, ex
     assert said in call("--trace", trace(exchanges_of(exchange))).stdout
 
 
+def pasted(answer, manifest):
+    *words, option, name = shlex.split(answer.stdout.splitlines()[-1])
+    assert option == "--name"
+    return read_job(manifest, SaidBeside.parse(words[1::2], name))
+
+
+@pytest.mark.parametrize(("optimizer", "packs"), [("AdamW", False), ("SGD", True)])
+def test_the_way_back_to_one_step_drops_what_only_suits_local_steps(trace, tmp_path, optimizer, packs):
+    local = {
+        "localSteps": 4,
+        "localState": "Reset",
+        "outerOptimizer": {"lr": 1},
+        "wire": {"compression": "Int8"},
+    }
+    run = trace(
+        exchanges_of(0.001), aggregation=local, scaling="None", optimizer={"name": optimizer, "lr": 1}
+    )
+    aggregation = pasted(call("--trace", run), tmp_path / "job.yaml").spec.aggregation
+    assert (aggregation.steps, aggregation.wire.packs) == (1, packs)
+
+
+@pytest.mark.parametrize("machines", [3, 30])
+def test_a_run_on_one_host_answers_for_slow_links_once_it_is_told_of_them(trace, machines):
+    run = trace(exchanges_of(0.001))
+    assert "For other links: --exchange SECONDS" in call("--trace", run).stderr
+    told = call("--trace", run, "--exchange", 0.5, "--machines", machines)
+    assert "an exchange 500 ms: try aggregation.localSteps: 16," in told.stdout
+    assert "--exchange" not in told.stderr
+
+
+def test_an_exchange_is_refused_where_steps_were_not_timed(trace):
+    run = trace()
+    run.write_text(run.read_text().replace('"kind":"header"', '"kind":"header","virtual":true'))
+    answer = call("--trace", run, "--exchange", 1)
+    assert (answer.exit_code, "--exchange 1: the run has not timed" in answer.stderr) == (2, True)
+
+
 def test_advised_local_steps_can_be_pasted_and_keep_the_length_of_the_job(trace, tmp_path):
     training = {"iterations": 6400, "emaDecay": 0.999, "optimizer": {"name": "AdamW", "lr": 0.1}}
-    words = shlex.split(call("--trace", trace(exchanges_of(3.0), **training)).stdout.splitlines()[-1])
-    manifest = tmp_path / "job.yaml"
-    manifest.write_text(json.dumps(MANIFEST))
-    spec = read_job(manifest, SaidBeside.parse(words[1::2], None)).spec
+    job = pasted(call("--trace", trace(exchanges_of(3.0), **training)), tmp_path / "job.yaml")
+    spec = job.spec
+    assert job.metadata.name == "digits-h64"
     assert (spec.aggregation.steps, spec.training.iterations) == (64, 100)
     assert spec.training.optimizer.keywords == {"betas": [0.5, 0.999]}
     assert spec.training.ema_decay == pytest.approx(0.999**64)

@@ -54,6 +54,14 @@ def plan(
         Path | None, typer.Option(metavar="PICTURE", help="Where a picture is drawn: png, svg or pdf.")
     ] = None,
     output: OutputOption = Output.TEXT,
+    exchange: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            metavar="SECONDS",
+            help="Of one exchange over the links you ask for. (default: as measured)",
+        ),
+    ] = None,
 ) -> None:
     """Say how many workers to wait for, how many to spare, and which learning rate goes with it.
 
@@ -62,15 +70,34 @@ def plan(
     """
     if (job is None) == (trace is None):
         raise BackupSyncError("name a job or its manifest, or a trace with --trace")
-    if noise_scale is not None and not math.isfinite(noise_scale):
-        raise BackupSyncError(f"--noise-scale {noise_scale}: must be a finite number")
+    for option, value in {"--noise-scale": noise_scale, "--exchange": exchange}.items():
+        if value is not None and not math.isfinite(value):
+            raise BackupSyncError(f"{option} {value}: must be a finite number")
     if job is not None and any(mark in job for mark in "./"):  # no job is called so
         seen = _try(Path(job), SaidBeside.parse(settings, None), virtual)
     elif virtual is not None or settings:
-        raise BackupSyncError(f"{job or trace}: has run as it has: --virtual and --set are for a manifest")
+        raise BackupSyncError(
+            f"{job or trace}: is a run that exists already, and --virtual and --set are for a manifest"
+        )
     else:
         seen = jobs.seen(str(job)) if trace is None else seen_in(read_trace(trace), str(trace))
-    _answer(seen, machines or len(seen.shown.times), noise_scale, plot, output)
+    machines = machines or len(seen.shown.times)
+    if exchange is not None:
+        seen = _over_other_links(seen, exchange, machines)
+    _answer(seen, machines, noise_scale, plot, output)
+    if exchange is None and seen.shown.working_seconds and output is Output.TEXT:
+        say("\nThe exchange was measured where this run took place. For other links: --exchange SECONDS")
+
+
+def _over_other_links(seen: Seen, exchange: float, machines: int) -> Seen:
+    """Return what the run would have shown, if an exchange of so many machines took so long."""
+    shown = seen.shown
+    if not shown.working_seconds:
+        raise BackupSyncError(
+            f"--exchange {exchange:g}: the run has not timed its steps alone; name a run in real time"
+        )
+    seconds = shown.working_seconds + exchange * len(shown.times) / machines
+    return seen._replace(shown=structs.replace(shown, iteration_seconds=seconds))
 
 
 def _try(manifest: Path, changes: SaidBeside, virtual: Path | None) -> Seen:

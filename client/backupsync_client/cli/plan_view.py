@@ -1,6 +1,7 @@
 """A division of machines as people read it: the table, the reason, and what to type."""
 
 import math
+import re
 import shlex
 from collections.abc import Iterator
 from typing import Final
@@ -12,6 +13,8 @@ from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
 from backupsync_client.figures import seconds
 
 _ROWS: Final = 12
+_STEM: Final = 40
+"""What is kept of a job's name, so that an ending fits."""
 
 
 def recommended(advice: Advice, seen: Seen) -> Division:
@@ -58,17 +61,20 @@ def advice_in_words(advice: Advice, seen: Seen) -> Iterator[str]:
             yield "More backups would gain less than 1 %."
         yield _settings(_changes(best, seen.job.spec))
     if (found := advice.exchanging) is not None:
-        yield from _local_steps(found, seen.job.spec)
+        yield from _local_steps(found, seen.job.metadata.name, seen.job.spec)
 
 
-def _local_steps(found: Exchanging, spec: JobSpec) -> Iterator[str]:
+def _local_steps(found: Exchanging, name: str, spec: JobSpec) -> Iterator[str]:
     times = f"\nA step takes {seconds(found.step_seconds)} and an exchange {seconds(found.exchange_seconds)}"
     if found.local_steps == spec.aggregation.steps:
         yield f"{times}: leave aggregation.localSteps at {found.local_steps}."
         return
     yield f"{times}: try aggregation.localSteps: {found.local_steps}, some {found.speed:.1f} times as fast."
-    yield "Do that first, as a new job of as many steps; then tune the learning rate, and plan again."
-    yield _settings(_with_steps(found.local_steps, spec))
+    yield "Change it before N and b, in a new job; then tune the learning rate, and plan again."
+    if found.local_steps > spec.aggregation.steps:
+        yield "This line keeps the number of steps. To reach the same loss, the job will need more."
+    stem = re.sub(r"-h\d+$", "", name)[:_STEM]
+    yield f"{_settings(_with_steps(found.local_steps, spec))} --name {stem}-h{found.local_steps}"
 
 
 def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
@@ -85,6 +91,10 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
         fields["training.emaDecay"] = f"{max(0.01, training.ema_decay ** (steps / before)):.8g}"
     if steps == 1 and spec.aggregation.outer_optimizer is not None:
         fields["aggregation.outerOptimizer"] = "null"
+    if steps == 1 and spec.aggregation.local_state is not None:
+        fields["aggregation.localState"] = "null"
+    if steps == 1 and spec.aggregation.wire.packs and training.optimizer.name != "SGD":
+        fields["aggregation.wire.compression"] = "null"  # or it would be warned of CoarseGradients
     if training.scaling is not Scaling.NONE:
         fields["training.scaling"] = "None"
     if 1 in (steps, before) and training.optimizer.name in ("Adam", "AdamW"):
