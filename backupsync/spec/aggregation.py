@@ -95,7 +95,10 @@ class WireSpec(SpecModel):
     @model_validator(mode="after")
     def _packs_float32(self) -> Self:
         if self.compression == "Int8" and self.dtype is not WireDtype.FLOAT32:
-            raise ValueError("compression Int8 rounds float32: set dtype to float32, or compression to None")
+            raise ValueError(
+                "compression Int8 rounds float32: set dtype to float32, or compression to None "
+                f"(dtype is {self.dtype})"
+            )
         return self
 
     @model_validator(mode="after")
@@ -239,7 +242,8 @@ class AggregationSpec(SpecModel):
     def _steps_fit(self) -> Self:
         if self.steps > 1 and self.mode is Mode.ASYNC:
             raise ValueError(
-                "localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync"
+                "localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync "
+                f"(localSteps is {self.steps})"
             )
         return self
 
@@ -254,7 +258,10 @@ class AggregationSpec(SpecModel):
     @model_validator(mode="after")
     def _state_fits(self) -> Self:
         if self.local_state is not None and self.steps == 1:
-            raise ValueError("localState is for local steps: set localSteps above 1, or leave it out")
+            raise ValueError(
+                "localState is for local steps: set localSteps above 1, or leave it out "
+                f"(it is {self.local_state})"
+            )
         return self
 
     @model_validator(mode="after")

@@ -280,7 +280,7 @@ class JobSpec(SpecModel):
         if self.aggregation.steps > 1 and self.training.scaling is not Scaling.NONE:
             raise ValueError(
                 "training.scaling follows N, and with localSteps a step has one worker's mini-batch: set "
-                "it to None"
+                f"it to None (it is {self.training.scaling})"
             )
         return self
 
@@ -298,7 +298,8 @@ class JobSpec(SpecModel):
     def _a_gpu_each(self) -> Self:
         if self.worker.processes not in (None, 1) and ":" in self.training.device:
             raise ValueError(
-                "training.device names one GPU, and worker.processes need one each: set device to auto"
+                "training.device names one GPU, and worker.processes need one each: set device to auto "
+                f"(it is {self.training.device})"
             )
         return self
 

@@ -48,7 +48,7 @@ class OptimizerSpec(SpecModel):
     name: str = Field(default="SGD", max_length=128)
     """Class name in `torch.optim`, such as SGD, AdamW or RMSprop."""
     lr: float = Field(gt=0)
-    """Learning rate at the reference number of workers."""
+    """Learning rate; in `training.optimizer`, that at the reference number of workers."""
     groups: list[ParameterGroup] = Field(default=[], max_length=1000)
     """Overrides by parameter name, such as no weight decay on norms and biases."""
 

@@ -75,7 +75,7 @@ RULES = [
     ({f"{T}.optimizer": {"lr": 0}}, f"{T}.optimizer.lr = 0: must be greater than 0"),
     (
         {f"{T}.optimizer": {"name": "SGD"}},
-        f"{T}.optimizer.lr: is required: Learning rate at the reference number of workers.",
+        f"{T}.optimizer.lr: is required: Learning rate; in `training.optimizer`, that at the reference",
     ),
     (
         {f"{T}.optimizer": {"lr": 1, "groups": [{"match": []}]}},

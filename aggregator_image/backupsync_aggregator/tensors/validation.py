@@ -34,7 +34,7 @@ def coarseness(spec: JobSpec) -> tuple[str, str] | None:
     return (
         f"compression Int8 rounds before {name} scales: a parameter whose gradient is a thousandth of its "
         "neighbours' learns far more slowly",
-        "use aggregation.localSteps with its own outer SGD, or wire.dtype bfloat16 in place of Int8",
+        "use aggregation.localSteps with its own outer SGD, or wire: {compression: None, dtype: bfloat16}",
     )
 
 

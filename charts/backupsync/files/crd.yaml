@@ -523,7 +523,8 @@ spec:
                         maxLength: 128
                         default: SGD
                       lr:
-                        description: Learning rate at the reference number of workers.
+                        description: >-
+                          Learning rate; in `training.optimizer`, that at the reference number of workers.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
@@ -813,7 +814,8 @@ spec:
                         maxLength: 128
                         default: SGD
                       lr:
-                        description: Learning rate at the reference number of workers.
+                        description: >-
+                          Learning rate; in `training.optimizer`, that at the reference number of workers.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true

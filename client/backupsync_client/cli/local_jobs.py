@@ -171,7 +171,7 @@ def edit(directory: JobDirectory, section: str, values: dict[str, Any]) -> Backu
     name = directory.name
     if directory.lock.holder() is None:
         finished = directory.read_status().phase in FINISHED
-        remedy = "it has ended" if finished else "change its manifest and start it with `backupsync run`"
+        remedy = "it has ended" if finished else "`backupsync run` goes on with it, as its manifest says then"
         raise BackupSyncError(f"job {name}: is not running; {remedy}")
     with directory.editing():
         document = directory.read_job().model_dump(mode="json", by_alias=True)

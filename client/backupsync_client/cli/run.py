@@ -129,10 +129,19 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
     refuse(manifest, problems)
     aggregation, training = job.spec.aggregation, job.spec.training
     ends = {k: getattr(training, k) for k in ("iterations", "examples", "epochs")}
-    end = next(f"{value} {key}" for key, value in ends.items() if value is not None)
+    end = next(
+        f"{value} {key[:-1] if value == 1 else key}" for key, value in ends.items() if value is not None
+    )
+    processes = job.spec.worker.process_count
+    unusual = {
+        f", {aggregation.steps} local steps": aggregation.steps > 1,
+        ", Int8": aggregation.wire.packs,
+        f", {processes} processes a worker": processes > 1,
+    }
     typer.echo(
         f"{manifest}: valid: job {job.metadata.name}, mode {aggregation.mode}, N = {aggregation.workers}, "
         f"b = {aggregation.backup_workers}, batch size {training.batch_size}, {end}"
+        + "".join(words for words, holds in unusual.items() if holds)
     )
     for remark in (*doubts, *manifest_remarks(manifest), *torch_remarks(job)):
         say(f"{manifest}: {remark}")

@@ -25,7 +25,7 @@ def send(connection: Connection, submission: Submission) -> Job:
     except Conflict as error:
         raise Conflict(
             f"{what}: exists already; delete it first (`backupsync delete {submission.name} --cluster "
-            f"-n {namespace}`), or give this one another metadata.name"
+            f"-n {namespace}`), or give this one another metadata.name (--name)"
         ) from error
     for document in submission.others:
         insist(partial(_apply, connection, document, namespace))

@@ -63,7 +63,7 @@ class Lock:
                     raise BackupSyncError(
                         f"job {job}: is already running (pid {self.holder()}); "
                         f"watch it with `backupsync status {job} --local`, stop it by Ctrl-C where it runs, "
-                        "or give this one another metadata.name"
+                        "or give this one another --name"
                     ) from None
                 time.sleep(0.02)
             else:

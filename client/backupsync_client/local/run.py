@@ -187,7 +187,7 @@ def _examine_stopped(job: BackupSyncJob, directory: JobDirectory, options: RunOp
             how = "already; go on from its newest checkpoint with --resume,"
         raise BackupSyncError(
             f"job {name}: has {status.phase.lower()} {how} "
-            "delete what it left and run it anew with --replace, or run it under another metadata.name"
+            "delete what it left and run it anew with --replace, or run it under another --name"
         )
     if _checkpoint_place(job, directory) != facts.checkpoint_directory:
         raise BackupSyncError(
