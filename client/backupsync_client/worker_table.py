@@ -1,10 +1,11 @@
 """The table of a job's workers in a terminal: the same for processes and pods. A column is an entry here."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 import msgspec
-from rich.console import Group, RenderableType
+from rich.console import Console, ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -56,6 +57,8 @@ class _Column(NamedTuple):
     """It gives way in a terminal that is narrower."""
     rare: bool = False
     """Few jobs have it, so `room` does not reckon with it."""
+    shrinks: bool = False
+    """It is cut before any other is."""
 
 
 def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
@@ -68,7 +71,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
         _Column("state", lambda row: _word(row.state, _STATES), at_work, "left", room=68),
         _Column("doing", lambda row: Text(row.phase), at_work, "left", room=57),
         _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not row.is_process, "left"),
-        _Column("node", lambda row: Text(row.node or "–"), lambda row: row.node, "left"),
+        _Column("node", _node, lambda row: row.node, "left", shrinks=True),
         _Column("accepted", lambda row: count(row.accepted), _is_process),
         _Column("", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", room=78),
         _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _is_process),
@@ -82,21 +85,30 @@ def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
     )
 
 
-def worker_table(
-    workers: Sequence[WorkerRow], rows: int, width: int = 80, *, active: bool = True
-) -> RenderableType:
-    """Return the first `rows` workers, in the columns that have something to say and fit into `width`."""
-    shown = workers[:rows]
-    columns = [column for column in _columns(width, active=active) if any(map(column.news, shown))]
-    left = width - sum(len(column.heading) + _GAP for column in columns if column.rare)
-    columns = [column for column in columns if not column.room or column.room <= left]
-    table = Table(box=None, padding=(0, _GAP, 0, 0), header_style="dim", show_edge=False)
-    for column in columns:
-        table.add_column(column.heading, justify=column.justify, no_wrap=True)
-    for worker in shown:
-        table.add_row(*(column.cell(worker) for column in columns))
-    more = len(workers) - len(shown)
-    return Group(table, Text(f"… and {more} more", style="dim")) if more else table
+@dataclass(frozen=True)
+class WorkerTable:
+    """The first `rows` workers, in the columns that have something to say and fit into `width`."""
+
+    workers: Sequence[WorkerRow]
+    rows: int
+    width: int | None = None
+    """None: the terminal's."""
+    active: bool = True
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
+        """Yield the table, and how many it leaves out."""
+        shown, width = self.workers[: self.rows], self.width or options.max_width
+        columns = [each for each in _columns(width, active=self.active) if any(map(each.news, self.workers))]
+        left = width - sum(len(column.heading) + _GAP for column in columns if column.rare)
+        columns = [column for column in columns if not column.room or column.room <= left]
+        table = Table(box=None, padding=(0, _GAP, 0, 0), header_style="dim", show_edge=False)
+        for column in columns:
+            table.add_column(column.heading, justify=column.justify, no_wrap=not column.shrinks)
+        for worker in shown:
+            table.add_row(*(column.cell(worker) for column in columns))
+        yield table
+        if more := len(self.workers) - len(shown):
+            yield Text(f"… and {more} more", style="dim")
 
 
 def _is_process(row: WorkerRow) -> bool:
@@ -113,6 +125,10 @@ def _counted(number: int, style: str) -> Text:
 
 def _attempt(row: WorkerRow) -> Text:
     return Text(str(row.attempt), style="yellow" if row.attempt > 1 else "dim")
+
+
+def _node(row: WorkerRow) -> Text:
+    return Text(row.node or "–", no_wrap=True, overflow="ellipsis")
 
 
 def _word(word: str | None, styles: dict[str, str]) -> Text:

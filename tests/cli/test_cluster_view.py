@@ -78,6 +78,11 @@ def test_the_picture_fits_and_tells_everything(width):
         assert said in text
 
 
+def test_local_steps_stand_beside_n_and_b():
+    asked = {"spec": {"aggregation": {"workers": 4, "backupWorkers": 2, "localSteps": 16}}}
+    assert "N=4 b=2 H=16  live" in drawn(render_job(job_of(OBJECT | asked | {"status": RUNNING}), now=NOW))
+
+
 def test_columns_that_say_nothing_are_left_out():
     text = drawn(render_job(job(), now=NOW))
     assert "attempt" in text
@@ -168,3 +173,12 @@ def test_a_straggler_is_shown_with_how_slow_it_is_and_a_nodes_name_stays_text():
         ["1", "running", "b", "slow", "2.4×"],
         ["2", "pending", "–", "slow"],
     ]
+
+
+def test_a_long_name_of_a_node_is_cut_before_any_figure_is():
+    long = {"node": "gke-training-pool-a100-spot-7f3a9c1e-x2k9.europe-west4", "losses": 1}
+    ranks = [RUNNING["ranks"][3] | long | {"slow": True, "busyRatio": 3.0}]
+    rows = [line.split() for line in drawn(render_job(job(ranks=ranks), now=NOW), 80).splitlines()]
+    row = rows[rows.index(["rank", "attempt", "pod", "node", "crashes", "losses"]) + 1]
+    assert row[3].endswith("…")
+    assert row[-4:] == ["1", "1", "slow", "3.0×"]

@@ -5,10 +5,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec import structs
 from rich.console import Console
 
 from backupsync.control import AggregatorStatus, MemberStatus
-from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types import JobCondition, JobStatus
 from backupsync.remarks import Remark
 from backupsync.spec import parse_manifest
 from backupsync_client.figures import clock, seconds, slowness
@@ -214,6 +215,31 @@ def test_restarts_in_place_are_shown_and_other_columns_make_room(width):
     assert lines[-4].split()[-1] == "restarts"
     assert lines[-1].split()[-3:] == ["4", "slow", "3.0×"]
     assert "…" not in "".join(lines)
+
+
+@pytest.mark.parametrize("width", [50, 60, 80, 120])
+def test_status_fits_the_terminal_and_leaves_out_what_goes_without_saying(width):
+    shot = snapshot(member(0), member(1), member(2, busy=0.3))
+    conditions = (
+        JobCondition(type="Accepted", status="True", reason="Accepted"),
+        JobCondition(type="Failed", status="False", reason="NotFinished"),
+        JobCondition(type="CrashLooping", status="False", reason="Finished"),
+        JobCondition(type="Ready", status="True", reason="Training", message="3 are live"),
+    )
+    resumed = structs.replace(shot.aggregator, epoch=2)
+    console = Console(width=width, record=True, file=io.StringIO())
+    console.print(
+        render_status(shot.job, JobStatus(phase="Running", progress=resumed, conditions=conditions), 7)
+    )
+    text = console.export_text()
+    for said in (
+        "slow 3.0×",
+        "counted since the aggregator last started",
+        "Ready=True  Training",
+        "3 are live",
+    ):
+        assert said in text
+    assert not [word for word in ("…", "Accepted=", "Failed=", "CrashLooping=") if word in text]
 
 
 def test_a_line_names_no_more_figures_than_can_be_read():

@@ -10,9 +10,10 @@ from rich.text import Text
 from backupsync.control import AggregatorStatus, Phase
 from backupsync.report.comparison import told_apart
 from backupsync_client.cluster.types import Event, Job, Member
+from backupsync_client.condition_lines import ConditionLines
 from backupsync_client.figures import clock, count, figures, number
 from backupsync_client.local.progress.view import PHASE_STYLES, figure_line, progress_bar
-from backupsync_client.worker_table import WorkerRow, worker_table
+from backupsync_client.worker_table import WorkerRow, WorkerTable
 
 _STYLES: Final = PHASE_STYLES | {"Running": "bold green"}
 _MOST_ROWS: Final = 40
@@ -33,7 +34,7 @@ def render_job(job: Job, rows: int = _MOST_ROWS, now: datetime | None = None) ->
         parts += [_ranks(job, rows), Text()]
     if job.aggregator.epoch:
         parts.append(_aggregator(job))
-    parts.append(_conditions(job))
+    parts.append(ConditionLines(job.conditions, suspending=job.suspend))
     return Group(*parts)
 
 
@@ -111,6 +112,8 @@ def _title(job: Job, now: datetime) -> Text:
         text.append(f"  Async  {asked.workers} workers", "dim")
     else:
         text.append(f"  {asked.mode}  N={asked.workers} b={asked.backup_workers}", "dim")
+    if (asked.local_steps or 1) > 1:
+        text.append(f" H={asked.local_steps}", "dim")
     if not job.finished:
         live = job.workers.live
         text.append(f"  live {live}/{job.workers.desired}", "dim" if live >= asked.workers else "red")
@@ -151,7 +154,7 @@ def _ranks(job: Job, rows: int) -> RenderableType:
     shown = list(job.ranks)
     if len(shown) > rows:
         shown = sorted(shown, key=lambda member: (member.phase == "Running", member.rank))
-    return worker_table([WorkerRow.of(member) for member in shown], rows)
+    return WorkerTable([WorkerRow.of(member) for member in shown], rows)
 
 
 def _aggregator(job: Job) -> Text:
@@ -173,24 +176,3 @@ def _is_worth_a_row(member: Member) -> bool:
     """Whether there is anything to tell of a rank: a pod, or a history."""
     counted = any(getattr(member, name) for name in _COUNTERS)
     return counted or member.slow or member.phase not in ("", "Absent")
-
-
-def _conditions(job: Job) -> RenderableType:
-    """Return the conditions that say something: that a job has not failed goes without saying."""
-    table = Table.grid(padding=(0, 2, 0, 0))
-    for overflow in ("ellipsis", "ellipsis", "fold"):
-        table.add_column(overflow=overflow, no_wrap=overflow == "ellipsis")
-    for condition in job.conditions:
-        usual = condition.status == "False" and condition.type in ("Suspended", "Succeeded", "Failed")
-        if usual and not (condition.type == "Suspended" and job.suspend):
-            continue
-        bad = (condition.type, condition.status) in (("Failed", "True"), ("Accepted", "False"))
-        head = Text(f"{condition.type}={condition.status}", style="bold red" if bad else "bold")
-        message = Text(condition.message, style="" if bad else "dim")
-        if (condition.type, condition.status) == ("Accepted", "True"):
-            message.no_wrap, message.overflow = (
-                True,
-                "ellipsis",
-            )  # it goes without saying; `explain` has it all
-        table.add_row(head, condition.reason, message)
-    return table

@@ -43,6 +43,8 @@ class Aggregation(_Told, frozen=True, kw_only=True):
     """N: gradients averaged in every iteration."""
     backup_workers: int = 0
     """b: workers beyond N."""
+    local_steps: int | None = None
+    """H: steps between two exchanges; None is 1."""
 
 
 class Workers(_Told, frozen=True, kw_only=True):

@@ -54,6 +54,8 @@ def _headline(ending: Ending) -> Text:
     # The trace knows the last iterations even where the aggregator could not answer any more.
     done = ending.report.iterations if ending.report else status.progress and status.progress.iteration
     text.append(f"  after {count(done or 0)} iterations")
+    if (steps := ending.job.spec.aggregation.steps) > 1:
+        text.append(f" of {steps} local steps")
     if status.evaluation_problem and not any(r.reason == "EvaluationsMissing" for r in _remarks(ending)):
         said = status.evaluation_problem.strip().splitlines()[-1]
         text.append(f"\nthe newest evaluation has no result: {said}", "yellow")

@@ -10,10 +10,11 @@ from backupsync.control import AggregatorStatus
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.comparison import told_apart
 from backupsync.spec import BackupSyncJob
+from backupsync_client.condition_lines import ConditionLines
 from backupsync_client.figures import clock, count, number, share_done, slowness
 from backupsync_client.local.observer import Snapshot
 from backupsync_client.local.progress.flow import Flow
-from backupsync_client.worker_table import WorkerRow, worker_table
+from backupsync_client.worker_table import WorkerRow, WorkerTable
 
 PHASE_STYLES = {
     "Training": "bold green",
@@ -26,8 +27,8 @@ PHASE_STYLES = {
 }
 
 
-def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableType:
-    """Return the whole picture; there is room for `rows` workers and `width` columns."""
+def render(snapshot: Snapshot, rows: int = 40, width: int | None = None) -> RenderableType:
+    """Return the whole picture; there is room for `rows` workers, and `width` columns or the terminal's."""
     status = snapshot.aggregator
     parts: list[RenderableType] = [_title(snapshot)]
     if status is None or snapshot.starting:
@@ -36,7 +37,9 @@ def render(snapshot: Snapshot, rows: int = 40, width: int = 80) -> RenderableTyp
     parts += [progress_bar(status), figure_line(status), Text()]
     if status.members:
         workers = _workers(status, snapshot.job.spec.stragglers.slow.ratio)
-        parts.append(worker_table(workers, rows, width, active=snapshot.status.active))
+        parts.append(WorkerTable(workers, rows, width, active=snapshot.status.active))
+        if status.epoch > 1:
+            parts.append(Text("counted since the aggregator last started", style="dim"))
     return Group(*parts)
 
 
@@ -49,13 +52,11 @@ def render_status(
     answer = status.progress and status.progress.for_people()
     snapshot = Snapshot(job=job, status=status, replicas=(), aggregator=answer)
     where = Text(f"engine: process {pid}" if pid else "engine: none runs", style="dim")
-    conditions = [
-        Text.assemble((f"{c.type}={c.status}", "bold"), f"  {c.reason}  ", (c.message, "dim"))
-        for c in status.conditions
-    ]
+    # A local job that exists was accepted.
+    conditions = ConditionLines([c for c in status.conditions if (c.type, c.status) != ("Accepted", "True")])
     remarks = () if status.progress is None else status.progress.remarks
     words = [Text(remark.message, style="yellow") for remark in remarks]
-    return Group(render(snapshot), Text(), *words, *conditions, where)
+    return Group(render(snapshot), Text(), *words, conditions, where)
 
 
 def _interrupted(job: BackupSyncJob, status: JobStatus, manifest: str) -> RenderableType:
@@ -93,6 +94,8 @@ def _title(snapshot: Snapshot) -> Text:
         title.append(f"  Async  {n} workers", "dim")
     else:
         title.append(f"  {aggregation.mode}  N={n} b={b}", "dim")
+    if aggregation.steps > 1:
+        title.append(f" H={aggregation.steps}", "dim")
     if live is not None and snapshot.status.active:
         title.append(f"  live {live}", "red" if live < n else "dim")
     return title
