@@ -25,9 +25,12 @@ FIGURES: Final[dict[str, Callable[[Lab], Finding]]] = {
     "models": models.find,
     "staleness": staleness.find,
     "steps": steps.find,
+    "steps-large": steps.find_large,
 }
-LONG: Final = ("planning-longer", "steps")
-"""The quick tier leaves them out. They need Debian's package dataset-fashion-mnist."""
+OF_FASHION: Final = ("planning-longer", "steps")
+"""They need Debian's package dataset-fashion-mnist."""
+LONG: Final = (*OF_FASHION, "steps-large")
+"""The quick tier leaves them out."""
 FASHION: Final = Path("/usr/share/datasets/fashion-mnist")
 PAGE: Final = EXAMPLES.parent / "docs" / "does-it-pay.md"
 
@@ -46,7 +49,7 @@ def main() -> None:
     with closing(Lab(asked.out / "runs", asked.seeds, quick=asked.quick)) as lab:
         for name in asked.figures or [name for name in FIGURES if not (asked.quick and name in LONG)]:
             print(f"## {name}\n", flush=True)
-            if name in LONG and not FASHION.exists():
+            if name in OF_FASHION and not FASHION.exists():
                 print(f"left out: {FASHION} is missing; apt install dataset-fashion-mnist\n")
                 continue
             found = FIGURES[name](lab)
@@ -56,7 +59,7 @@ def main() -> None:
             print(f"{text}\n{asked.out / name}.png\n", flush=True)
             if asked.publish:
                 write(found.picture, PAGE.parent / "images" / f"paper-{name}.png")
-                place = PAGE.with_name("performance.md") if name == "steps" else PAGE
+                place = PAGE.with_name("performance.md") if name.startswith("steps") else PAGE
                 page = place.read_text(encoding="utf-8")
                 page = re.sub(rf"(?s)(<!-- {name} -->\n).*?(<!-- end -->)", rf"\g<1>{text}\n\g<2>", page)
                 place.write_text(page, encoding="utf-8")

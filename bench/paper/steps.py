@@ -10,7 +10,7 @@ from backupsync.inject import Profile
 from backupsync.report import Report
 from backupsync_client.plotting.sheet import COLOURS
 from paper.evidence import Finding, Mean, quality_at, reached, sheet, table
-from paper.lab import Lab, Setup, side_by_side
+from paper.lab import TUNING_SEED, Lab, Setup, final, side_by_side
 
 STEPS: Final = 320
 """Of N = 6 with one exchange a step: its loss then is the target of a seed."""
@@ -28,6 +28,8 @@ TRAINING: Final = {
     "clipMeanNorm": 1.0,
     "emaDecay": 0.999,  # by its warm-up it spans the last ninth of a run, whatever H is
 }
+LARGE: Final = {"width": 324, "layers": 4, "length": 32, "tested": 256}
+"""5.1 M parameters, as in the bench's figure `across`. With 4 examples a step takes about 0.1 s of one core."""
 _SHORT_MEMORY: Final = [0.5, 0.999]
 _PLAIN, _DDP, _AVERAGER = "N = 6, H = 1", "N = 8, H = 1 (as DDP)", f"N = 8, H = {LOCAL}, plain mean"
 
@@ -43,12 +45,41 @@ def find(lab: Lab) -> Finding:
                 "1" if other == name else Mean.of(map(truediv, made, steps[other]))
                 for other in (_PLAIN, _DDP, _AVERAGER)
             ]
-            beta = setups[name].training["optimizer"].get("betas", [0.9])[0]
-            rows.append((title if name == _PLAIN else "", name, f"{setups[name].rate:g}, {beta}", *over))
-        axes.set(title=title, xlabel="steps of each worker", ylabel="held-out loss")
+            rows.append((title if name == _PLAIN else "", name, _tuning(setups[name]), *over))
+        axes.set(title=title)
     panels[0].legend(frameon=False)
     heading = ("", "", "rate, β₁", "steps over N = 6, H = 1", "over DDP's", "over the plain mean's")
     return Finding(table(heading, rows), figure)
+
+
+def find_large(lab: Lab) -> Finding:
+    """DDP and ours alone, and β₁ is tried at the best rate only: a run takes minutes."""
+    figure, (axes,) = sheet(1)
+    base = Setup("charlm", {}, TRAINING, Profile(step_seconds=1), LARGE)
+    base = base.trained(batchSize=4, warmup={"examples": 768}).stepped(lr=0.001, betas=_SHORT_MEMORY)
+    ours = {"workers": 6, "localSteps": LOCAL, "wire": {"compression": "Int8"}}
+    ddp = base.split(8, 0).trained(iterations=STEPS, evaluation={"everyIterations": 2 * LOCAL})
+    local = base._replace(aggregation=ours)
+    local = local.trained(iterations=STEPS // LOCAL, evaluation={"everyIterations": 2})
+
+    def tuned(setup: Setup) -> Setup:
+        short = lab.tuned(METRIC, setup)
+        usual = short.stepped(betas=[0.9, 0.999])
+        return min(short, usual, key=lambda one: final(lab.run(one, TUNING_SEED), METRIC))
+
+    setups = dict(zip((_DDP, f"N = 6, H = {LOCAL}, Int8"), side_by_side(tuned, (ddp, local)), strict=True))
+    steps = _steps(lab, setups, axes)
+    rows = [
+        (name, _tuning(setups[name]), "1" if name == _DDP else Mean.of(map(truediv, made, steps[_DDP])))
+        for name, made in steps.items()
+    ]
+    axes.set(title="Language model of 5.1 M parameters")
+    axes.legend(frameon=False)
+    return Finding(table(("", "rate, β₁", "steps over DDP's"), rows), figure)
+
+
+def _tuning(setup: Setup) -> str:
+    return f"{setup.rate:g}, {setup.training['optimizer'].get('betas', [0.9])[0]}"
 
 
 def _setups(lab: Lab, base: Setup) -> dict[str, Setup]:
@@ -74,12 +105,13 @@ def _setups(lab: Lab, base: Setup) -> dict[str, Setup]:
 
 
 def _steps(lab: Lab, setups: dict[str, Setup], axes: Axes) -> dict[str, list[float]]:
-    """Return the steps that each seed took to its target, and draw the way there."""
-    plain = lab.runs(setups[_PLAIN])
+    """Return the steps that each seed took to where the first setup ends, and draw the way there."""
+    first = next(iter(setups))
+    plain = lab.runs(setups[first])
     targets = {seed: quality_at(run, METRIC, 1) for seed, run in zip(lab.seeds, plain, strict=True)}
     steps = {}
     for (name, setup), colour in zip(setups.items(), COLOURS, strict=False):
-        runs = plain if name == _PLAIN else side_by_side(partial(_until, lab, setup, targets), lab.seeds)
+        runs = plain if name == first else side_by_side(partial(_until, lab, setup, targets), lab.seeds)
         each = setup.aggregation.get("localSteps", 1)
         steps[name] = [
             each * reached(run, METRIC, target).iterations
@@ -89,6 +121,7 @@ def _steps(lab: Lab, setups: dict[str, Setup], axes: Axes) -> dict[str, list[flo
             at, losses = zip(*run.series()[f"evaluation/{METRIC}"], strict=True)
             label = name if run is runs[0] else None
             axes.plot([each * one for one in at], losses, color=colour, linewidth=0.9, label=label)
+    axes.set(xlabel="steps of each worker", ylabel="held-out loss")
     axes.set_ylim(0.95 * min(targets.values()), 1.7 * min(targets.values()))
     return steps
 
