@@ -293,6 +293,9 @@ spec:
               message: >-
                 training.scaling follows N, and with localSteps a step has one worker's mini-batch: set
                 it to None
+              messageExpression: >-
+                "training.scaling follows N, and with localSteps a step has one worker's mini-batch: set
+                it to None (it is %s)".format([self.training.scaling])
             - rule: >-
                 !has(self.worker.processes) || self.worker.processes == 'Auto' || int(self.worker.processes)
                 < 2 || self.training.batchSize % (int(self.worker.processes) * self.training.accumulate)
@@ -308,6 +311,9 @@ spec:
                 == 1
               message: >-
                 training.device names one GPU, and worker.processes need one each: set device to auto
+              messageExpression: >-
+                "training.device names one GPU, and worker.processes need one each: set device to auto
+                (it is %s)".format([self.training.device])
             - rule: >-
                 self.stragglers.window.samples * 4 <= self.stragglers.window.iterations
               message: >-
@@ -426,17 +432,25 @@ spec:
                 - rule: '!has(self.localSteps) || self.localSteps == 1 || self.mode != ''Async'''
                   message: >-
                     localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync
+                  messageExpression: >-
+                    "localSteps need iterations, and mode Async has none: set mode to BackupSync or Sync
+                    (localSteps is %d)".format([self.localSteps])
                 - rule: >-
                     !has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)
                   message: >-
                     outerOptimizer steps after local steps: set localSteps above 1, or leave it out
                 - rule: '!has(self.localState) || (has(self.localSteps) && self.localSteps > 1)'
                   message: 'localState is for local steps: set localSteps above 1, or leave it out'
+                  messageExpression: >-
+                    "localState is for local steps: set localSteps above 1, or leave it out (it is %s)".format([self.localState])
                 - rule: >-
                     !has(self.wire.compression) || self.wire.compression == 'None' || self.wire.dtype
                     == 'float32'
                   message: >-
                     compression Int8 rounds float32: set dtype to float32, or compression to None
+                  messageExpression: >-
+                    "compression Int8 rounds float32: set dtype to float32, or compression to None (dtype
+                    is %s)".format([self.wire.dtype])
                   fieldPath: .wire
                 - rule: self.belowQuorum.minimum <= self.workers
                   message: belowQuorum.minimum must not exceed workers
