@@ -29,7 +29,7 @@ TRAINING: Final = {
     "emaDecay": 0.999,  # by its warm-up it spans the last ninth of a run, whatever H is
 }
 LARGE: Final = {"width": 324, "layers": 4, "length": 32, "tested": 256}
-"""5.1 M parameters, as in the bench's figure `across`. With 4 examples a step takes about 0.1 s of one core."""
+"""5.1 M parameters, as in the figure `across`. With 4 examples a step takes about 0.1 s of one core."""
 _SHORT_MEMORY: Final = [0.5, 0.999]
 _PLAIN, _DDP, _AVERAGER = "N = 6, H = 1", "N = 8, H = 1 (as DDP)", f"N = 8, H = {LOCAL}, plain mean"
 
