@@ -41,11 +41,6 @@ class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
         """Take those figures that `member` has."""
         return msgspec.convert(member, cls, from_attributes=True)
 
-    @property
-    def is_process(self) -> bool:
-        """Whether an aggregator tells of it, and not an operator."""
-        return self.state is not None
-
 
 class _Column(NamedTuple):
     heading: str
@@ -63,14 +58,14 @@ class _Column(NamedTuple):
 
 def _columns(width: int, *, active: bool) -> tuple[_Column, ...]:
     def at_work(row: WorkerRow) -> bool:
-        return row.is_process and active  # what a worker did last is no news once all are gone
+        return _is_process(row) and active  # what a worker did last is no news once all are gone
 
     return (
         _Column("rank", lambda row: str(row.rank)),
         _Column("attempt", _attempt, lambda row: row.attempt > 1, rare=True),
         _Column("state", lambda row: _word(row.state, _STATES), at_work, "left", room=68),
         _Column("doing", lambda row: Text(row.phase), at_work, "left", room=57),
-        _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not row.is_process, "left"),
+        _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not _is_process(row), "left"),
         _Column("node", _node, lambda row: row.node, "left", shrinks=True),
         _Column("accepted", lambda row: count(row.accepted), _is_process),
         _Column("", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", room=78),
@@ -112,7 +107,8 @@ class WorkerTable:
 
 
 def _is_process(row: WorkerRow) -> bool:
-    return row.is_process
+    """Whether an aggregator tells of it, and not an operator."""
+    return row.state is not None
 
 
 def _mishaps(heading: str, number: Callable[[WorkerRow], int], style: str = "yellow") -> _Column:

@@ -72,7 +72,8 @@ def test_another_number_of_machines_and_another_noise_are_taken_as_said(trace):
     assert "6 machines, noise scale 1,000,000" in answer.stdout
     assert "--set aggregation.workers=3 --set aggregation.backupWorkers=3" in answer.stdout
     assert "--set training.scaling=None" in answer.stdout, "the rate that is said has it in it"
-    assert "assumed" not in answer.stderr
+    hint = "The exchange was measured where this run took place. For other links: --exchange SECONDS"
+    assert answer.stderr == f"\n{hint}\n"
 
 
 def test_rates_that_a_schedule_names_itself_are_moved_by_scaling(trace):
