@@ -23,7 +23,7 @@ def with_roles(model: ModelState, theirs: Schema) -> ModelState:
     if schema.hash == model.schema.hash:
         return model
     larger = grown(model, schema)
-    larger.threads, larger.rate = model.threads, model.rate
+    larger.rate = model.rate
     if model.shared_memory is not None:
         larger.share()
     return larger

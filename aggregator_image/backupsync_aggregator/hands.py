@@ -228,7 +228,7 @@ class RoundHands:
             )
             for part, box in zip(ordered, inboxes, strict=True)
         ]
-        applied = model.apply(weighted, effect.examples_before)
+        applied = model.apply(weighted, effect.examples_before, gradients.threads)
         logged = mean_of([self.numbers(box.metrics, effect.iteration, "logged") for box in inboxes])
         older = [pair for pair in self.logged.items() if pair[0] not in logged]
         self.logged = dict([*older, *logged.items()][-_MOST_LOGGED:])

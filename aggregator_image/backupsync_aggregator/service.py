@@ -90,7 +90,9 @@ class Service:
         account = Account.load(progress.get("account"))
         self._chooser = Chooser(job.spec, lambda: self._hands.noise.guess)
         reader = self._chooser.on if job.spec.aggregation.chooses else None
-        self._recorder = Recorder(_trace_of(launch), self._metrics, _windows_of(job.spec), account, reader)
+        self._recorder = Recorder(
+            _trace_of(launch), self._metrics, _windows_of(job.spec), account, reader, lambda: self._batches
+        )
         self._closing = ExitStack()
         try:
             self._loop = self._put_together(launch.key(), directory)
@@ -257,12 +259,10 @@ class Service:
 
     def _train(self, model: ModelState) -> None:
         wire = self._spec.aggregation.wire
-        model.threads = self._launch.threads
         if self._shares_memory:
             model.share()
         keep_freed_memory()
-        self._hands.begin(model, Gradients(model.schema, wire, model.sound_buffers, model.threads))
-        self._recorder.batches_per_epoch = self._batches
+        self._hands.begin(model, Gradients(model.schema, wire, model.sound_buffers, self._launch.threads))
         for notice in self._pacing.notice(model, self._clock.now()):
             self._recorder.write(notice)
         self._loop.feed(DataLength(self._batches))

@@ -67,6 +67,8 @@ class Gradients:
     def __init__(
         self, schema: Schema, wire: WireSpec, sound_buffers: Callable[[Buffer], bool], threads: int = 1
     ) -> None:
+        self.threads = threads
+        """Threads that check the gradients, and that apply them."""
         self._checkers = ThreadPoolExecutor(threads - 1, "check") if threads > 1 else None
         self.discarded = 0
         """Chunks that nobody asked for (any longer)."""

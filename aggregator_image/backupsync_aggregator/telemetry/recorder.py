@@ -34,9 +34,10 @@ class Recorder:
         windows: WindowMaker,
         account: Account | None = None,
         reader: Callable[[Line, bool], None] | None = None,
+        data_length: Callable[[], int | None] = lambda: None,
     ) -> None:
         """`reader` is shown every line, and whether it closes a window."""
-        self._reader = reader
+        self._reader, self._data_length = reader, data_length
         self.loss: float | None = None
         self.evaluation: dict[str, float] = {}
         """Newest evaluation."""
@@ -44,8 +45,6 @@ class Recorder:
         """Why the newest evaluation has no result; empty where it has one."""
         self.account = account or Account()
         """What became of everything so far, under earlier aggregators too."""
-        self.batches_per_epoch: int | None = None
-        """Mini-batches of one pass over the data; None where that is not known."""
         self.busy: dict[MemberId, deque[float]] = {}
         """Newest busy seconds of each member, of batches run to the end."""
         self._metrics = metrics
@@ -68,6 +67,11 @@ class Recorder:
                     self._trace.write(_readable(line))
             self.flush()
         self._held.clear()
+
+    @property
+    def batches_per_epoch(self) -> int | None:
+        """Mini-batches of one pass over the data; None where that is not known."""
+        return self._data_length()
 
     @property
     def problem(self) -> str:

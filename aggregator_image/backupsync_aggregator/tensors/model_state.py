@@ -63,7 +63,7 @@ class ModelState:
         """Hashes (hex) of its schemas before roles grew: a new worker begins with the first."""
         self.updates = 0
         self.threads = 1
-        """Threads of an update: each takes some of the pieces."""
+        """Threads of an update for which `apply` is told none."""
         self._helpers = ThreadPoolExecutor(thread_name_prefix="update")
         self._split = schema.section_bytes(schema.moving[: len(schema.trainable)])
         self._frozen = copy_in(frozen)
@@ -147,15 +147,17 @@ class ModelState:
         """Return the SHA-256 (hex) of `published()`."""
         return hashlib.sha256(self._published).hexdigest()
 
-    def apply(self, gradients: Sequence[WeightedGradient], examples_before: int) -> Applied:
+    def apply(self, gradients: Sequence[WeightedGradient], examples_before: int, threads: int = 0) -> Applied:
         """Average `gradients` (in order of place), take one optimizer step, publish.
 
-        `examples_before`: examples applied before this update; the learning rate follows them. Raises
-        ValueError, before anything has changed, for gradients of another model.
+        `examples_before`: examples applied before this update; the learning rate follows them. Each of
+        `threads` takes some of the pieces. Raises ValueError, before anything has changed, for gradients of
+        another model.
         """
+        threads = threads or self.threads
         mean = GradientMean(self.schema, gradients)
         written = self._buffer_mean.take(gradients, self._buffers)
-        norm = self._norm(mean) if self._needs_norm(gradients) else None
+        norm = self._norm(mean, threads) if self._needs_norm(gradients) else None
         if (noise := _noise(gradients, norm)) is not None:
             self.rate.noise.add(noise)
         if self._local:
@@ -172,7 +174,7 @@ class ModelState:
             if self.average is not None:
                 self.average.lerp_piece(self.masters, 1 - decay, step.piece, masks=masks)
 
-        self._publish_next(change)
+        self._publish_next(change, threads)
         self.updates += 1
         if self.coarse is not None:
             self.coarse.follow(self._published)
@@ -196,7 +198,7 @@ class ModelState:
         mean.largest = training.clip_mean_value
         return scale
 
-    def _norm(self, mean: GradientMean) -> float:
+    def _norm(self, mean: GradientMean, threads: int) -> float:
         squares = [0.0] * len(self._stepper.steps)
         waiting = iter(enumerate(self._stepper.steps))
 
@@ -204,7 +206,7 @@ class ModelState:
             for index, step in waiting:
                 squares[index] = mean.square(step.piece.parts, room)
 
-        self._together(work)
+        self._together(work, threads)
         return math.sqrt(math.fsum(squares))
 
     def sound_buffers(self, data: Buffer) -> bool:
@@ -270,7 +272,9 @@ class ModelState:
         decay = self.spec.training.ema_decay or 0.0
         return min(decay, (1 + self.updates) / (10 + self.updates))
 
-    def _publish_next(self, change: Callable[[SteppedPart, Room], None] = lambda *_: None) -> None:
+    def _publish_next(
+        self, change: Callable[[SteppedPart, Room], None] = lambda *_: None, threads: int = 1
+    ) -> None:
         """Publish the parameters, each piece changed by `change`: in place where nobody looks at them.
 
         `change` also gets room for the mean of the largest piece.
@@ -287,12 +291,12 @@ class ModelState:
                 change(step, room)
                 self.masters.round_into(page.section, step.piece)
 
-        self._together(work)
+        self._together(work, threads)
         self._published, self._shared_memory = self._publish(page), page.shared
 
-    def _together(self, work: Callable[[Room], None]) -> None:
+    def _together(self, work: Callable[[Room], None], threads: int) -> None:
         """Have every thread do `work`, which takes what is left to do, in a room of its own."""
-        helpers = min(self.threads, len(self._stepper.steps)) - 1
+        helpers = min(threads, len(self._stepper.steps)) - 1
         dtype = sum_type(getattr(torch, self.spec.aggregation.wire.dtype.value))
         while len(self._rooms) <= helpers:
             self._rooms.append(Room(self.schema, self._stepper.largest, dtype))
