@@ -4,7 +4,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from engine_job import EngineJob, copy_programs, make_job
+from engine_job import EngineJob, copy_programs
+from local_job import jobs_of
 
 from backupsync_client.local.forking import begin_to_import_torch
 
@@ -15,35 +16,17 @@ def _data_imported() -> None:
     begin_to_import_torch(also=["sklearn.datasets", "torch._dynamo"])
 
 
-class Jobs:
-    """Makes jobs, each of its own name in a directory of its own, and clears up after them."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.made: list[EngineJob] = []
-
-    def __call__(self, name: str) -> EngineJob:
-        self.made.append(make_job(self.directory / name, name))
-        return self.made[-1]
-
-    def clean(self) -> None:
-        for job in self.made:
-            job.clean()
-
-
 @pytest.fixture
 def jobs(tmp_path: Path) -> Iterator[Callable[[str], EngineJob]]:
-    made = Jobs(tmp_path)
-    yield made
-    made.clean()
+    with jobs_of(EngineJob, tmp_path) as make:
+        yield make
 
 
 @pytest.fixture(scope="module")
 def module_jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], EngineJob]]:
     """Jobs that several tests of one module look at."""
-    made = Jobs(tmp_path_factory.mktemp("jobs"))
-    yield made
-    made.clean()
+    with jobs_of(EngineJob, tmp_path_factory.mktemp("jobs")) as make:
+        yield make
 
 
 @pytest.fixture(scope="session")

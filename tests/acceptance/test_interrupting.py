@@ -11,9 +11,8 @@ from backupsync.trace import Ended, Resumed
 
 @pytest.fixture
 def job(tmp_path):
-    made = LocalJob(tmp_path, "interrupted")
-    yield made
-    made.clean()
+    with LocalJob(tmp_path, "interrupted") as made:
+        yield made
 
 
 def begin(job: LocalJob, since: int) -> None:

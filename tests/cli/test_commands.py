@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import typer.main
+from documents import manifest_text
 from typer.testing import CliRunner
 
 from backupsync.control import AggregatorStatus
@@ -16,15 +17,7 @@ from backupsync_client.cli.app import app
 from backupsync_client.local.events import append_event, event
 from backupsync_client.local.home import JobDirectory, RunFacts
 
-MANIFEST = """
-apiVersion: backupsync.dev/v1alpha1
-kind: BackupSyncJob
-metadata: {name: digits}
-spec:
-  program: {entrypoint: "digits:Digits"}
-  aggregation: {workers: 4, backupWorkers: 2}
-  training: {iterations: 400, batchSize: 32, optimizer: {name: SGD, lr: 0.1}}
-"""
+MANIFEST = manifest_text("workers: 4, backupWorkers: 2")
 HELP = Path(__file__).parent / "help.txt"
 COMMANDS = (
     [],

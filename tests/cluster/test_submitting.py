@@ -3,6 +3,7 @@
 import base64
 
 import pytest
+from documents import manifest_text
 from refusals import Refusal, status
 
 from backupsync.errors import BackupSyncError
@@ -21,15 +22,7 @@ from backupsync_client.cluster.submission import read_submission
 
 from .cluster_objects import JOB, JOBS, job_object
 
-MANIFEST = """
-apiVersion: backupsync.dev/v1alpha1
-kind: BackupSyncJob
-metadata: {name: digits}
-spec:
-  program: {entrypoint: "digits:Digits"}
-  aggregation: {workers: 2, backupWorkers: 1}
-  training: {iterations: 20, batchSize: 8, optimizer: {name: SGD, lr: 0.1}}
-"""
+MANIFEST = manifest_text("workers: 2, backupWorkers: 1", iterations=20, batch_size=8)
 OTHER = """
 apiVersion: v1
 kind: ConfigMap

@@ -3,20 +3,13 @@
 from typing import Any
 
 import pytest
+from documents import manifest_text
 
 from backupsync.kube.fields import meant, stray_fields
 from backupsync.kube.templates import misspelt
 from backupsync.spec import BackupSyncJob, parse_manifest
 
-MANIFEST = """
-apiVersion: backupsync.dev/v1alpha1
-kind: BackupSyncJob
-metadata: {name: digits}
-spec:
-  program: {entrypoint: "digits:Digits"}
-  aggregation: {workers: 4}
-  training: {iterations: 400, batchSize: 32, optimizer: {name: SGD, lr: 0.1}}
-"""
+MANIFEST = manifest_text("workers: 4")
 
 
 def with_parts(**parts: Any) -> BackupSyncJob:

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from engine_job import EngineJob, make_job
-from local_job import LocalJob
+from engine_job import EngineJob
+from local_job import LocalJob, jobs_of
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
@@ -19,17 +19,8 @@ from backupsync_client.cli.app import app
 @pytest.fixture
 def jobs(tmp_path: Path) -> Iterator[Callable[..., LocalJob]]:
     """Makes jobs, of the same name unless told, each in a place of its own."""
-    made: list[LocalJob] = []
-
-    def make(name: str = "tiny") -> LocalJob:
-        directory = tmp_path / str(len(made))
-        directory.mkdir()
-        made.append(LocalJob(directory, name))
-        return made[-1]
-
-    yield make
-    for job in made:
-        job.clean()
+    with jobs_of(LocalJob, tmp_path) as make:
+        yield make
 
 
 @pytest.fixture
@@ -40,9 +31,8 @@ def job(jobs: Callable[..., LocalJob]) -> LocalJob:
 @pytest.fixture
 def threaded_job(tmp_path: Path) -> Iterator[EngineJob]:
     """A job whose engine is no process, where no test signals it: that spares an import of torch."""
-    made = make_job(tmp_path / "threaded", "tiny")
-    yield made
-    made.clean()
+    with EngineJob(tmp_path / "threaded", "tiny") as made:
+        yield made
 
 
 @pytest.fixture

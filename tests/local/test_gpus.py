@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from engine_job import make_job
+from engine_job import EngineJob
 
 from backupsync_client.local import gpus
 from backupsync_client.local.gpus import Gpus
@@ -13,7 +13,6 @@ SAYS = """
 import os
 
 import torch
-from engine_job import make_job
 
 from tiny import Tiny
 
@@ -89,11 +88,9 @@ def test_a_device_that_the_manifest_names_is_left_alone(device, monkeypatch):
 
 @pytest.fixture
 def job(tmp_path):
-    made = make_job(tmp_path, "spread")
     (tmp_path / "says.py").write_text(SAYS)
-    made.write(program={"entrypoint": "says:Says"}, training={"iterations": 2})
-    yield made
-    made.clean()
+    with EngineJob(tmp_path, "spread") as made:
+        yield made.write(program={"entrypoint": "says:Says"}, training={"iterations": 2})
 
 
 def said(job) -> list[str]:

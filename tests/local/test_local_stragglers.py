@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from engine_job import EngineJob, make_job
+from engine_job import EngineJob
 
 from backupsync.lifecycle import stragglers
 from backupsync.report.history import History
@@ -36,9 +36,8 @@ SLOW = {
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EngineJob]:
     # However busy the machine of the tests is: that is another test's matter.
     monkeypatch.setattr(stragglers, "STARVING_RATIO", 1e9)
-    made = make_job(tmp_path / "job", "tiny")
-    yield made
-    made.clean()
+    with EngineJob(tmp_path / "job", "tiny") as made:
+        yield made
 
 
 def begin(job: EngineJob, **rule: object) -> None:

@@ -5,6 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from documents import manifest_text
 from msgspec import structs
 from rich.console import Console
 
@@ -21,15 +22,7 @@ from backupsync_client.local.progress.reasons import reasons_of
 from backupsync_client.local.progress.summary import Ending, render_summary
 from backupsync_client.local.progress.view import render, render_status
 
-MANIFEST = """
-apiVersion: backupsync.dev/v1alpha1
-kind: BackupSyncJob
-metadata: {name: digits}
-spec:
-  program: {entrypoint: "digits:Digits"}
-  aggregation: {workers: 2, backupWorkers: 1}
-  training: {iterations: 400, batchSize: 32, optimizer: {lr: 0.1}}
-"""
+MANIFEST = manifest_text("workers: 2, backupWorkers: 1")
 
 
 def member(rank, *, attempt=1, state="Live", accepted=100, dropped=10, busy=0.1, refused=0, start=0):

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from engine_job import make_job
+from engine_job import EngineJob
 
 from backupsync_client.local.home import JobDirectory
 
@@ -62,8 +62,7 @@ def test_while_the_status_cannot_be_written_training_goes_on_and_nothing_is_star
         write(self, status, durable=durable)
 
     monkeypatch.setattr(JobDirectory, "write_status", write_status)
-    job = make_job(tmp_path / "full", "full")
-    try:
+    with EngineJob(tmp_path / "full", "full") as job:
         job.write(training={"iterations": 60}, program=SLOW, aggregation={"workers": 1, "backupWorkers": 1})
         job.start()
         job.wait_for_iteration(3)
@@ -75,5 +74,3 @@ def test_while_the_status_cannot_be_written_training_goes_on_and_nothing_is_star
         full[0] = False
         job.wait(lambda: job.joined(0, 2))
         assert job.finish() == 0, job.explain()
-    finally:
-        job.clean()

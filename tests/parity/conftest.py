@@ -8,7 +8,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
-from engine_job import EngineJob, make_job
+from engine_job import EngineJob
 
 from backupsync_client.local.forking import PRELOADED
 
@@ -28,6 +28,5 @@ def _models_imported() -> None:
 
 @pytest.fixture
 def job(tmp_path: Path, _models_imported: None) -> Iterator[EngineJob]:
-    made = make_job(tmp_path, "parity")
-    yield made
-    made.clean()
+    with EngineJob(tmp_path, "parity") as made:
+        yield made

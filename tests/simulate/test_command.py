@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from documents import manifest_text
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
@@ -38,16 +39,9 @@ def test_it_prints_a_document_for_programs_and_the_same_one_twice():
     assert (mine["found"], mine["stragglers"], mine["falsePer10000"]) == (1, 1, 0.0)
 
 
-MANIFEST = """
-apiVersion: backupsync.dev/v1alpha1
-kind: BackupSyncJob
-metadata: {name: digits}
-spec:
-  program: {entrypoint: "digits:Digits"}
-  aggregation: {workers: 5, backupWorkers: 1}
-  training: {iterations: 400, batchSize: 32, optimizer: {name: SGD, lr: 0.1}}
-  stragglers: {window: {iterations: 40, seconds: 60}, patience: {withSlack: 2, withoutSlack: 1}}
-"""
+MANIFEST = manifest_text("workers: 5, backupWorkers: 1") + (
+    "  stragglers: {window: {iterations: 40, seconds: 60}, patience: {withSlack: 2, withoutSlack: 1}}\n"
+)
 
 
 def test_size_and_settings_come_from_a_manifest(tmp_path):

@@ -20,6 +20,19 @@ def job_document(metadata: Object, spec: Object) -> Object:
     }
 
 
+def manifest_text(aggregation: str, iterations: int = 400, batch_size: int = 32) -> str:
+    """A valid manifest as people type it; `spec` comes last, so that lines can be added to it."""
+    return f"""
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata: {{name: digits}}
+spec:
+  program: {{entrypoint: "digits:Digits"}}
+  aggregation: {{{aggregation}}}
+  training: {{iterations: {iterations}, batchSize: {batch_size}, optimizer: {{name: SGD, lr: 0.1}}}}
+"""
+
+
 def training(iterations: int, batch_size: int = 4) -> Object:
     return {"iterations": iterations, "batchSize": batch_size, "optimizer": {"name": "SGD", "lr": 0.1}}
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
-from local_job import LocalJob
+from local_job import WatchedJob
 
 from backupsync.control import AggregatorStatus
 from backupsync.errors import BackupSyncError
@@ -38,7 +38,7 @@ PROGRAMS = Path(__file__).parents[1] / "acceptance" / "programs"
 
 
 class ThreadedEngine:
-    """What `LocalJob` asks of an engine, for one that runs in a thread of this process."""
+    """What `WatchedJob` asks of an engine, for one that runs in a thread of this process."""
 
     def __init__(self, job: "EngineJob", options: RunOptions) -> None:
         self.pid = os.getpid()
@@ -75,8 +75,8 @@ class ThreadedEngine:
             self.returncode = code
 
 
-class EngineJob(LocalJob):
-    """One job in a directory of its own, run by an engine in this process."""
+class EngineJob(WatchedJob):
+    """Its engine is a thread of this process."""
 
     def __init__(self, directory: Path, name: str) -> None:
         super().__init__(directory, name)
@@ -92,8 +92,8 @@ class EngineJob(LocalJob):
         # From this thread, which outlives the engine's: the forkserver ends with the thread that started it.
         assert torch_problems_in_fork(load_manifest(self.manifest)) == []
         injection = None if profile is None else load_profile(profile).model_dump(mode="json", by_alias=True)
-        self.engine = ThreadedEngine(self, RunOptions(replace=replace, injection=injection))  # type: ignore[assignment]
-        self.engines.append(self.engine)  # type: ignore[arg-type]
+        self.engine = ThreadedEngine(self, RunOptions(replace=replace, injection=injection))
+        self.engines.append(self.engine)
         return self
 
     def run(self, profile: Path | None = None, *, replace: bool = False) -> int:
@@ -235,11 +235,6 @@ def copy_programs(directory: Path) -> None:
     """Put the programs of the acceptance tests beside a manifest."""
     for program in PROGRAMS.glob("*.py"):
         shutil.copy(program, directory)
-
-
-def make_job(directory: Path, name: str) -> EngineJob:
-    directory.mkdir(parents=True, exist_ok=True)
-    return EngineJob(directory, name)
 
 
 def failed_with(job: EngineJob) -> tuple[str, str]:

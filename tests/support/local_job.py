@@ -1,5 +1,6 @@
 """A real engine with real processes, driven as a user drives it: by the command line and by signals."""
 
+import itertools
 import json
 import os
 import shlex
@@ -7,14 +8,17 @@ import signal
 import subprocess
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self, TypeVar
 
 import psutil
 import pytest
 import yaml
+from documents import job_document
+from waiting import runs
 
 from backupsync.lifecycle.types import JobStatus
 from backupsync.trace import Line, read_trace
@@ -58,21 +62,29 @@ class Broken:
 '''
 
 
-class LocalJob:
-    """One job in a directory of its own."""
+class WatchedJob(ABC):
+    """One job in a directory of its own, whoever runs its engine. `with` clears up after it."""
 
     def __init__(self, directory: Path, name: str) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
         self.name = name
         self.state = directory / "state"
         self.home = JobDirectory(self.state, name)
         self.manifest = directory / "job.yaml"
-        self.engine: subprocess.Popen[bytes] | None = None
+        self.engine: Any = None
+        """Once started: what has `pid`, `poll()` and `returncode`."""
         self.output_file = directory / "output.txt"
-        self._seen: set[tuple[int, float]] = set()
+        self._seen: set[psutil.Process] = set()
         (directory / "tiny.py").write_text(TINY)
 
-    def write(self, **changes: Any) -> "LocalJob":
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.clean()
+
+    def write(self, **changes: Any) -> Self:
         """Write the manifest; `changes` are sections of the spec, merged into the defaults."""
         spec: dict[str, Any] = {
             "program": {"entrypoint": "tiny:Tiny", "args": {}},
@@ -87,13 +99,7 @@ class LocalJob:
         }
         for section, values in changes.items():
             spec[section] = {**spec.get(section, {}), **values}
-        job = {
-            "apiVersion": "backupsync.dev/v1alpha1",
-            "kind": "BackupSyncJob",
-            "metadata": {"name": self.name},
-            "spec": spec,
-        }
-        self.manifest.write_text(yaml.safe_dump(job))
+        self.manifest.write_text(yaml.safe_dump(job_document({"name": self.name}, spec)))
         return self
 
     def command(self, *arguments: str) -> list[str]:
@@ -108,24 +114,6 @@ class LocalJob:
             str(self.state),
         ]
 
-    def start(self, *options: str, shell: str = "exec RUN", **environment: str) -> "LocalJob":
-        """Start `backupsync run` in the background; `shell` is what a user types, with RUN in its place."""
-        command = shlex.join(self.command("run", str(self.manifest), *options))
-        with self.output_file.open("ab") as output, hangup_at_its_default():
-            self.engine = subprocess.Popen(
-                ["/bin/sh", "-c", shell.replace("RUN", command)],
-                env={**os.environ, **environment},
-                stdout=output,
-                stderr=output,
-                cwd=self.directory,
-                start_new_session=True,
-            )
-        return self
-
-    def run(self, *options: str) -> int:
-        """Run to the end and return the exit code."""
-        return self.start(*options).finish()
-
     def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run another command beside the engine."""
         return subprocess.run(self.command(*arguments), capture_output=True, text=True, cwd=self.directory)
@@ -136,12 +124,6 @@ class LocalJob:
         assert engine is not None
         self.wait(lambda: engine.poll() is not None, ended_is_failure=False)
         return engine.returncode
-
-    def interrupt(self) -> None:
-        """Press Ctrl-C."""
-        self.processes()
-        assert self.engine is not None
-        self.engine.send_signal(signal.SIGINT)
 
     @property
     def output(self) -> str:
@@ -195,7 +177,7 @@ class LocalJob:
             found = psutil.Process(self.engine.pid).children(recursive=True)
         except psutil.NoSuchProcess:
             found = []
-        self._seen |= {(process.pid, process.create_time()) for process in found if process.is_running()}
+        self._seen |= set(found)
         return {process.pid: process for process in found}
 
     def worker_pid(self, rank: int) -> int | None:
@@ -212,7 +194,7 @@ class LocalJob:
     def left_behind(self) -> list[str]:
         """Titles of what outlived the engine."""
         titles = []
-        for process in filter(None, map(_alive, self._seen)):
+        for process in filter(runs, self._seen):
             with suppress(psutil.NoSuchProcess):  # it ends in this very moment
                 titles.append(" ".join(process.cmdline()))
         return titles
@@ -228,14 +210,9 @@ class LocalJob:
         ]
         return "\n".join([self.output, *logs])
 
+    @abstractmethod
     def clean(self) -> None:
-        if self.engine is not None and self.engine.poll() is None:
-            self.processes()
-            self.engine.kill()
-            self.engine.wait()
-        for process in map(_alive, self._seen):
-            if process is not None:
-                process.kill()
+        """End whatever still runs."""
 
     def _by_title(self, title: str) -> int | None:
         for pid, process in self.processes().items():
@@ -247,6 +224,54 @@ class LocalJob:
         return None
 
 
+class LocalJob(WatchedJob):
+    """Its engine is a process of the command line."""
+
+    def start(self, *options: str, shell: str = "exec RUN", **environment: str) -> Self:
+        """Start `backupsync run` in the background; `shell` is what a user types, with RUN in its place."""
+        command = shlex.join(self.command("run", str(self.manifest), *options))
+        with self.output_file.open("ab") as output, hangup_at_its_default():
+            self.engine = subprocess.Popen(
+                ["/bin/sh", "-c", shell.replace("RUN", command)],
+                env={**os.environ, **environment},
+                stdout=output,
+                stderr=output,
+                cwd=self.directory,
+                start_new_session=True,
+            )
+        return self
+
+    def run(self, *options: str) -> int:
+        """Run to the end and return the exit code."""
+        return self.start(*options).finish()
+
+    def interrupt(self) -> None:
+        """Press Ctrl-C."""
+        self.processes()
+        assert self.engine is not None
+        self.engine.send_signal(signal.SIGINT)
+
+    def clean(self) -> None:
+        if self.engine is not None and self.engine.poll() is None:
+            self.processes()
+            self.engine.kill()
+            self.engine.wait()
+        for process in self._seen:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+
+J = TypeVar("J", bound=WatchedJob)
+
+
+@contextmanager
+def jobs_of(kind: type[J], directory: Path) -> Iterator[Callable[..., J]]:
+    """Yield what makes jobs, each in a directory of its own, and clear up after them."""
+    numbers = itertools.count()
+    with ExitStack() as made:
+        yield lambda name="tiny": made.enter_context(kind(directory / str(next(numbers)), name))
+
+
 @contextmanager
 def hangup_at_its_default() -> Iterator[None]:
     """Have what is started not inherit that SIGHUP is ignored, as it is where the tests run under nohup."""
@@ -255,12 +280,3 @@ def hangup_at_its_default() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGHUP, before)
-
-
-def _alive(seen: tuple[int, float]) -> psutil.Process | None:
-    try:
-        process = psutil.Process(seen[0])
-        same = process.create_time() == seen[1] and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return None
-    return process if same else None

@@ -1,9 +1,12 @@
-"""Waiting for a predicate in an event loop."""
+"""Waiting for a predicate, in an event loop or without one."""
 
 import asyncio
 import inspect
+import time
 from collections.abc import Callable
 from typing import Any
+
+import psutil
 
 DEADLINE = 60.0
 
@@ -20,3 +23,24 @@ async def until(holds: Callable[[], Any], told: Callable[[], str] = str, pause: 
     except TimeoutError:
         assert not deadline.expired(), f"not within {DEADLINE} s: {told()}"
         raise
+
+
+def wait_until(
+    holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None, seconds: float = DEADLINE
+) -> Any:
+    """Wait until the predicate holds; fail at once when `failed` says why it never will."""
+    deadline = time.monotonic() + seconds
+    while not (value := holds()):
+        assert not (why := failed()), why
+        assert time.monotonic() < deadline, "the predicate did not hold in time"
+        time.sleep(0.02)
+    return value
+
+
+def runs(process: psutil.Process | int) -> bool:
+    """Whether it is neither gone nor a zombie."""
+    try:
+        found = psutil.Process(process) if isinstance(process, int) else process
+        return found.is_running() and found.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False

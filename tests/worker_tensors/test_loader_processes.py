@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -13,6 +12,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
+from waiting import runs, wait_until
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
@@ -180,16 +180,6 @@ def reading() -> Iterator[Callable[..., Batches]]:
         batches.close()
 
 
-def until(holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None, seconds: float = 60.0) -> Any:
-    """Wait until the predicate holds; fail at once when `failed` says why it never will."""
-    deadline = time.monotonic() + seconds
-    while not (value := holds()):
-        assert not (why := failed()), why
-        assert time.monotonic() < deadline, "the predicate did not hold in time"
-        time.sleep(0.02)
-    return value
-
-
 def numbers(batches: Batches, ticket: int, hint: int | None = None) -> Any:
     (micro,) = batches.get(ticket, hint)
     tensor, fields = micro.data
@@ -245,7 +235,7 @@ def test_the_hinted_mini_batch_is_read_ahead_and_only_once(data, reading, tmp_pa
 
     batches = reading(data.Augmented(str(log)), 2)
     batches.get(0, 1)
-    until(lambda: len(read()) == 40)
+    wait_until(lambda: len(read()) == 40)
     batches.get(1)
     assert len(read()) == 40
     pids = {line.split()[1] for line in read()}
@@ -385,13 +375,13 @@ def test_closing_ends_every_process(data, reading):
     started = loaders()
     assert len(started) == 2
     batches.close()
-    assert not any(p.is_running() and p.status() != psutil.STATUS_ZOMBIE for p in started)
+    assert not any(map(runs, started))
 
 
 def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     batches = reading(data.Hangs(str(tmp_path / "pid")), 1)
     future = batches._submit(0)[0]
-    pid = int(until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
+    pid = int(wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
     batches.close()
     assert not psutil.pid_exists(pid)
     assert isinstance(future.exception(), LoaderDied)
@@ -402,14 +392,14 @@ def test_processes_end_when_the_worker_is_killed(data, tmp_path):
     script.write_text(ORPHAN)
     worker = subprocess.Popen([sys.executable, str(script), str(tmp_path), str(tmp_path / "pid")])
     pid = int(
-        until(
+        wait_until(
             lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(),
             lambda: worker.poll() is not None and "the worker ended by itself",
         )
     )
     worker.send_signal(signal.SIGKILL)
     worker.wait()
-    until(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    wait_until(lambda: not runs(pid))
 
 
 def test_a_closed_loader_starts_again_when_it_is_asked(data, reading):
