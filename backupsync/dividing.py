@@ -129,10 +129,11 @@ def advise(shown: Shown, machines: int, noise_scale: float, training: TrainingSp
     )
 
 
-def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
+def exchanging(shown: Shown, machines: int, steps: int, unpacked: float = 1.0) -> Exchanging | None:
     """Return the best H for a job that has run with `steps`; None where no worker has said its times.
 
-    Each doubling of H is taken to cost the same number of further steps.
+    Each doubling of H is taken to cost the same number of further steps. With H = 1 an exchange takes
+    `unpacked` times as long, where compression has to go with the local steps.
     """
     if not shown.working_seconds:
         return None
@@ -140,7 +141,8 @@ def exchanging(shown: Shown, machines: int, steps: int) -> Exchanging | None:
     exchange = _exchange(shown, machines)
 
     def seconds(count: int) -> float:
-        return (step + exchange / count) * (1 + (LOCAL_COST - 1) * math.log2(count) / 4)
+        share = exchange * unpacked if count == 1 else exchange / count
+        return (step + share) * (1 + (LOCAL_COST - 1) * math.log2(count) / 4)
 
     enough = WORTH * min(map(seconds, _LOCAL_STEPS))
     best = next(count for count in (steps, *_LOCAL_STEPS) if seconds(count) <= enough)

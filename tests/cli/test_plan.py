@@ -149,6 +149,17 @@ def test_the_way_back_to_one_step_drops_what_only_suits_local_steps(trace, tmp_p
     assert (aggregation.steps, aggregation.wire.packs) == (1, packs)
 
 
+@pytest.mark.parametrize(("optimizer", "back"), [("AdamW", False), ("SGD", True)])
+def test_the_way_back_counts_the_bytes_that_it_adds(trace, optimizer, back):
+    local = {"localSteps": 16, "wire": {"compression": "Int8"}}
+    run = trace(
+        exchanges_of(0.001), aggregation=local, scaling="None", optimizer={"name": optimizer, "lr": 1}
+    )
+    step = json.loads(call("--trace", run, "-o", "json").stdout)["exchanging"]["stepSeconds"]
+    advice = json.loads(call("--trace", run, "--exchange", step / 2, "-o", "json").stdout)
+    assert (advice["exchanging"]["localSteps"] == 1) is back
+
+
 @pytest.mark.parametrize("machines", [3, 30])
 def test_a_run_on_one_host_answers_for_slow_links_once_it_is_told_of_them(trace, machines):
     run = trace(exchanges_of(0.001))

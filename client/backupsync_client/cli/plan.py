@@ -117,7 +117,7 @@ def _try(manifest: Path, changes: SaidBeside, virtual: Path | None) -> Seen:
 def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | None, output: Output) -> None:
     # They need numpy, which is no part of what every command needs.
     from backupsync.dividing import advise, exchanging  # noqa: PLC0415
-    from backupsync_client.cli.plan_view import advice_in_words, recommended  # noqa: PLC0415
+    from backupsync_client.cli.plan_view import advice_in_words, growth_without_steps, recommended  # noqa: PLC0415
 
     if machines < 2:
         raise BackupSyncError("a single worker cannot be divided: say --machines, for how many you ask")
@@ -132,7 +132,8 @@ def _answer(seen: Seen, machines: int, noise_scale: float | None, plot: Path | N
     advice = advise(seen.shown, machines, noise, spec.training, spec.reference_workers)
     advice = advice.from_(spec.aggregation.below_quorum.minimum)
     steps = spec.aggregation.steps
-    advice = structs.replace(advice, exchanging=exchanging(seen.shown, machines, steps))
+    found = exchanging(seen.shown, machines, steps, growth_without_steps(spec))
+    advice = structs.replace(advice, exchanging=found)
     if steps > 1:  # a local step is one worker's, whatever N is
         same = (structs.replace(each, learning_rate=spec.training.optimizer.lr) for each in advice.divisions)
         advice = structs.replace(advice, divisions=tuple(same))

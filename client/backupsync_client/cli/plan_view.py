@@ -10,6 +10,7 @@ from backupsync.dividing import WORTH, Advice, Division, Exchanging
 from backupsync.noise import ENDLESS
 from backupsync.report.shown import Seen
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
+from backupsync.wire.schema import ITEM_BYTES
 from backupsync_client.figures import seconds
 
 _ROWS: Final = 12
@@ -77,6 +78,13 @@ def _local_steps(found: Exchanging, name: str, spec: JobSpec) -> Iterator[str]:
     yield f"{_settings(_with_steps(found.local_steps, spec))} --name {stem}-h{found.local_steps}"
 
 
+def growth_without_steps(spec: JobSpec) -> int:
+    """Return by what factor the bytes grow with H = 1: there 8 bits suit SGD alone (CoarseGradients)."""
+    wire = spec.aggregation.wire
+    loses = spec.aggregation.steps > 1 and wire.packs and spec.training.optimizer.name != "SGD"
+    return ITEM_BYTES[wire.dtype] if loses else 1
+
+
 def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     """Return what changes with H: an iteration is an exchange, and the outer optimizer has a momentum."""
     training, before = spec.training, spec.aggregation.steps
@@ -93,8 +101,8 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
         fields["aggregation.outerOptimizer"] = "null"
     if steps == 1 and spec.aggregation.local_state is not None:
         fields["aggregation.localState"] = "null"
-    if steps == 1 and spec.aggregation.wire.packs and training.optimizer.name != "SGD":
-        fields["aggregation.wire.compression"] = "null"  # or it would be warned of CoarseGradients
+    if steps == 1 and growth_without_steps(spec) > 1:
+        fields["aggregation.wire.compression"] = "null"
     if training.scaling is not Scaling.NONE:
         fields["training.scaling"] = "None"
     if 1 in (steps, before) and training.optimizer.name in ("Adam", "AdamW"):
