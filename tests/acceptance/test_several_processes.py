@@ -125,6 +125,7 @@ def test_any_process_may_finish_the_job(jobs):
         ("hangs", ["process 1 of this worker", "it stands in be_odd"]),
         ("exits", ["the program ended before the job did"]),
         ("differs", ["spec.worker.processes = 3", "different models", "late"]),
+        ("shorter", ["spec.worker.processes = 3", "different lengths, from 2 to 5 mini-batches"]),
         ("reshapes", ["spec.worker.processes = 3", "buffer 'mask'"]),
     ],
 )

@@ -72,7 +72,7 @@ class Items:
         self.program = program
 
     def __len__(self):
-        return 50
+        return 24 if self.program.odd == "shorter" else 50
 
     def __getitem__(self, index):
         if self.program.odd == "misreads" and self.program.calls == 2:

@@ -50,7 +50,8 @@ class FollowingTurns(Turns):
     def __init__(self, group: Follower, notice: Notice, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._group, self._seat = group, group.seat
-        self._new_work = shared_work(Pooling(group, self._flat, notice), self._steps, self._kept)
+        pooling = Pooling(group, self._flat, notice, lambda: self.batches_per_epoch)
+        self._new_work = shared_work(pooling, self._steps, self._kept)
         self._schema = self._flat.schema
         """Layout of the group's memory."""
 

@@ -19,7 +19,8 @@ class LeadingTurns(Turns):
         super().__init__(*arguments)
         self._group, self._seat = group, group.seat
         group.notice, group.finish, group.reading = notice, self.finish, self._reading
-        self._new_work = shared_work(Pooling(group, self._flat, notice), self._steps, self._kept)
+        pooling = Pooling(group, self._flat, notice, lambda: self.batches_per_epoch)
+        self._new_work = shared_work(pooling, self._steps, self._kept)
         self._published: tuple[int, bytes] | None = None
         """Connection and layout whose frozen parameters the others have."""
         self._result: Published | None = None

@@ -1,6 +1,7 @@
 """What the processes have computed becomes one worker's, by the rules that the aggregator has for workers."""
 
 import math
+from collections.abc import Callable
 from functools import reduce
 from statistics import mean
 from typing import Final, NamedTuple
@@ -36,8 +37,11 @@ class PartialLoss(NamedTuple):
 class Pooling:
     """Made, and called, by all processes at once. Methods raise Abandon and ProgramError."""
 
-    def __init__(self, group: WorkerGroup, flat: FlatModel, notice: Notice) -> None:
-        self.group, self._flat, self._notice = group, flat, notice
+    def __init__(
+        self, group: WorkerGroup, flat: FlatModel, notice: Notice, length: Callable[[], int | None]
+    ) -> None:
+        """`length` says how many mini-batches this process's data has, where that is known."""
+        self.group, self._flat, self._notice, self._length = group, flat, notice, length
         for entries in group.meet("attach", flat.schema.entries):
             if (theirs := Schema(entries)).hash != flat.schema.hash:
                 fact = f"have different models: {flat.schema.difference(theirs)}"
@@ -47,7 +51,10 @@ class Pooling:
 
     def mini_batch(self, own: PartialLoss, *, handed_out: bool) -> PartialLoss:
         """Give each process the gradient of the whole mini-batch, which was `handed_out` or the program's."""
-        parts = self.group.meet("mini-batch", own)
+        parts, lengths = zip(*self.group.meet("mini-batch", (own, self._length())), strict=True)
+        if len(known := sorted(set(lengths) - {None})) > 1:
+            fact = f"have data sets of different lengths, from {known[0]} to {known[-1]} mini-batches"
+            raise unlike(self.group.seat, fact, "give each the same, and let none read what another writes")
         weights = [part.weight for part in parts if part.weight is not None]
         if 0 < len(weights) < len(parts):
             raise unlike(self.group.seat, "give losses with a weight and without", "give it with each")
