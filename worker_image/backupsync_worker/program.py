@@ -23,7 +23,7 @@ _PASS: Final = (ProgramError, MemoryError, torch.OutOfMemoryError)
 _REQUIRED: Final = ("model", "dataset", "loss")
 
 _NONE_THERE: Final = (
-    "no module is there at all: on a cluster `backupsync submit` packs the program beside the manifest, "
+    "no module is there at all: `backupsync run` and `submit` take the program from beside the manifest, "
     "`kubectl apply` needs a ConfigMap at /program or an image that has it"
 )
 
