@@ -31,12 +31,18 @@ def _remark(stray: Stray) -> str:
 
 
 def unshared_gpus(job: BackupSyncJob) -> Iterator[str]:
-    """Yield a remark where a worker has several GPUs, and nothing says what they are for."""
+    """Yield a remark where a worker's GPUs and its processes do not go together."""
     worker = job.spec.worker
-    if worker.processes is None and (gpus := gpus_in(worker.template)) > 1:
+    gpus = gpus_in(worker.template)
+    if worker.processes is None and gpus > 1:
         yield (
-            f"spec.worker.processes: is not set, so one process has all {gpus} GPUs of a worker; set it to "
-            "Auto for a process on each, or to 1 where the program spreads its model over them"
+            f"spec.worker.processes: is not set, so a worker computes on one of its {gpus} GPUs; set it to "
+            "Auto for a process on each, or to 1 where the program uses the others itself"
+        )
+    elif 0 < gpus < worker.process_count and job.spec.training.device != "cpu":
+        yield (
+            f"spec.worker.processes = {worker.processes}: each needs a GPU of its own, and the template asks "
+            f"for {gpus}; set it to Auto, or ask for more GPUs"
         )
 
 

@@ -181,7 +181,7 @@ class WorkerSpec(RoleSpec):
 
     processes: Annotated[int | Literal["Auto"], _NUMBER_OR_AUTO] | None = None
     """Processes of each worker, from 1 to 64, which share its mini-batch and have a GPU each. Auto: one for
-    every GPU that the template asks for. Absent means one, which has all the GPUs."""
+    every GPU that the template asks for. Absent means one process, however many GPUs there are."""
 
     @property
     def process_count(self) -> int:

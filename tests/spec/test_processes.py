@@ -1,6 +1,7 @@
 """`worker.processes`: what it comes to, what is refused, and what the engines make of it."""
 
 import pytest
+from documents import training
 from pydantic import ValidationError
 from rendering import context_of, environment, render, resource
 
@@ -28,7 +29,16 @@ def test_a_pod_is_told_a_number_and_nothing_new_where_that_is_one(processes, gpu
 
 
 @pytest.mark.parametrize(
-    ("processes", "training", "said"),
+    ("gpus", "device", "said"), [(2, "auto", True), (2, "cpu", False), (0, "auto", False)]
+)
+def test_more_processes_than_gpus_are_pointed_out(gpus, device, said):
+    spec = worker(4, gpus) | {"training": training(10) | {"device": device}}
+    remarks = list(unshared_gpus(context_of(spec).job))
+    assert ["the template asks for 2" in remark for remark in remarks] == [True] * said
+
+
+@pytest.mark.parametrize(
+    ("processes", "fields", "said"),
     [
         *((wrong, {}, "must be Auto, or a number") for wrong in (0, 65, True, "auto", 1.5, [])),
         ("Auto", {}, "processes 3 times training.accumulate 1 must divide"),
@@ -36,9 +46,9 @@ def test_a_pod_is_told_a_number_and_nothing_new_where_that_is_one(processes, gpu
         (2, {"device": "cuda:1"}, "set device to auto"),
     ],
 )
-def test_what_cannot_work_is_refused(processes, training, said):
+def test_what_cannot_work_is_refused(processes, fields, said):
     spec = resource(worker(processes, 3))["spec"]
-    spec["training"] |= training
+    spec["training"] |= fields
     with pytest.raises(ValidationError, match=said):
         JobSpec.model_validate(spec)
 

@@ -1489,8 +1489,8 @@ spec:
                   processes:
                     description: >-
                       Processes of each worker, from 1 to 64, which share its mini-batch and have a GPU
-                      each. Auto: one for every GPU that the template asks for. Absent means one, which
-                      has all the GPUs.
+                      each. Auto: one for every GPU that the template asks for. Absent means one process,
+                      however many GPUs there are.
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - rule: 'type(self) == int ? int(self) >= 1 && int(self) <= 64 : self == ''Auto'''
