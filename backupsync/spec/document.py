@@ -150,7 +150,7 @@ def _problem(detail: ErrorDetails, model: type[BaseModel]) -> Problem:
     match detail["type"]:
         case "extra_forbidden":
             name = str(location[-1])
-            return Problem(path, _short(detail["input"]), _unknown(name, owner) + _odd(name))
+            return Problem(path, _short(detail["input"]), _unknown(name, owner, model) + _odd(name))
         case "union_tag_invalid" | "union_tag_not_found":
             return _wrong_tag(path, detail)
         case "missing":
@@ -205,14 +205,29 @@ def _odd(given: object) -> str:
     return f"; it {found}" if found else ""
 
 
-def _unknown(name: str, model: type[BaseModel]) -> str:
-    return f"is not a field; {_hint(name, list(_names(model)))}"
+def _unknown(name: str, owner: type[BaseModel], root: type[BaseModel]) -> str:
+    homes = dict.fromkeys(_path(place) for place in _places_of(name, root))
+    return f"is not a field; {_hint(name, list(_names(owner)), ' or '.join(homes))}"
 
 
-def _hint(name: str, valid: list[str]) -> str:
+def _places_of(name: str, model: type[BaseModel]) -> Iterator[Location]:
+    """Where a field of this name is valid, in `model` and in its sections."""
+    for known, field in zip(_names(model), model.model_fields.values(), strict=True):
+        if known == name:
+            yield (known,)
+        for section in _sections_in(field.annotation):
+            yield from ((known, *place) for place in _places_of(name, section))
+
+
+def _sections_in(annotation: Any) -> list[type[BaseModel]]:
+    """The model that a field is, if it is one: none that stands in a list or is one of several kinds."""
+    return [model for model in _models_in(annotation) if annotation in (model, model | None)]
+
+
+def _hint(name: str, valid: list[str], elsewhere: str = "") -> str:
     close = difflib.get_close_matches(name.lower(), [v.lower() for v in valid], n=1)
     hint = next((f"did you mean {v}?" for v in valid if close and v.lower() == close[0]), None)
-    return hint or "valid here: " + ", ".join(valid)
+    return hint or (f"did you mean {elsewhere}?" if elsewhere else "valid here: " + ", ".join(valid))
 
 
 def _names(model: type[BaseModel]) -> Iterator[str]:

@@ -210,6 +210,8 @@ def test_a_run_without_an_end_is_refused(problems, absent):
         ("spec.training.batchsize", 2, "did you mean batchSize?"),
         ("spec.training.learningRate", 2, "valid here: iterations, examples, epochs, stopWhen"),
         ("spec.aggregation.wire.dtypes", 2, "did you mean dtype?"),
+        ("spec.training.localSteps", 2, "did you mean spec.aggregation.localSteps?"),
+        ("spec.aggregation.compression", "Int8", "did you mean spec.aggregation.wire.compression?"),
         ("spec.agregation", {}, "did you mean aggregation?"),
         ("metadata.owner", "x", "valid here: name, namespace, labels, annotations"),
         ("state", {}, "valid here: apiVersion, kind, metadata, spec"),
