@@ -23,8 +23,8 @@ _PASS: Final = (ProgramError, MemoryError, torch.OutOfMemoryError)
 _REQUIRED: Final = ("model", "dataset", "loss")
 
 _NONE_THERE: Final = (
-    "no module is there at all: `backupsync run` and `submit` take the program from beside the manifest, "
-    "`kubectl apply` needs a ConfigMap at /program or an image that has it"
+    "no module is there at all: `backupsync run` looks beside the manifest, `backupsync submit` packs what "
+    "is there, `kubectl apply` needs a ConfigMap at /program or an image that has it"
 )
 
 
