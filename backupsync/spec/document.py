@@ -206,8 +206,8 @@ def _odd(given: object) -> str:
 
 
 def _unknown(name: str, owner: type[BaseModel], root: type[BaseModel]) -> str:
-    homes = dict.fromkeys(_path(place) for place in _places_of(name, root))
-    return f"is not a field; {_hint(name, list(_names(owner)), ' or '.join(homes))}"
+    elsewhere = " or ".join(map(_path, _places_of(name, root)))
+    return f"is not a field; {_hint(name, list(_names(owner)), elsewhere)}"
 
 
 def _places_of(name: str, model: type[BaseModel]) -> Iterator[Location]:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from engine_job import failed_with
 from safetensors.torch import load_file
+from waiting import runs
 
 from backupsync.launch import to_environment
 from backupsync.spec import load_manifest
@@ -48,13 +49,6 @@ def wait_until_all_are_gone(job):
     pids = [int(file.name.removeprefix("pid-")) for file in job.directory.glob("pid-*")]
     assert pids
     job.wait(lambda: not any(map(runs, pids)), ended_is_failure=False)
-
-
-def runs(pid):
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 @pytest.mark.parametrize("aggregation", [{}, STEPS])

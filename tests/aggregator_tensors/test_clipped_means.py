@@ -54,11 +54,10 @@ def test_the_factor_is_told_and_its_bits_do_not_depend_on_threads(toys, monkeypa
     seen = toys.seen(network())
     monkeypatch.setattr(sections, "PIECE_ELEMENTS", 1)
     states = [seen.state(toys.spec(clipMeanNorm=0.5)) for _ in range(2)]
-    states[1].threads = 3
     gradients = toys.gradients(seen.schema, 3, 1)
     norm = (sum(torch.cat(tuple(g.flat)) for g in gradients) / 3).norm().item()
-    for state in states:
-        assert state.apply(gradients, 0).scale == pytest.approx(0.5 / norm, rel=1e-4)
+    for state, threads in zip(states, (1, 3), strict=True):
+        assert state.apply(gradients, 0, threads).scale == pytest.approx(0.5 / norm, rel=1e-4)
     assert states[0].digest() == states[1].digest()
 
 

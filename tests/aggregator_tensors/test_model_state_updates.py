@@ -87,13 +87,12 @@ def test_an_update_in_pieces_gives_the_bits_of_one_in_a_whole(toys, monkeypatch,
     whole = seen.state(spec)
     monkeypatch.setattr(sections, "PIECE_ELEMENTS", 1)
     pieced = seen.state(spec)
-    pieced.threads = 3
     for step in range(5):
         gradients = toys.gradients(seen.schema, 3, step)
         if step < 3:  # a tensor that gets its first gradient later than the others
             gradients = [dataclasses.replace(gradient, absent=(1,)) for gradient in gradients]
-        for state in (whole, pieced):
-            state.apply(gradients, 12 * step)
+        whole.apply(gradients, 12 * step)
+        pieced.apply(gradients, 12 * step, threads=3)
         if step == 3:  # from a checkpoint that was written in another number of pieces
             named, scalars = whole.optimizer_state()
             pieced.restore(pieced.updates, {name: value.clone() for name, value in named.items()}, scalars)

@@ -1,8 +1,7 @@
-"""Waiting for a predicate, in an event loop or without one."""
+"""Waiting for a predicate in an event loop, and whether a process still runs."""
 
 import asyncio
 import inspect
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -23,18 +22,6 @@ async def until(holds: Callable[[], Any], told: Callable[[], str] = str, pause: 
     except TimeoutError:
         assert not deadline.expired(), f"not within {DEADLINE} s: {told()}"
         raise
-
-
-def wait_until(
-    holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None, seconds: float = DEADLINE
-) -> Any:
-    """Wait until the predicate holds; fail at once when `failed` says why it never will."""
-    deadline = time.monotonic() + seconds
-    while not (value := holds()):
-        assert not (why := failed()), why
-        assert time.monotonic() < deadline, "the predicate did not hold in time"
-        time.sleep(0.02)
-    return value
 
 
 def runs(process: psutil.Process | int) -> bool:

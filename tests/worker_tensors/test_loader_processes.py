@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -12,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from waiting import runs, wait_until
+from waiting import runs
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
@@ -180,6 +181,16 @@ def reading() -> Iterator[Callable[..., Batches]]:
         batches.close()
 
 
+def until(holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None, seconds: float = 60.0) -> Any:
+    """Wait until the predicate holds; fail at once when `failed` says why it never will."""
+    deadline = time.monotonic() + seconds
+    while not (value := holds()):
+        assert not (why := failed()), why
+        assert time.monotonic() < deadline, "the predicate did not hold in time"
+        time.sleep(0.02)
+    return value
+
+
 def numbers(batches: Batches, ticket: int, hint: int | None = None) -> Any:
     (micro,) = batches.get(ticket, hint)
     tensor, fields = micro.data
@@ -235,7 +246,7 @@ def test_the_hinted_mini_batch_is_read_ahead_and_only_once(data, reading, tmp_pa
 
     batches = reading(data.Augmented(str(log)), 2)
     batches.get(0, 1)
-    wait_until(lambda: len(read()) == 40)
+    until(lambda: len(read()) == 40)
     batches.get(1)
     assert len(read()) == 40
     pids = {line.split()[1] for line in read()}
@@ -381,7 +392,7 @@ def test_closing_ends_every_process(data, reading):
 def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     batches = reading(data.Hangs(str(tmp_path / "pid")), 1)
     future = batches._submit(0)[0]
-    pid = int(wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
+    pid = int(until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
     batches.close()
     assert not psutil.pid_exists(pid)
     assert isinstance(future.exception(), LoaderDied)
@@ -392,14 +403,14 @@ def test_processes_end_when_the_worker_is_killed(data, tmp_path):
     script.write_text(ORPHAN)
     worker = subprocess.Popen([sys.executable, str(script), str(tmp_path), str(tmp_path / "pid")])
     pid = int(
-        wait_until(
+        until(
             lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(),
             lambda: worker.poll() is not None and "the worker ended by itself",
         )
     )
     worker.send_signal(signal.SIGKILL)
     worker.wait()
-    wait_until(lambda: not runs(pid))
+    until(lambda: not runs(pid))
 
 
 def test_a_closed_loader_starts_again_when_it_is_asked(data, reading):

@@ -73,6 +73,11 @@ class Recorder:
         """Mini-batches of one pass over the data; None where that is not known."""
         return self._data_length()
 
+    @batches_per_epoch.setter
+    def batches_per_epoch(self, length: int | None) -> None:
+        """Programs of the first version set it."""
+        self._data_length = lambda: length
+
     @property
     def problem(self) -> str:
         """Why the trace ended early; empty while it goes on."""
