@@ -8,9 +8,10 @@ down at that moment still learns the result.
 
 import json
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import structs
@@ -33,6 +34,39 @@ _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
 }
 """Empty values of the status fields that may be dropped, the most important first."""
 _CUT: Final = "...\n"
+_RANK_FAILURE: Final = re.compile(r"rank (\d+) (.+) \(at Unix time (\d+\.\d+)\)(?:\n|$)")
+_TRACEBACK_BYTES: Final = 1700
+"""Leaves room for the first line of a rank's failure."""
+
+
+class RankFailure(NamedTuple):
+    """The first failure among the processes of a worker in a DDP job."""
+
+    rank: int
+    """The process's RANK."""
+    time: float
+    """Unix time. The earliest failure of a job is its cause, and the others follow from it."""
+    cause: str
+    """Continues "rank 3 ", as in "raised ValueError" or "exited with code 2"."""
+    traceback: str = ""
+
+    def describe(self) -> str:
+        """Return the failure as it is shown to users."""
+        return f"rank {self.rank} {self.cause}\n{self.traceback}".strip()
+
+
+def format_rank_failure(failure: RankFailure) -> str:
+    """Return the termination message of a worker in a DDP job."""
+    first = f"rank {failure.rank} {failure.cause} (at Unix time {failure.time:.6f})"
+    return f"{first}\n{tail(failure.traceback, _TRACEBACK_BYTES)}".strip()
+
+
+def parse_rank_failure(text: str) -> RankFailure | None:
+    """Parse a message from `format_rank_failure`; return None for any other text."""
+    found = _RANK_FAILURE.search(text)
+    if found is None:
+        return None
+    return RankFailure(int(found[1]), float(found[3]), found[2], text[found.end() :].strip())
 
 
 def write_termination_message(
