@@ -1,4 +1,4 @@
-"""Benchmark `trainer`: a Trainer script on four machines, one of them slow, with N = 3, b = 1 vs. torchrun.
+"""Benchmark `trainer`: a Trainer script on one host, with N = 3, b = 1 and one slow worker vs. torchrun.
 
 Both run the same script with the same injected step times. The time to a loss is the iteration time
 multiplied by the steps that the benchmark `trainer-steps` counts.
@@ -49,7 +49,7 @@ def run_trials(config: Config) -> list[Trial]:
 def rows(trials: list[Trial], more_steps: list[float]) -> list[Row]:
     """Compare the sides with each other and with their injected step times; `more_steps` is by seed."""
     peer, steps = f"torchrun, gloo, {MACHINES} processes", statistics.fmean(more_steps)
-    what = f"distilgpt2, one of {MACHINES} machines {SLOW['factor']} times slower"
+    what = f"distilgpt2 on one host, one of {MACHINES} workers {SLOW['factor']} times slower"
     slowest = STEP_SECONDS * SLOW["factor"]
     to_loss = [steps * trial["ours"] / trial["torchrun"] for trial in trials]
     return [
