@@ -48,6 +48,14 @@ class DesiredShard(Struct, frozen=True, forbid_unknown_fields=True):
     attempt: int
 
 
+class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
+    """How a DDP job has ended, which the planner decides from the exits of its workers."""
+
+    phase: Literal["Succeeded", "Failed"]
+    reason: reasons.Reason
+    message: str = ""
+
+
 class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
     """The complete desired state of a running job.
 
@@ -75,6 +83,10 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     """Empty unless `aggregation.shards` is above 1. Since version 4."""
     chief: int = 0
     """The attempt of the chief; 0 unless `program.chief` is true. Since version 4."""
+    outcome: JobOutcome | None = None
+    """Only in a DDP job. The aggregator ends the trace with it, and reports it until it is told to stop."""
+    continues_from: tuple[int, int] = (0, 0)
+    """Only in a DDP job: the iterations and examples that earlier aggregators had counted."""
 
     @property
     def order(self) -> tuple[int, int]:

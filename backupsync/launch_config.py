@@ -92,7 +92,9 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     resume: bool | UnsetType = UNSET
     """An earlier chief has trained, so this one must resume from a checkpoint of the script."""
     working_directory: str | UnsetType = UNSET
-    """In the pods of a job with a chief, the writable directory in which the script runs."""
+    """In the pods of a DDP job or a job with a chief, the writable directory in which the script runs."""
+    rendezvous: str | UnsetType = UNSET
+    """In a DDP job, HOST:PORT of worker 0 of this attempt: the script's MASTER_ADDR and MASTER_PORT."""
     run_directory: str | UnsetType = UNSET
     """In a local job with a chief, a directory that its processes share and that is removed after the run."""
     gpus: int | UnsetType = UNSET

@@ -16,11 +16,12 @@ from pydantic import (
     field_validator,
     model_validator,
 )
-from pydantic.alias_generators import to_snake
+from pydantic.alias_generators import to_camel, to_snake
 
 from backupsync.best_and_mean_metrics import Direction
 from backupsync.checkpoints.object_store import is_store_url, store_url_problem
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Choose, Mode, Transport
+from backupsync.spec.ddp import SECTIONS, DdpTrainingSpec, refuse_unused_fields
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.spec.training import OWNED_BY_SCRIPT, ChiefTrainingSpec, OptimizerSpec, Scaling, TrainingSpec
 from backupsync.spec.validation import SpecModel
@@ -81,10 +82,19 @@ class ProgramSpec(SpecModel):
     script: str | None = Field(default=None, min_length=1, max_length=4096)
     """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
     the worker's working directory."""
+    module: str | None = Field(default=None, max_length=512, pattern=r"^\w[\w-]*(\.\w[\w-]*)*$")
+    """With ddp, a module such as `package.train` to run instead of a script, as `python -m` does."""
+    ddp: bool | None = None
+    """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
+    skip their backward pass, and there is no parameter server."""
+    resumes: bool | None = None
+    """With ddp, declares that the script resumes from its own checkpoints when it is started again. A lost or
+    slow worker can then be replaced, which restarts all workers. On a cluster, they must share a volume."""
     chief: bool | None = None
     """Runs one more copy of the script, the chief, which receives the mean gradient and runs the script's own
     optimizer, scheduler, evaluation and saving. Use it with Transformers, Lightning or
-    `backupsync.backward()`. Without it, the script calls `backupsync.join()` and `training` is required."""
+    `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()` and `training` is
+    required."""
     args: dict[str, Any] = {}
     """Keyword arguments for the Program class. A script reads them from `session.args`."""
     argv: list[str] | None = None
@@ -119,13 +129,31 @@ class ProgramSpec(SpecModel):
 
     @model_validator(mode="after")
     def _entrypoint_or_script(self) -> Self:
-        if (self.entrypoint is None) == (self.script is None):
+        if not self.ddp and self.module is None and (self.entrypoint is None) == (self.script is None):
             raise ValueError("set exactly one of entrypoint (module:Class) and script (path)")
         return self
 
     @model_validator(mode="after")
+    def _script_or_module(self) -> Self:
+        if self.ddp and (self.entrypoint is not None or (self.script is None) == (self.module is None)):
+            raise ValueError("with ddp, set exactly one of script (path) and module, and no entrypoint")
+        return self
+
+    @model_validator(mode="after")
+    def _module_needs_ddp(self) -> Self:
+        if self.module is not None and not self.ddp:
+            raise ValueError("module requires ddp: set ddp to true, or set script instead of module")
+        return self
+
+    @model_validator(mode="after")
+    def _resumes_needs_ddp(self) -> Self:
+        if self.resumes and not self.ddp:
+            raise ValueError("resumes requires ddp: set ddp to true, or remove resumes")
+        return self
+
+    @model_validator(mode="after")
     def _chief_runs_a_script(self) -> Self:
-        if self.chief and self.script is None:
+        if self.chief and self.entrypoint is not None:
             raise ValueError("a chief runs a script: set script instead of entrypoint, or remove chief")
         return self
 
@@ -188,7 +216,8 @@ class CheckpointSpec(SpecModel):
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Without it
     or a volume at `path`, checkpoints are lost with the aggregator's pod. In a job with a chief, it holds the
-    chief's working directory."""
+    chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
+    """
 
     @field_validator("volume_claim_template")
     @classmethod
@@ -290,6 +319,17 @@ class WorkerSpec(RoleSpec):
 class _Optional(dict[str, Any]):
     """Marks an optional section, whose validator cannot see `program` if that is invalid."""
 
+    model: type[TrainingSpec]
+
+
+def _training_model(document: Any) -> type[TrainingSpec] | None:
+    """Return the model of `training` if this spec leaves the optimizer to its script."""
+    program = _at(document, "program")
+    fields = vars(program) if isinstance(program, ProgramSpec) else program
+    if _at(fields, "ddp") is True:
+        return DdpTrainingSpec
+    return ChiefTrainingSpec if _at(fields, "chief") is True else None
+
 
 class JobSpec(SpecModel):
     """The specification of a BackupSyncJob."""
@@ -301,7 +341,7 @@ class JobSpec(SpecModel):
     training: TrainingSpec
     """Training length, batch size, optimizer, schedule and evaluation.
     It is optional with program.chief, where only seed, threads, clipNorm, deterministic and frozenParameters
-    may be set."""
+    may be set, and with program.ddp, where only threads may."""
     checkpoint: CheckpointSpec = CheckpointSpec()
     """Where and how often checkpoints are written."""
     trace: TraceSpec = TraceSpec()
@@ -325,6 +365,16 @@ class JobSpec(SpecModel):
     def has_chief(self) -> bool:
         """Whether the script's own optimizer, in a chief, applies the updates."""
         return bool(self.program.chief)
+
+    @property
+    def is_ddp(self) -> bool:
+        """Whether the workers run a DistributedDataParallel script, without a parameter server."""
+        return bool(self.program.ddp)
+
+    @property
+    def script_owns_state(self) -> bool:
+        """Whether the script runs its own optimizer and writes its own checkpoints."""
+        return self.has_chief or self.is_ddp
 
     @property
     def installs_packages(self) -> bool:
@@ -374,32 +424,41 @@ class JobSpec(SpecModel):
     @classmethod
     def optional_sections(cls, document: Any) -> tuple[str, ...]:
         """Return the required sections that this document may omit or fill in only partly."""
-        program = _at(document, "program")
-        chief = program.chief if isinstance(program, ProgramSpec) else _at(program, "chief")
-        return ("training",) if chief is True else ()
+        return ("training",) if _training_model(document) else ()
 
     @model_validator(mode="before")
     @classmethod
     def _add_optional_sections(cls, given: Any) -> Any:
-        sections = {name: given.get(name, {}) for name in cls.optional_sections(given)}
-        marked = {name: _Optional(one) for name, one in sections.items() if isinstance(one, dict)}
-        return given | marked if marked else given
+        model = _training_model(given)
+        if model is None or not isinstance(fields := given.get("training", {}), dict):
+            return given
+        training = _Optional(fields)
+        training.model = model
+        return given | {"training": training}
+
+    @field_validator(*SECTIONS)
+    @classmethod
+    def _used_with_ddp(cls, section: Any, info: ValidationInfo) -> Any:
+        program = info.data.get("program", section)
+        if isinstance(program, ProgramSpec) and program.ddp:
+            refuse_unused_fields(to_camel(info.field_name or ""), section)
+        return section
 
     @field_validator("training", mode="wrap")
     @classmethod
-    def _training_of_chief(
+    def _training_of_script(
         cls, given: Any, validate: ValidatorFunctionWrapHandler, info: ValidationInfo
     ) -> Any:
-        with_chief = isinstance(given, _Optional) or cls.optional_sections(info.data)
-        if not with_chief or isinstance(given, ChiefTrainingSpec):
+        model = given.model if isinstance(given, _Optional) else _training_model(info.data)
+        if model is None or isinstance(given, model):
             return validate(given)
         fields = given.model_dump(mode="json") if isinstance(given, TrainingSpec) else given
-        return ChiefTrainingSpec.model_validate_json(json.dumps(fields), strict=True)
+        return model.model_validate_json(json.dumps(fields), strict=True)
 
     @field_serializer("training", mode="wrap")
     def _dump_training(self, training: TrainingSpec, dump: SerializerFunctionWrapHandler) -> Any:
         fields = dump(training)
-        if not self.has_chief:
+        if not self.script_owns_state:
             return fields
         return {name: value for name, value in fields.items() if to_snake(name) not in OWNED_BY_SCRIPT}
 
@@ -463,7 +522,8 @@ class JobSpec(SpecModel):
     @model_validator(mode="after")
     def _batch_divides_evenly(self) -> Self:
         processes, training = self.worker.process_count, self.training
-        if not self.has_chief and processes > 1 and training.batch_size % (processes * training.accumulate):
+        splits = processes > 1 and not self.script_owns_state
+        if splits and training.batch_size % (processes * training.accumulate):
             raise ValueError(
                 f"worker.processes ({processes}) times training.accumulate ({training.accumulate}) must "
                 f"divide training.batchSize ({training.batch_size}), because a worker splits each "
