@@ -83,7 +83,7 @@ def _flush_files() -> None:
             file.flush()
 
 
-def begin(on_sigterm: Exit = Exit.SUCCESS) -> None:
+def begin(on_sigterm: Exit = Exit.SUCCESS, *, tune_allocator: bool = True) -> None:
     """Exit with this code on SIGTERM until the role installs its own handler, and tune the allocator.
 
     This also handles a SIGTERM that was blocked during a re-exec. Call it before torch is imported.
@@ -93,7 +93,8 @@ def begin(on_sigterm: Exit = Exit.SUCCESS) -> None:
     signal.signal(signal.SIGTERM, lambda _number, _frame: os._exit(on_sigterm))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     faulthandler.enable()
-    prepare_for_torch()
+    if tune_allocator:
+        prepare_for_torch()
 
 
 def _continue_as_child() -> None:

@@ -35,6 +35,10 @@ _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
 """Empty values of the status fields that may be dropped, the most important first."""
 _CUT: Final = "...\n"
 _RANK_FAILURE: Final = re.compile(r"rank (\d+) (.+) \(at Unix time (\d+\.\d+)\)(?:\n|$)")
+_PEER_GONE: Final = re.compile(
+    r"(gloo|DistNetworkError|DistStoreError).*(by peer|Broken pipe|Connection refused|[Ff]ailed to recv)"
+    r"|ncclRemoteError|remote process exited"
+)
 _TRACEBACK_BYTES: Final = 1700
 """Leaves room for the first line of a rank's failure."""
 
@@ -45,10 +49,22 @@ class RankFailure(NamedTuple):
     rank: int
     """The process's RANK."""
     time: float
-    """Unix time. The earliest failure of a job is its cause, and the others follow from it."""
+    """Unix time."""
     cause: str
     """Continues "rank 3 ", as in "raised ValueError" or "exited with code 2"."""
     traceback: str = ""
+
+    @property
+    def lost_a_peer(self) -> bool:
+        """Whether the rank failed only because another rank had closed its connections."""
+        return _PEER_GONE.search(self.traceback) is not None
+
+    def order(self) -> tuple[bool, float]:
+        """Return a key that sorts the cause of a job's failure first.
+
+        The time alone would not do: clocks differ, and the peers of a killed process notice it first.
+        """
+        return self.lost_a_peer, self.time
 
     def describe(self) -> str:
         """Return the failure as it is shown to users."""

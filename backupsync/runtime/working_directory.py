@@ -1,11 +1,13 @@
 """Gives a script in a pod a writable working directory, in which it still finds the program's files.
 
 The program's directory is read-only there. Its subdirectories are recreated, so that the script can write
-into them, and its files become symbolic links, so that they never go out of date.
+into them, and its files become symbolic links, so that they never go out of date. The workers of a DDP
+job may prepare the same directory at the same time.
 """
 
 import os
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -56,7 +58,8 @@ def link_program(program: Path, directory: Path) -> None:
                 link.mkdir(exist_ok=True)
                 queue.append((entry, link, inner))
             elif not link.exists():
-                link.symlink_to(entry)
+                with suppress(FileExistsError):
+                    link.symlink_to(entry)
 
 
 def _entries(directory: Path) -> list[Path]:
@@ -74,5 +77,6 @@ def _is_own_directory(entry: Path) -> bool:
 def _remove_links_into(source: Path, target: Path) -> None:
     """Remove the links of an earlier start, since the program may have changed during a suspension."""
     for link in target.iterdir():
-        if link.is_symlink() and link.readlink() == source / link.name:
-            link.unlink()
+        with suppress(FileNotFoundError):
+            if link.is_symlink() and link.readlink() == source / link.name:
+                link.unlink()

@@ -1,0 +1,49 @@
+"""Entry point of each process that the worker of a DDP job starts. It runs the user's script."""
+
+import faulthandler
+import os
+import sys
+from pathlib import Path
+
+import msgspec
+
+from backupsync.launch_config import WorkerLaunch
+from backupsync.spec import BackupSyncJob
+from backupsync_worker.ddp.rank_files import RankFiles
+from backupsync_worker.ddp.start import in_job, run_script
+from backupsync_worker.runtime.program_errors import trim_traceback
+
+
+def main(files: RankFiles) -> None:
+    """Run the script, and record its failure before this process closes its connections to other ranks."""
+    rank, pid = int(os.environ["RANK"]), os.getpid()
+    faulthandler.enable(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
+    launch = msgspec.json.decode(files.launch.read_bytes(), type=WorkerLaunch)
+    with in_job(launch):
+        try:
+            _run(launch)
+        except BaseException as error:
+            succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
+            if not succeeded and os.getpid() == pid:
+                files.record(rank, trim_traceback(error))
+            if not isinstance(error, Exception):
+                raise
+            sys.excepthook(type(error), error, error.__traceback__)  # without our own frames
+            sys.exit(1)
+
+
+def _run(launch: WorkerLaunch) -> None:
+    program = BackupSyncJob.model_validate(launch.manifest).spec.program
+    directory, argv = Path(launch.program_directory), program.argv or ()
+    if program.script is not None:
+        path = directory / program.script
+        is_here = Path(program.script).exists() and path.samefile(program.script)
+        run_script(program.script if is_here else str(path), argv, module=False)
+        return
+    if not directory.samefile("."):  # the module may be beside a manifest in another directory
+        sys.path.insert(0, str(directory))
+    run_script(str(program.module), argv, module=True)
+
+
+if __name__ == "__main__":
+    main(RankFiles(Path(sys.argv[1])))

@@ -1,0 +1,151 @@
+"""torchrun's elastic agent for one worker, with a static rendezvous and no restarts.
+
+The agent hosts the store, sets the variables and starts the processes. This subclass also finds the process
+that failed first, and leaves the length of a grace period to the backend.
+"""
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
+from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCPRendezvous
+
+from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.termination_message import RankFailure, format_rank_failure, write_termination_message
+from backupsync.spec import JobSpec
+from backupsync_worker.ddp.rank_files import RankFiles
+
+POLL_SECONDS: Final = 0.1
+_NO_TIMEOUT: Final = timedelta(days=20)
+"""The planner has the deadlines. This fits into the 32 bits of milliseconds that the store waits for."""
+_CLEAN_UP: Final = 'read _ || rm -rf -- "$0"; kill -s KILL -- "$@"'
+
+
+class Agent(LocalElasticAgent):
+    """Runs the script in each process of a worker. Call `run` in another thread than the other methods."""
+
+    def __init__(self, launch: WorkerLaunch, spec: JobSpec, files: RankFiles) -> None:
+        _silence_torch_elastic()
+        host, _, port = str(launch.rendezvous).rpartition(":")
+        self.address = host, int(port)
+        nodes = spec.aggregation.total
+        node = WorkerSpec(
+            role="default",
+            local_world_size=spec.worker.process_count,
+            entrypoint=sys.executable,
+            args=("-u", "-P", "-m", "backupsync_worker.ddp", str(files.directory)),
+            rdzv_handler=StaticTCPRendezvous(
+                *self.address, launch.rank, nodes, launch.uid, int(_NO_TIMEOUT.total_seconds())
+            ),
+            max_restarts=0,
+            monitor_interval=0.001,
+        )
+        logs = DefaultLogsSpecs(str(files.directory))
+        super().__init__(node, logs, exit_barrier_timeout=_NO_TIMEOUT.total_seconds())
+        self._files = files
+        self._has_processes = False
+        self._stop_time: float | None = None
+        self._exit_code: int | None = None
+
+    def request_stop(self) -> None:
+        """Have SIGTERM sent to the processes, once."""
+        self._stop_time = self._stop_time or time.time()
+
+    def has_stopped(self) -> bool:
+        """Whether a stop was requested and no process runs. `run` may still wait for other workers."""
+        return self._stop_time is not None and not self._has_processes
+
+    def exit_code(self) -> int | None:
+        """Return the worker's exit code at its end; None if the processes could not be started."""
+        return Exit.RESTART if self._exit_code is None and self._stop_time else self._exit_code
+
+    def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
+        self._has_processes = True
+        if self._stop_time is not None:  # the main thread may be exiting
+            raise InterruptedError
+        return dict(super()._start_workers(worker_group))
+
+    def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
+        pids = {worker.global_rank: worker.id for worker in worker_group.workers}
+        with _killed_afterwards(pids.values(), self._files.directory):
+            self._exit_code = self._report(self._wait(pids))
+            # After a failure, this stops the other processes as torchrun does.
+            result: RunResult = super()._monitor_workers(worker_group)
+        self._has_processes = False
+        return result
+
+    def _wait(self, pids: dict[int, int]) -> dict[int, int | None]:
+        """Return the exit codes by rank once one process has failed or all have exited.
+
+        After a stop, wait for all, and return the codes from before it: later ones are no failures.
+        """
+        while True:
+            codes = {rank: _exit_code_of(pid) for rank, pid in pids.items()}
+            if any(codes.values()) or None not in codes.values():
+                return codes
+            if self._stop_time is not None:
+                break
+            time.sleep(POLL_SECONDS)
+        for pid in pids.values():
+            os.killpg(pid, signal.SIGTERM)
+            os.killpg(pid, signal.SIGCONT)
+        while None in map(_exit_code_of, pids.values()):
+            time.sleep(POLL_SECONDS)
+        return codes
+
+    def _report(self, codes: dict[int, int | None]) -> int:
+        """Write the first failure as the termination message, and return the worker's exit code."""
+        failures = list(filter(None, (self._files.failure(rank, code) for rank, code in codes.items())))
+        if self._stop_time is not None:
+            failures = [each for each in failures if each.time < self._stop_time or codes[each.rank]]
+        if not failures:
+            return Exit.SUCCESS if self._stop_time is None else Exit.RESTART
+        first = min(failures, key=RankFailure.order)
+        write_termination_message(format_rank_failure(first))
+        if (code := codes[first.rank] or 0) >= 0:
+            return Exit.CRASHED
+        logging.getLogger(__name__).error("%s", first.describe())
+        return 128 - code
+
+
+def _exit_code_of(pid: int) -> int | None:
+    """Return a child's exit code as `subprocess` does, but leave it to torch to reap the child."""
+    found = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if found is None:
+        return None
+    return found.si_status if found.si_code == os.CLD_EXITED else -found.si_status
+
+
+@contextmanager
+def _killed_afterwards(groups: Iterable[int], directory: Path) -> Iterator[None]:
+    """Kill these process groups at the end. If this process is killed, also remove its `directory`.
+
+    torch gives each process a session of its own, which the local backend's SIGKILL does not reach.
+    """
+    command = ["/bin/sh", "-c", _CLEAN_UP, str(directory), *(f"-{group}" for group in groups)]
+    with ExitStack() as stack:
+        with suppress(FileNotFoundError):  # an image without a shell: the processes end with the container
+            shell = subprocess.Popen(  # noqa: S603
+                command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+            )
+            stack.callback(shell.communicate, b"\n")
+        yield
+
+
+def _silence_torch_elastic() -> None:
+    """Its log would repeat our reports, and warn that it runs in a thread."""
+    for name in list(logging.root.manager.loggerDict):
+        if name.startswith("torch.distributed.elastic"):
+            logging.getLogger(name).disabled = True

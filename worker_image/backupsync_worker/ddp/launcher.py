@@ -1,0 +1,105 @@
+"""The worker of a DDP job: one torchrun node, whose exit code and termination message the planner reads."""
+
+import logging
+import os
+import signal
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future, wait
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from setproctitle import setproctitle
+
+from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch
+from backupsync.runtime import logs
+from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.runtime.termination_message import write_termination_message
+from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync_worker.ddp.agent import POLL_SECONDS, Agent
+from backupsync_worker.ddp.rank_files import RankFiles
+from backupsync_worker.tensors.gpu_check import find_gpu_problem
+
+_RETRY_SECONDS: Final = 0.2
+_CONNECT_SECONDS: Final = 5.0
+_LOG_SECONDS: Final = 30.0
+
+_log = logging.getLogger(__name__)
+
+
+def main(launch: WorkerLaunch) -> int:
+    """Run the worker's processes and return its exit code, which is never the script's own."""
+    logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
+    setproctitle(f"backupsync worker {launch.job} {launch.rank}")
+    spec = BackupSyncJob.model_validate(launch.manifest).spec
+    script = spec.program.script
+    if script is not None and not (path := Path(launch.program_directory, script)).is_file():
+        return _fail(Exit.BAD_INPUT, f"spec.program.script = {script!r}: there is no file {path.absolute()}")
+    if launch.gpus and (problem := find_gpu_problem(range(spec.worker.process_count), launch.gpus)):
+        return _fail(Exit.NO_GPU, f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}")
+    os.environ["OMP_NUM_THREADS"] = threads_for(launch, spec, os.environ)
+    for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
+        del os.environ[name]  # the rest of our API then behaves as it does under torchrun
+    with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
+        files = RankFiles(Path(directory))
+        files.launch.write_bytes(msgspec.json.encode(launch))
+        code = _supervise(Agent(launch, spec, files), launch)
+    if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
+        signal.raise_signal(signal.SIGKILL)
+    return code
+
+
+def threads_for(launch: WorkerLaunch, spec: JobSpec, environment: Mapping[str, str]) -> str:
+    """Return OMP_NUM_THREADS. As under torchrun, a node's only process gets its CPUs, and others get one."""
+    default = launch.threads if spec.worker.process_count == 1 else 1
+    return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
+
+
+def _supervise(agent: Agent, launch: WorkerLaunch) -> int:
+    """Run the agent in a thread, where it handles no signals: it would give a script only 30 s to save."""
+    done: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            _wait_for_worker_zero(launch.rank, *agent.address)
+            done.set_result(agent.run())
+        except Exception as error:
+            done.set_exception(error)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: agent.request_stop())
+    threading.Thread(target=run, name="elastic-agent", daemon=True).start()
+    while not (done.done() or agent.has_stopped()):
+        wait([done], POLL_SECONDS)
+    if (code := agent.exit_code()) is not None:
+        return code
+    cause = str(done.exception()).partition("\n")[0]
+    return _fail(Exit.UNAVAILABLE, f"cannot start the script with worker 0 at {launch.rendezvous}: {cause}")
+
+
+def _wait_for_worker_zero(rank: int, host: str, port: int) -> None:
+    """Wait until its name resolves and it listens. torch would retry ever more slowly, and log each try."""
+    logged_at = time.monotonic()
+    while True:
+        try:
+            if rank:
+                socket.create_connection((host, port), _CONNECT_SECONDS).close()
+            else:
+                socket.getaddrinfo(host, port)
+        except OSError as error:
+            if time.monotonic() - logged_at > _LOG_SECONDS:
+                logged_at = time.monotonic()
+                _log.info("waiting for worker 0 at %s:%d: %s", host, port, error)
+            time.sleep(_RETRY_SECONDS)
+        else:
+            return
+
+
+def _fail(code: int, message: str) -> int:
+    _log.error("%s", message)
+    write_termination_message(message)
+    return code
