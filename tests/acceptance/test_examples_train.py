@@ -243,6 +243,19 @@ def test_a_script_with_its_own_optimizer_learns(
     assert metrics["accuracy"] > 0.93
 
 
+def test_a_ddp_script_learns(
+    module_jobs: Callable[[str], ThreadedJob], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = module_jobs("ddp-digits")
+    monkeypatch.chdir(job.directory)
+    manifest = EXAMPLES / "ddp_digits.yaml"
+    result = CliRunner().invoke(app, ["run", str(manifest), "--workers", "1", "--state-dir", str(job.state)])
+    assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
+    log = job.home.worker_log(0, 1, 0).read_text()
+    assert float(re.findall(r"saved out/model.pt with accuracy (\S+)", log)[0]) > 0.93
+    assert job.updates()
+
+
 def test_every_example_has_a_test() -> None:
     source = Path(__file__).read_text()
     manifests = {path.stem for path in EXAMPLES.glob("*.yaml")}

@@ -70,6 +70,13 @@ def test_the_job_is_named_after_its_directory(arguments, name):
     assert load_manifest(Path(arguments.split()[0], "job.yaml")).metadata.name == name
 
 
+def test_the_ddp_template_is_the_example():
+    commands_after("init --template ddp")
+    example = (ROOT / "examples/ddp_digits.py").read_text().replace("ddp_digits.py", "train.py")
+    assert Path("train.py").read_text() == example, "regenerate with `make docs`"
+    assert load_manifest(Path("job.yaml")).spec.is_ddp
+
+
 def test_a_directory_with_a_leading_dash_is_not_taken_for_an_option_of_cd():
     assert commands_after("init -- -dash")[0] == "cd ./-dash"
 

@@ -31,7 +31,7 @@ SCRIPTS_WITH_A_CHIEF = {"own_optimizer", "hf_trainer", "lightning_digits"}
 MANIFESTS = [
     pytest.param(path.stem, marks=LARGE if path.stem in ("gpt2", "inception_v3") else ())
     for path in sorted(EXAMPLES.glob("*.yaml"))
-    if path.stem not in SCRIPTS_WITH_A_CHIEF
+    if path.stem not in {*SCRIPTS_WITH_A_CHIEF, "ddp_digits"}
 ]
 
 

@@ -25,11 +25,13 @@ class Template(StrEnum):
     """The kind of training code."""
 
     LOOP = "loop"
+    DDP = "ddp"
     TRAINER = "trainer"
     LIGHTNING = "lightning"
     PROGRAM = "program"
 
 
+_MANIFESTS: Final = {Template.PROGRAM: "program.yaml", Template.DDP: "ddp.yaml"}
 _REQUIREMENTS: Final = {
     Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3"},
     Template.LIGHTNING: {"lightning": ">=2.4,<3"},
@@ -51,9 +53,9 @@ def init(
             "--template",
             "-t",
             metavar="TEMPLATE",
-            help="loop: a plain PyTorch loop. trainer: a script with Hugging Face's Trainer. lightning: a "
-            "Lightning script. program: only a model, a dataset and a loss, with the optimizer in the "
-            "manifest.",
+            help="loop: a plain PyTorch loop. ddp: a torchrun script that does not import BackupSync. "
+            "trainer: a script with Hugging Face's Trainer. lightning: a Lightning script. program: only a "
+            "model, a dataset and a loss, with the optimizer in the manifest.",
         ),
     ] = Template.LOOP,
     name: Annotated[
@@ -77,7 +79,7 @@ def init(
 def _render(template: Template, name: str) -> dict[str, str]:
     """Return the text of each file by its name. Raises BackupSyncError if the job's name is invalid."""
     folder = files("backupsync_client") / "templates"
-    source = folder / ("program.yaml" if template is Template.PROGRAM else "script.yaml")
+    source = folder / _MANIFESTS.get(template, "script.yaml")
     packages = [package + versions for package, versions in _REQUIREMENTS.get(template, {}).items()]
     # The name is quoted, because YAML reads 2024 or no as a number or a boolean.
     values = {"name": json.dumps(name), "requirements": json.dumps(packages)}

@@ -1,0 +1,22 @@
+# backupsync run job.yaml       trains as processes on this machine
+# backupsync submit job.yaml    trains as pods on a Kubernetes cluster
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata:
+  name: $name
+spec:
+  program:
+    script: train.py
+    argv: [--out, out]  # the script's own arguments
+    ddp: true  # runs the script as torchrun would on N + b nodes
+    resumes: true  # the script loads its own checkpoint, so a lost worker can be replaced
+    # On a cluster, each pod installs these packages when it starts. Pin their versions for a long job.
+    requirements: $requirements
+  aggregation:
+    workers: 2  # N: each step averages the gradients of at least this many workers
+    backupWorkers: 1  # b: extra workers, so that up to b late workers can skip their backward pass
+  checkpoint:
+    # On a cluster, this volume is the working directory of all workers. If the default StorageClass has no
+    # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove program.resumes.
+    volumeClaimTemplate:
+      spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}
