@@ -141,12 +141,14 @@ def test_a_step_that_would_change_one_worker_alone_is_refused(aggregator, start,
         worker.join()
 
 
-def test_a_program_that_expects_torchrun_is_told_what_to_remove(spawn, tmp_path):
-    text = "import torch.distributed as d, backupsync_worker\nd.init_process_group('gloo')\n"
+@pytest.mark.parametrize("line", ["d.init_process_group('gloo')", "os.environ['LOCAL_RANK']"])
+def test_a_program_that_expects_torchrun_is_told_its_options(spawn, tmp_path, line):
+    text = f"import os, torch.distributed as d, backupsync_worker\n{line}\n"
     (tmp_path / "group.py").write_text(text)
     worker = spawn({"program": {"script": "group.py"}})
     assert worker.wait() == Exit.BAD_INPUT
     assert "remove init_process_group()" in worker.output
+    assert "--ddp" in worker.output
 
 
 @pytest.mark.parametrize(("frozen", "warnings"), [(lambda step: step >= 1, 1), (lambda step: step % 6, 0)])

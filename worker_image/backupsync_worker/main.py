@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import runpy
 import sys
 import traceback
@@ -26,7 +27,7 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import (
     seed_loaders_per_process,
     shared_loader_seed,
 )
-from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
+from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK, USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, is_rejection, set_command_line
 from backupsync_worker.chief.script import HOW_TO_JOIN, run_with_chief
 from backupsync_worker.connection.membership import RestartRequired, exit_code
@@ -48,12 +49,14 @@ from backupsync_worker.training.loss_weights import loss_and_weight
 
 _RESERVED_CODES: Final = (Exit.RESTART, Exit.FENCED)
 """Exit codes that use no restart budget. A program that exits with one would be restarted forever."""
-_NO_GROUP: Final = ("process group has not been initialized", "environment variable RANK expected")
-"""Fragments of torch's errors for a program that expects to be started by torchrun."""
+_NO_GROUP: Final = re.compile(
+    r"process group has not been initialized|environment variable (RANK|WORLD_SIZE|MASTER_ADDR) expected"
+    r"|^'((LOCAL_)?(RANK|WORLD_SIZE)|MASTER_ADDR|MASTER_PORT)'$"
+)
+"""Matches the errors of torch and `os.environ` in a program that expects to be started by torchrun."""
 _NO_GROUP_MESSAGE: Final = (
-    "there is no torch.distributed process group in a BackupSync worker; remove init_process_group(), "
-    "DistributedDataParallel and DistributedSampler. The job averages over workers, and each worker "
-    "already gets different mini-batches"
+    f"there is no torch.distributed process group in this job; {USE_DDP_MODE}. To use the parameter server "
+    "instead, remove init_process_group(), DistributedDataParallel and DistributedSampler"
 )
 
 _log = logging.getLogger(__name__)
@@ -175,7 +178,7 @@ def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     if session is None:
         raise ProgramError(
             f"spec.program.script = {spec.script!r}: the script never joined the job; it must call "
-            "backupsync_worker.join()" + _last_output()
+            f"backupsync_worker.join(); {USE_DDP_MODE}" + _last_output()
         )
     return _exit_code_after_return(session)
 
@@ -229,8 +232,9 @@ def _exit_code_for_error(error: BaseException) -> int:
             return _fail(Exit.NO_GPU, str(error))
         case BackupSyncError():
             return _fail(Exit.CONFIGURATION, str(error))
-    if any(fragment in str(error) for fragment in _NO_GROUP):
-        return _fail(Exit.BAD_INPUT, _NO_GROUP_MESSAGE, error)
+    if _NO_GROUP.search(str(error)):
+        error.add_note(_NO_GROUP_MESSAGE)  # the status shows the last line
+        return _fail(Exit.BAD_INPUT, "the program expects to be started by torchrun", error)
     if _is_out_of_memory(error):
         return _fail(Exit.OUT_OF_MEMORY, "out of memory", error)
     session = current()

@@ -27,6 +27,9 @@ _CALLS: Final = 3
 _WARM_UP_SECONDS: Final = 2.0
 """A script that joins within this time after those calls is not reported."""
 _DYNAMIC_IMPORT: Final = re.compile(rb"importlib|__import__|runpy|\bexec\(|hydra|pickle")
+USE_DDP_MODE: Final = (
+    "to run a torchrun script unchanged, pass --ddp before its name (in a manifest, spec.program.ddp: true)"
+)
 _REMEDY: Final = (
     "move the training loop into `with join() as session:` and call session.attach(model) and "
     "session.push(loss)"
@@ -81,12 +84,12 @@ class MissingJoinCheck:
             "the script runs backward() or optimizer.step() before it has joined the job, so each worker "
             "trains alone"
         )
-        remedy = f"unless this is a warm-up, stop the job and {self._remedy}"
+        remedy = f"unless this is a warm-up, stop the job and {self._remedy}; {USE_DDP_MODE}"
         NOTE_SENDER.send(reasons.TRAINS_WITHOUT_JOINING, fact, remedy, until_joined=True)
         if not may_join(self._script):
             self._refusal = (
                 f"spec.program.script: {self._script.name} trains but has never joined the job, and neither "
-                f"it nor anything that it imports mentions backupsync; {self._remedy}"
+                f"it nor anything that it imports mentions backupsync; {self._remedy}; {USE_DDP_MODE}"
             )
 
 

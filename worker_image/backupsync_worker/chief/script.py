@@ -12,6 +12,7 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
+from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
@@ -124,5 +125,5 @@ def _never_trained(spec: JobSpec) -> ProgramError:
     printed = f"; it printed:\n{STARTUP_OUTPUT.text}" if STARTUP_OUTPUT.text else ""
     return ProgramError(
         f"spec.program.script = {spec.program.script!r}: the script ended without training in the job; "
-        f"{HOW_TO_JOIN}{printed}"
+        f"{HOW_TO_JOIN}; {USE_DDP_MODE}{printed}"
     )
