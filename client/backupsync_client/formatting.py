@@ -5,7 +5,9 @@ import statistics
 from collections.abc import Iterable, Mapping
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
+from backupsync.ddp.totals import percent
 from backupsync.spec.stragglers import SlowSpec
+from backupsync.status_fields import TrainingMetrics
 
 SLOW_RATIO = SlowSpec().ratio
 """A worker is marked slow when its median busy time exceeds the median of all workers by this factor."""
@@ -97,6 +99,21 @@ def chief_wait(chief: ChiefStatus | None) -> str:
     return f"workers have waited for the chief for {clock(chief.busy_seconds)}" if long else ""
 
 
+def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
+    """Return what a DDP job has skipped and saved so far, by label; nothing for other jobs."""
+    if progress.skipped_ratio is None or progress.saved_seconds is None:
+        return {}
+    saved = f"about {clock(progress.saved_seconds)}" if progress.saved_seconds >= 1 else "under 1 s"
+    if not backups:
+        return {"one backup worker would have saved": saved}
+    return {"backward passes skipped": percent(progress.skipped_ratio), "time saved": saved}
+
+
+def skipping_text(progress: TrainingMetrics, backups: int) -> str:
+    """Format `skipping_fields` as part of a line."""
+    return "  ".join(f"{label} {text}" for label, text in skipping_fields(progress, backups).items())
+
+
 def fraction_done(status: AggregatorStatus) -> float | None:
     """Return the completed fraction of the run, or None if its length is unknown."""
     if status.examples_total:
@@ -108,5 +125,5 @@ def fraction_done(status: AggregatorStatus) -> float | None:
 
 def with_option(arguments: str, option: str) -> str:
     """Add an option to the arguments of `run` or `submit`: before a script, which would receive it."""
-    script = re.search(r"\.py'?( |$)", arguments)
+    script = re.search(r"\.py'?( |$)| -m ", arguments)
     return f"{option} {arguments}" if script else f"{arguments} {option}"

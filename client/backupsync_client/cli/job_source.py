@@ -21,8 +21,8 @@ JobFile = Annotated[
     Path,
     typer.Argument(
         metavar="JOB.yaml|SCRIPT.py",
-        help="A BackupSyncJob manifest, or a training script. A script runs with a chief, so it keeps its "
-        "own optimizer, and the job is named after it.",
+        help="A BackupSyncJob manifest, or a training script. A script keeps its own optimizer, and the job "
+        "is named after it. It runs with a chief unless you pass --ddp.",
     ),
 ]
 ScriptArguments = Annotated[
@@ -36,8 +36,8 @@ WorkersOption = Annotated[
     typer.Option(
         "--workers",
         metavar="N",
-        help="Number of gradients that each step averages, like the world size under DDP. "
-        "(default: 1 for a script)",
+        help="Number of gradients that each step averages, like the world size under DDP. With --ddp it is "
+        "the minimum, and the script runs on N+B nodes. (default: 1 for a script)",
     ),
 ]
 BackupWorkersOption = Annotated[
@@ -54,6 +54,25 @@ ShardsOption = Annotated[
         "--shards", metavar="S", help="Number of parameter server shards. (default: 1 for a script)"
     ),
 ]
+DdpOption = Annotated[
+    bool,
+    typer.Option(
+        "--ddp",
+        help="Run an unchanged torchrun script. Up to B late workers skip their backward pass.",
+    ),
+]
+ModuleOption = Annotated[
+    bool,
+    typer.Option("--module", "-m", help="With --ddp, run a module instead of SCRIPT.py: -m package.train."),
+]
+ScriptResumesOption = Annotated[
+    bool,
+    typer.Option(
+        "--script-resumes",
+        help="With --ddp, declare that the script resumes from its own checkpoints. All workers are then "
+        "restarted when one is lost.",
+    ),
+]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Print the job's manifest, and start nothing.")]
 
 
@@ -68,7 +87,7 @@ class ScriptCommand(HelpCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, treating everything from a script onward as positional."""
         at = self._first_positional(args)
-        if at < len(args) and is_script(args[at]):
+        if at < len(args) and args[at] != "--" and (is_script(args[at]) or {"-m", "--module"} & {*args[:at]}):
             args = [*args[:at], "--", *args[at:]]
         return super().parse_args(ctx, args)
 
@@ -87,11 +106,18 @@ class JobSource(NamedTuple):
     file: Path
     argv: list[str]
     changes: Overrides
+    is_module: bool = False
+    """Whether `file` is the name of a module."""
 
     @property
     def is_script(self) -> bool:
-        """Whether the file is a script."""
-        return is_script(self.file)
+        """Whether the file is a script or a module, not a manifest."""
+        return self.is_module or is_script(self.file)
+
+    def enables(self, field: str) -> bool:
+        """Whether the command line sets this field of `spec.program` to true."""
+        values = {setting.path: setting.value for setting in self.changes.settings}
+        return values.get(("spec", "program", field)) is True
 
     @property
     def manifest(self) -> Path:
@@ -103,33 +129,53 @@ class JobSource(NamedTuple):
         """The arguments that select the same job again."""
         if not self.is_script:
             return f"{self.file}{self.changes.as_options}"
-        return f"{self.changes.as_options} {shlex.join([str(self.file), *self.argv])}".lstrip()
+        words = [*["-m"] * self.is_module, str(self.file), *self.argv]
+        return f"{self.changes.as_options} {shlex.join(words)}".lstrip()
 
     def text(self, **sections: Any) -> str:
         """Return the manifest without the changes; a script's gets these sections of `spec` too."""
         if not self.is_script:
             return read_text(self.file, ManifestError)
-        program = {"script": str(self.file), "chief": True} | ({"argv": self.argv} if self.argv else {})
+        kind, mode = "module" if self.is_module else "script", "ddp" if self.enables("ddp") else "chief"
+        program = {kind: str(self.file), mode: True} | ({"argv": self.argv} if self.argv else {})
         spec = {"program": program | sections.pop("program", {}), "aggregation": {"workers": 1}} | sections
-        name = job_name_of(self.file)
+        name = job_name_of(Path(f"{self.file}.py") if self.is_module else self.file)
         return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
 
 
 def job_source(
-    file: Path, argv: list[str] | None, changes: Overrides, fields: dict[str, tuple[str, int | None]]
+    file: Path,
+    argv: list[str] | None,
+    changes: Overrides,
+    fields: dict[str, tuple[str, int | None]],
+    module: bool = False,
 ) -> JobSource:
     """Combine the arguments; `fields` maps an option to its field and value. Raises BackupSyncError."""
-    if argv and not is_script(file):
+    if argv and not (module or is_script(file)):
         raise BackupSyncError(
             f"unexpected extra argument {argv[0]!r}: only a script (.py) takes arguments; for a manifest, "
             "put them in spec.program.argv"
         )
     given = [
-        Override.of(field, value)._replace(option=f"{option} {value}")
+        Override.of(field, value)._replace(option=option if value is True else f"{option} {value}")
         for option, (field, value) in fields.items()
         if value is not None
     ]
-    return JobSource(file, argv or [], changes._replace(settings=(*given, *changes.settings)))
+    source = JobSource(file, argv or [], changes._replace(settings=(*given, *changes.settings)), module)
+    if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
+        raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
+    if source.is_script and not source.enables("ddp") and (module or source.enables("resumes")):
+        option = f"-m {file}" if module else "--script-resumes"
+        raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
+    return source
+
+
+def ddp_fields(ddp: bool, script_resumes: bool) -> dict[str, tuple[str, int | None]]:
+    """Return the fields that the options for DDP mode set."""
+    return {
+        "--ddp": ("program.ddp", ddp or None),
+        "--script-resumes": ("program.resumes", script_resumes or None),
+    }
 
 
 def aggregation_fields(

@@ -71,7 +71,7 @@ def _file(
         source += f" (attempt {attempt})" if attempt is not None else " (previous attempt)" * previous
         known = f"ranks with a log: {_logged(directory, 'worker')}"
         if role == "chief" and not directory.read_job().spec.has_chief:
-            known = "the job has no chief"
+            known = "the job has no chief; for a worker's output, pass --rank 0"
         elif role == "shard":
             shards = _logged(directory, role)
             known = f"shards with a log: {shards}" if shards else "the job has run no shards"
@@ -221,9 +221,10 @@ class LocalBackend(Struct, frozen=True):
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
-        if directory.read_job().spec.has_chief:
+        if (spec := directory.read_job().spec).script_owns_state:
+            mode = "is a DDP job" if spec.is_ddp else "has a chief"
             raise BackupSyncError(
-                f"job {job}: has a chief, so its script saves the model itself; the script ran in "
+                f"job {job}: {mode}, so its script saves the model itself; the script ran in "
                 f"{directory.read_facts().working_directory}"
             )
         kind = "best" if best else "finished" if directory.read_status().trained else "newest"

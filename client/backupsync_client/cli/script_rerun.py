@@ -3,29 +3,37 @@
 from pathlib import Path
 
 from backupsync.errors import BackupSyncError
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync_client.local.state_directory import JobDirectory
 
 
 def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
     """Return why a new run replaces the earlier one; empty if there is none, or if it must be kept.
 
-    Like `torchrun`, the command can be repeated: a job with a chief keeps only logs and a trace, and the
+    Like `torchrun`, the command can be repeated: a script's job keeps only logs and a trace, and the
     script's files are never deleted. Raises BackupSyncError if the name belongs to another job.
     """
     if not directory.exists:
         return ""
     before, status, facts = directory.read_job().spec, directory.read_status(), directory.read_facts()
     saved = status.progress is not None and status.progress.checkpoint_iteration is not None
-    if before.has_chief and (status.phase == "Succeeded" or (status.phase == "Failed" and not saved)):
+    if before.is_ddp and status.phase == "Failed":
+        return "has failed"
+    if before.script_owns_state and (status.phase == "Succeeded" or (status.phase == "Failed" and not saved)):
         return f"has {status.phase.lower()}"
-    if before.has_chief and not status.begun:
+    if before.script_owns_state and not status.begun:
         return "did not train"
-    script = Path(facts.program_directory, before.program.script or "").resolve()
-    if not before.has_chief or script != Path(job.spec.program.script or "").resolve():
+    same = _target(before, facts.program_directory) == _target(job.spec, ".")
+    if not (before.script_owns_state and same):
         raise BackupSyncError(
             f"the name {directory.name} belongs to another job (`backupsync run {facts.manifest_source}` in "
             f"{facts.program_directory}); pass --name NAME before the script, or delete that job with "
             "--replace"
         )
+    if before.is_ddp and not job.spec.program.resumes:
+        return "continues only with --ddp and --script-resumes"
     return "had other arguments" if before.program.argv != job.spec.program.argv else ""
+
+
+def _target(spec: JobSpec, directory: str) -> Path:
+    return Path(directory, spec.program.script or spec.program.module or "").resolve()

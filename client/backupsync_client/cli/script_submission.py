@@ -21,13 +21,14 @@ class PodOptions(NamedTuple):
     storage: str | None = None
     packages: list[str] | None = None
 
-    def sections(self) -> dict[str, Any]:
+    def sections(self, *, shared_volume: bool = False) -> dict[str, Any]:
         """Return the sections of `spec` that these options stand for. Raises BackupSyncError."""
         for option, value in (("--image", self.image), ("--storage", self.storage)):
             if value is not None and not value.strip():  # such as an unset shell variable
                 raise BackupSyncError(f"{option} {value!r}: is empty; give a value, or omit the option")
         requests = {"storage": self.storage or DEFAULT_STORAGE}
-        claim = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": requests}}}
+        mode = "ReadWriteMany" if shared_volume else "ReadWriteOnce"
+        claim = {"spec": {"accessModes": [mode], "resources": {"requests": requests}}}
         sections: dict[str, Any] = {"checkpoint": {"volumeClaimTemplate": claim}}
         container: dict[str, Any] = {"image": self.image} if self.image else {}
         if self.gpus:
@@ -69,6 +70,8 @@ def submission_of(
     modules: list[Path] = []
     if not source.is_script:
         pods.require_none(source.file)
+    elif source.is_module:
+        modules = _files_of_module(str(source.file)) if pack and program is None else []
     elif program is not None:
         source = source._replace(file=_inside(program, source.file))
     elif pack and source.file.is_file():
@@ -78,7 +81,7 @@ def submission_of(
         raise BackupSyncError(
             f"{source.file}: no such script in {Path.cwd()}; if an image contains it, name that with --image"
         )
-    text = source.text(**pods.sections())
+    text = source.text(**pods.sections(shared_volume=source.enables("resumes")))
     return read_submission(
         source.manifest, namespace, default_namespace, program, pack, source.changes, text, modules
     )
@@ -98,12 +101,24 @@ def _inside(program: Path, script: Path) -> Path:
 
 def imported_modules(script: Path) -> list[Path]:
     """Return the Python files beside a script that it imports, directly or through each other."""
-    files = [script]
+    return _with_imports([script], script.parent)[1:]
+
+
+def _files_of_module(module: str) -> list[Path]:
+    """Return the Python files in the working directory that `python -m` needs for a module."""
+    return _with_imports(_sources_of(module.partition(".")[0], Path.cwd()), Path.cwd())
+
+
+def _with_imports(files: list[Path], root: Path) -> list[Path]:
     for file in files:  # the list grows
         for name in _imported_names(file):
-            found = (script.parent / f"{name}.py", *sorted((script.parent / name).glob("**/*.py")))
-            files += [each for each in found if each.is_file() and each not in files]
-    return files[1:]
+            files += [each for each in _sources_of(name, root) if each not in files]
+    return files
+
+
+def _sources_of(name: str, root: Path) -> list[Path]:
+    found = (root / f"{name}.py", *sorted((root / name).glob("**/*.py")))
+    return [each for each in found if each.is_file()]
 
 
 def _imported_names(file: Path) -> Iterator[str]:

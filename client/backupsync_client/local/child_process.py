@@ -37,6 +37,9 @@ ROLE_MODULES = {
     "aggregator": "backupsync_aggregator.main",
     "shard": "backupsync_aggregator.shard.main",
 }
+DDP_WORKER: Final = "ddp-worker"
+"""The role of a worker in a DDP job. Its script gets none of the tuning that the other roles get."""
+_MODULES: Final = ROLE_MODULES | {DDP_WORKER: "backupsync_worker.ddp.launcher"}
 _PR_SET_PDEATHSIG = 1
 
 
@@ -81,13 +84,15 @@ def run_role(
         request_long_time_slices()  # before any thread starts, so that all inherit it
     threading.Thread(target=_exit_with_parent, args=(multiprocessing.parent_process(),), daemon=True).start()
     _reset_multiprocessing()
+    if role == DDP_WORKER:
+        os.environ.clear()  # `environment` is complete, and lacks what was added for the forkserver
     os.environ.update({**(environment or {}), **to_environment(launch)})
     fast_exit(_run(role, launch))
 
 
 def _run(role: str, launch: Launch) -> int:
     try:
-        main: Callable[[Any], int] = import_module(ROLE_MODULES[role]).main
+        main: Callable[[Any], int] = import_module(_MODULES[role]).main
         list_no_modules()
         if role in ("worker", "chief"):
             ASSIGNMENTS.install()

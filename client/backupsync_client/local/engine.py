@@ -4,7 +4,7 @@ The job's lock allows one engine per job, and no process outlives its engine.
 """
 
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from multiprocessing.connection import wait
 
 from msgspec import structs
@@ -38,7 +38,7 @@ from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.processes import ErrorShortener, ProcessConfig, ProcessTable
 from backupsync_client.local.progress.status import startup_message
 from backupsync_client.local.signals import SecondInterrupt, StopSignals, WakeUp
-from backupsync_client.local.sockets import reserved_port, runtime_directory
+from backupsync_client.local.sockets import reserved_free_port, reserved_port, runtime_directory
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings
 from backupsync_client.local.validation import changes, require_capacity, validate_update
 from backupsync_client.local.virtual_time import with_process_count
@@ -108,7 +108,9 @@ class Engine:
             reserved_port(
                 self._facts.endpoint_port, any_other=not self._job.spec.aggregation.wire.port
             ) as port,
+            reserved_free_port() if self._job.spec.is_ddp else nullcontext(0) as rendezvous_port,
         ):
+            self._rendezvous_port = rendezvous_port
             facts = structs.replace(self._facts, endpoint_port=port)
             self._launches = LaunchBuilder(self._directory, facts, runtime, self._log_format)
             self._processes = ProcessTable(self._prepare, self._chief_output)
@@ -259,6 +261,8 @@ class Engine:
                 client.close()
 
     def _prepare(self, replica: ReplicaId, starts: int) -> ProcessConfig:
+        if replica.role == "worker" and self._rendezvous_port:
+            return self._launches.ddp_worker(self._job, replica, starts, self._rendezvous_port)
         if replica.role == "worker":
             return self._launches.worker(self._job, replica, starts)
         if replica.role == "chief":

@@ -137,7 +137,7 @@ def _checkpoint_location(job: BackupSyncJob, directory: JobDirectory) -> str:
 
 
 def _working_directory(job: BackupSyncJob) -> str | UnsetType:
-    return str(Path.cwd()) if job.spec.has_chief else UNSET
+    return str(Path.cwd()) if job.spec.script_owns_state else UNSET
 
 
 def _resumes(directory: JobDirectory, options: RunOptions) -> bool:
@@ -187,9 +187,10 @@ def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
 def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> None:
     status, facts, name = directory.read_status(), directory.read_facts(), job.metadata.name
+    _check_ddp(job, directory.read_job().spec, status)
     _check_chief(job, directory.read_job().spec, status, facts)
-    # Only a chief's script knows whether it has a checkpoint, and the job fails if it does not resume.
-    kept = status.begun if job.spec.has_chief else has_checkpoint(facts.checkpoint_directory)
+    # Only a script knows whether it has a checkpoint. With a chief, the job fails if it does not resume.
+    kept = status.begun if job.spec.script_owns_state else has_checkpoint(facts.checkpoint_directory)
     if status.phase in FINISHED and not (options.resume and kept):
         how = "and left no checkpoint;"
         if kept:
@@ -219,6 +220,21 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
         _check_weights(job, stopped, status)
         if job.spec.training.epochs is not None:
             _check_batch_size(job, stopped)
+
+
+def _check_ddp(job: BackupSyncJob, stopped: JobSpec, status: JobStatus) -> None:
+    name = job.metadata.name
+    if job.spec.is_ddp != stopped.is_ddp:
+        raise BackupSyncError(
+            f"spec.program.ddp = {str(job.spec.is_ddp).lower()}: job {name} was started "
+            f"{'in' if stopped.is_ddp else 'without'} DDP mode; restore that setting to resume, or start "
+            "over with --replace"
+        )
+    if job.spec.is_ddp and status.begun and not job.spec.program.resumes:
+        raise BackupSyncError(
+            f"spec.program.resumes: is not set, so job {name} cannot continue its earlier run; start over "
+            "with --replace, or set the field (--script-resumes) if the script loads its own checkpoints"
+        )
 
 
 def _check_chief(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, facts: RunSettings) -> None:

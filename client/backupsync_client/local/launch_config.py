@@ -1,7 +1,7 @@
 """Builds the launch configuration of each local process: endpoint, threads and GPUs.
 
 torch defaults to the first visible GPU, so each worker gets the same GPUs in a different order. None is
-hidden, so a program can still use a second one.
+hidden, so a program can still use a second one. A worker of a DDP job is a node, and sees only its own.
 """
 
 import os
@@ -18,7 +18,9 @@ from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.runtime import termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, Transport
+from backupsync_client.local.child_process import DDP_WORKER
 from backupsync_client.local.forkserver import call_in_fork
 from backupsync_client.local.processes import ProcessConfig
 from backupsync_client.local.state_directory import JobDirectory, RunSettings
@@ -44,6 +46,14 @@ class Gpus(NamedTuple):
             return {}
         own = [self.shared[(rank * processes + n) % len(self.shared)] for n in range(processes)]
         return {self.variable: ",".join(dict.fromkeys([*own, *self.shared, *self.others]))}
+
+    def only_for_worker(self, rank: int, processes: int) -> dict[str, str]:
+        """Return the environment that hides other workers' GPUs. NCCL cannot share one, so all are used."""
+        gpus = (*self.shared, *self.others)
+        if len(gpus) < 2:
+            return {}
+        own = (gpus[(rank * processes + n) % len(gpus)] for n in range(processes))
+        return {self.variable: ",".join(dict.fromkeys(own))}
 
 
 def gpus_for(device: str) -> Gpus:
@@ -148,7 +158,23 @@ class LaunchBuilder:
             run_directory=str(self._runtime) if job.spec.has_chief else msgspec.UNSET,
         )
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
-        return ProcessConfig(launch, log, self._gpu_first(job.spec, replica.rank))
+        gpus = self._gpus_of(job.spec).for_worker(replica.rank, job.spec.worker.process_count)
+        return ProcessConfig(launch, log, gpus)
+
+    def ddp_worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int, port: int) -> ProcessConfig:
+        """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`."""
+        launch, log, *_ = self.worker(job, replica, starts)
+        message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
+        message.write_bytes(b"")
+        gpus = self._gpus_of(job.spec).only_for_worker(replica.rank, job.spec.worker.process_count)
+        return ProcessConfig(
+            msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}"),
+            log,
+            {**os.environ, **gpus, termination_message.VARIABLE: str(message)},
+            role=DDP_WORKER,
+            shown=replica.rank == 0,
+            termination_log=message,
+        )
 
     def chief(self, job: BackupSyncJob, replica: ReplicaId, *, resume: bool) -> ProcessConfig:
         """Return the configuration of the chief. It gets every CPU, since the workers wait for it."""
@@ -217,10 +243,10 @@ class LaunchBuilder:
             "log_format": self._log_format,
         }
 
-    def _gpu_first(self, spec: JobSpec, rank: int) -> dict[str, str]:
+    def _gpus_of(self, spec: JobSpec) -> Gpus:
         if self._gpus is None:  # detected once, while the aggregator starts
             self._gpus = gpus_for(spec.training.device)
-        return self._gpus.for_worker(rank, spec.worker.process_count)
+        return self._gpus
 
     def _free_start(self, replica: ReplicaId, starts: int) -> int:
         # Skip the start numbers of earlier engines: the aggregator knows them, and their logs exist.

@@ -15,6 +15,7 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable
+from backupsync.runtime.termination_message import MAX_BYTES
 from backupsync_client.local.chief_output import ChiefOutput, OutputCopier
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.files import tail
@@ -115,6 +116,12 @@ class ProcessConfig(NamedTuple):
     launch: Launch
     log: Path
     environment: dict[str, str] = {}
+    role: str = ""
+    """The role for `run_role`, if it is not the replica's."""
+    shown: bool = False
+    """Whether the output is copied to the terminal, as a chief's always is."""
+    termination_log: Path | None = None
+    """The file in which the process explains its exit. Without one, its log is searched."""
 
 
 ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
@@ -130,6 +137,7 @@ class _Entry:
         self.pid = process.pid or 0
         self.log = log
         self.copier: OutputCopier | None = None
+        self.termination_log: Path | None = None
         self.starts = starts
         self.exit_code: int | None = None
         self.exit: ExitKind | None = None
@@ -255,14 +263,15 @@ class ProcessTable:
             self._reap(entry)
 
     def _spawn(self, replica: ReplicaId, starts: int) -> int:
-        launch, log, environment = self._prepare(replica, starts)
-        name = f"{replica.role}-{replica.rank}"
-        shown = replica.role == "chief" and self._chief_output != "hidden"
+        launch, log, environment, role, shown, termination_log = self._prepare(replica, starts)
+        name, role = f"{replica.role}-{replica.rank}", role or replica.role
+        shown = (shown or role == "chief") and self._chief_output != "hidden"
         copier = OutputCopier(log, self._chief_output) if shown else None
         with copier.streams() if copier else nullcontext(()) as streams:
-            process = start_process(run_role, (replica.role, launch, str(log), environment, streams), name)
+            process = start_process(run_role, (role, launch, str(log), environment, streams), name)
         self._entries[replica] = _Entry(replica, process, log, starts)
         self._entries[replica].copier = copier
+        self._entries[replica].termination_log = termination_log
         return process.pid or 0
 
     def _reap(self, entry: _Entry) -> None:
@@ -277,7 +286,8 @@ class ProcessTable:
         entry.process = None
         entry.exit_code = code if code >= 0 else 128 - code
         entry.exit = self._kind(code)
-        entry.error_output = error_output(tail(entry.log, LOG_TAIL_LINES))
+        message = tail(entry.termination_log, MAX_BYTES) if entry.termination_log else ""
+        entry.error_output = message or error_output(tail(entry.log, LOG_TAIL_LINES))
 
     def _kind(self, code: int) -> ExitKind:
         if code != -signal.SIGKILL:

@@ -88,10 +88,10 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
 
     `checkpoints` is the checkpoint directory of the traced run.
     """
-    if job.spec.has_chief:
+    if job.spec.script_owns_state:
         raise ReplayError(
-            f"--replay {trace}: cannot be used with a chief, because the script would run again and "
-            "overwrite its own checkpoints and logs; omit the option"
+            f"--replay {trace}: cannot be used with a chief or in a DDP job, because the script would run "
+            "again and overwrite its own checkpoints and logs; omit the option"
         )
     history = History.read(read_trace(trace))
     _require_same(job, history.header)

@@ -66,6 +66,15 @@ def runtime_directory(note: Path) -> Iterator[Path]:
 
 
 @contextmanager
+def reserved_free_port() -> Iterator[int]:
+    """Reserve any free port for processes that listen on it later."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("", 0))
+        yield holder.getsockname()[1]
+
+
+@contextmanager
 def reserved_port(port: int, *, any_other: bool) -> Iterator[int]:
     """Reserve `port` (0 for none) even while no aggregator listens on it.
 

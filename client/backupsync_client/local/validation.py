@@ -8,6 +8,7 @@ from typing import Any, Final
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob, JobSpec, Problem
+from backupsync.spec.ddp import FIXED_SIZE
 from backupsync_client.local.forkserver import call_in_fork
 
 _FILES_IN_ENGINE: Final = 2
@@ -57,6 +58,12 @@ def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJo
             "script's epochs and schedule depend on it; suspend or stop the job first, or change only "
             "backupWorkers"
         )
+    total, size = after.spec.aggregation.total, before.spec.aggregation.total
+    if before.spec.is_ddp and running and total != size:
+        raise BackupSyncError(
+            f"spec.aggregation: workers + backupWorkers = {total}: {FIXED_SIZE}; keep the sum at {size}, or "
+            "suspend or stop the job first"
+        )
     return after
 
 
@@ -79,7 +86,7 @@ def _describe_changes(before: object, after: object) -> str:
 
 def torch_problems(job: BackupSyncJob) -> list[Problem]:
     """Validate the manifest's optimizer and schedule, if torch is installed."""
-    if job.spec.has_chief:
+    if job.spec.script_owns_state:
         return []
     try:
         # Imported by name, because the aggregator is a separate package.
@@ -94,7 +101,7 @@ def torch_problems(job: BackupSyncJob) -> list[Problem]:
 
 def torch_warnings(job: BackupSyncJob) -> list[str]:
     """Return warnings about valid but suspicious settings, such as a schedule longer than the job."""
-    if job.spec.has_chief:
+    if job.spec.script_owns_state:
         return []
     try:
         validation = import_module("backupsync_aggregator.tensors.training_spec_checks")
@@ -106,6 +113,6 @@ def torch_warnings(job: BackupSyncJob) -> list[str]:
 
 def torch_problems_in_fork(job: BackupSyncJob) -> list[Problem]:
     """Run `torch_problems` in a fork. A crash is ignored, since the aggregator validates again."""
-    if job.spec.has_chief:
+    if job.spec.script_owns_state:
         return []
     return call_in_fork("preflight", torch_problems, job) or []

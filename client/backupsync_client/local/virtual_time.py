@@ -15,10 +15,10 @@ from backupsync.spec import BackupSyncJob, JobSpec
 
 def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
     """Load and check the profile that drives the virtual clock. Raises BackupSyncError."""
-    if spec.has_chief:
+    if spec.script_owns_state:
         raise BackupSyncError(
-            f"--virtual {path}: cannot be used with a chief, whose script runs in real time; use --inject to "
-            "slow workers down instead"
+            f"--virtual {path}: cannot be used with a chief or in a DDP job, where the script runs in real "
+            "time; use --inject to slow workers down instead"
         )
     profile = load_profile(path)
     require_times(profile, str(path), spec)

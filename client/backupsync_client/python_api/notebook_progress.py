@@ -20,7 +20,8 @@ def default_progress(spec: JobSpec | None = None) -> Observer:
     """Return the progress display that suits the caller: notebook, terminal or log."""
     if Console().is_jupyter:
         return NotebookProgress()
-    redraws = sys.stderr.isatty() and not (spec and spec.has_chief)  # a script draws its own progress bars
+    # A script draws its own progress bars.
+    redraws = sys.stderr.isatty() and not (spec and spec.script_owns_state)
     return LiveProgress() if redraws else PlainProgress()
 
 

@@ -108,6 +108,7 @@ def export(
     with ExitStack() as opened:
         events = None
         for trace in _traces(jobs, job, follow):
+            _refuse_ddp(trace, job)
             if table is not None:
                 _write_table(trace, table)
             if tensorboard is not None:
@@ -115,6 +116,15 @@ def export(
                 events.catch_up(trace)
     for place in filter(None, (table, tensorboard and tensorboard / job)):
         typer.echo(str(place))
+
+
+def _refuse_ddp(trace: Path, job: str) -> None:
+    header = next(iter(read_trace(trace)), None)
+    if isinstance(header, Header) and header.manifest.get("spec", {}).get("program", {}).get("ddp"):
+        raise BackupSyncError(
+            f"job {job}: spec.program.ddp is true, so only the script knows its loss and metrics; log them "
+            "in the script, and use `backupsync plot` for the iteration times"
+        )
 
 
 def _traces(jobs: Backend, job: str, follow: bool) -> Iterator[Path]:

@@ -34,7 +34,7 @@ def files(
     """List the files that a job's script has written on a cluster.
 
     They are in the working directory of the chief, the pod that runs the script's optimizer and saves its
-    results. For a job without a chief, this lists the checkpoint directory.
+    results, or of worker 0 in a DDP job. For other jobs, this lists the checkpoint directory.
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -34,7 +34,7 @@ def scale(
 ) -> None:
     """Change the number of workers or backup workers of a running job.
 
-    Workers that stay in the job are not restarted.
+    Workers that stay in the job are not restarted. In a running DDP job, N+B must stay the same.
     """
     if workers is None and backup_workers is None:
         raise BackupSyncError("scale: nothing to change; pass --workers N, --backup-workers B, or both")

@@ -12,18 +12,24 @@ from rich.console import Console
 
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile, load_profile
+from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync.spec.overrides import Overrides
+from backupsync_client.cli.ddp_notes import local_rank_warning
 from backupsync_client.cli.job_source import (
     BackupWorkersOption,
+    DdpOption,
     DryRunOption,
     JobFile,
     JobSource,
+    ModuleOption,
     ScriptArguments,
+    ScriptResumesOption,
     ShardsOption,
     WorkersOption,
     aggregation_fields,
+    ddp_fields,
     is_script,
     job_source,
     to_yaml,
@@ -90,7 +96,7 @@ _LogFormat = Annotated[
 ]
 _Quiet = Annotated[
     bool,
-    typer.Option("--quiet", "-q", help="Print only the summary, without progress or the chief's output."),
+    typer.Option("--quiet", "-q", help="Print only the summary, without progress or the script's output."),
 ]
 _Local = Annotated[
     bool, typer.Option("--local", help="Run the job as processes on this machine. This is the default.")
@@ -129,6 +135,9 @@ def run(
     workers: WorkersOption = None,
     backup_workers: BackupWorkersOption = None,
     shards: ShardsOption = None,
+    ddp: DdpOption = False,
+    module: ModuleOption = False,
+    script_resumes: ScriptResumesOption = False,
     name: NameOption = None,
     settings: SetOption = None,
     inject: _Inject = None,
@@ -154,11 +163,13 @@ def run(
     A script needs no manifest: `backupsync run --workers 6 --backup-workers 2 train.py --lr 3e-4`. The script
     saves its own checkpoints, and the same command resumes it after Ctrl-C. With other arguments, or after
     the script has ended, it starts a new run.
+
+    With --ddp, Ctrl-C sends SIGTERM to the script, and the job resumes only with --script-resumes.
     """
-    fields = aggregation_fields(workers, backup_workers, shards)
-    if is_script(file):
+    fields = ddp_fields(ddp, script_resumes) | aggregation_fields(workers, backup_workers, shards)
+    if module or is_script(file):
         fields["--processes"], processes = ("worker.processes", processes), None
-    source = job_source(file, arguments, Overrides.parse(settings, name), fields)
+    source = job_source(file, arguments, Overrides.parse(settings, name), fields, module)
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
     job, manifest = _read(source, dry_run), source.manifest
@@ -184,6 +195,8 @@ def run(
     with admitted(job, manifest, directory, options, _import_spinner(quiet)) as prepared:
         if replaced:
             print_message(f"job {directory.name}: starting a new run, because the earlier one {replaced}")
+        if warning := local_rank_warning(job.spec, program_directory_of(manifest)):
+            print_message(warning)
         raise typer.Exit(_run(prepared, outputs, options, quiet))
 
 
@@ -212,6 +225,8 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
 
 
 def _training_summary(job: BackupSyncJob) -> str:
+    if job.spec.is_ddp:
+        return f"{job.spec.program.script or job.spec.program.module} in DDP mode"
     if job.spec.has_chief:
         return f"a chief that runs {job.spec.program.script}"
     training = job.spec.training
@@ -222,7 +237,7 @@ def _training_summary(job: BackupSyncJob) -> str:
 
 def _read(source: JobSource, dry_run: bool) -> BackupSyncJob:
     """Return the validated job; with `dry_run`, print its manifest and exit."""
-    if source.is_script and not source.file.is_file():
+    if is_script(source.file) and not source.file.is_file():
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     text = source.text()
     job = read_job(source.manifest, source.changes, text)
@@ -295,9 +310,9 @@ def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
 def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
     if quiet:
         return NullObserver()
-    has_chief = prepared.directory.read_job().spec.has_chief
+    shows_script = prepared.directory.read_job().spec.script_owns_state
     observer: Observer = PlainProgress()
-    if has_chief:
+    if shows_script:
         observer = ChiefProgress(prepared.directory)
     elif sys.stderr.isatty():
         observer = LiveProgress()
@@ -313,7 +328,7 @@ def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
             else injected
         )
         changed = f"; with these changes: {prepared.changes}" if prepared.changes else ""
-        whose = "the script's" if has_chief else "its"
+        whose = "the script's" if shows_script else "its"
         print_message(
             f"job {prepared.directory.name}: resuming from {whose} latest checkpoint{changed}{injected}"
         )
@@ -329,6 +344,10 @@ def _resume_hint(prepared: PreparedJob) -> str:
     arguments = prepared.facts.manifest_source
     if root != state_root(None):
         arguments = with_option(arguments, f"--state-dir {shlex.quote(str(root))}")
+    spec = prepared.directory.read_job().spec
+    if spec.is_ddp and not spec.program.resumes:
+        arguments = with_option(arguments, "--script-resumes")
+        return f"if the script loads its own checkpoints, resume with `backupsync run {arguments}`"
     return f"resume with `backupsync run {arguments}`"
 
 

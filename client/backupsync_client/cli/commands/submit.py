@@ -13,12 +13,16 @@ from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line
 from backupsync_client.cli.job_source import (
     BackupWorkersOption,
+    DdpOption,
     DryRunOption,
     JobFile,
+    ModuleOption,
     ScriptArguments,
+    ScriptResumesOption,
     ShardsOption,
     WorkersOption,
     aggregation_fields,
+    ddp_fields,
     job_source,
     to_yaml,
 )
@@ -42,6 +46,9 @@ def submit(
     workers: WorkersOption = None,
     backup_workers: BackupWorkersOption = None,
     shards: ShardsOption = None,
+    ddp: DdpOption = False,
+    module: ModuleOption = False,
+    script_resumes: ScriptResumesOption = False,
     image: Annotated[
         str | None,
         typer.Option(
@@ -65,16 +72,22 @@ def submit(
         typer.Option(
             min=0,
             metavar="COUNT",
-            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. The "
+            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. A "
             "chief then gets one GPU too.",
+        ),
+    ] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, metavar="COUNT", help="Number of processes per worker. (default: --gpus, or else 1)"
         ),
     ] = None,
     storage: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
-            help="With a script, the size of the volume that holds the chief's working directory. "
-            f"(default: {DEFAULT_STORAGE})",
+            help="With a script, the size of the volume that holds its working directory. With "
+            f"--script-resumes, it is ReadWriteMany. (default: {DEFAULT_STORAGE})",
         ),
     ] = None,
     name: NameOption = None,
@@ -116,8 +129,9 @@ def submit(
     """
     if program is not None and no_program:
         raise BackupSyncError("--program and --no-program are mutually exclusive; pass only one")
-    fields = aggregation_fields(workers, backup_workers, shards)
-    source = job_source(file, arguments, Overrides.parse(settings, name), fields)
+    fields = ddp_fields(ddp, script_resumes) | aggregation_fields(workers, backup_workers, shards)
+    fields["--processes"] = ("worker.processes", processes)
+    source = job_source(file, arguments, Overrides.parse(settings, name), fields, module)
 
     def read(default_namespace: str) -> Submission:
         pods = PodOptions(image, gpus, storage, packages)
@@ -141,7 +155,8 @@ def submit(
     if output is Output.JSON:
         print_json(job)
     elif not follow:
-        whose = "--chief" if submission.job["spec"]["program"].get("chief") else "--all"
+        runs = submission.job["spec"]["program"]
+        whose = "--chief" if runs.get("chief") else "--rank 0" if runs.get("ddp") else "--all"
         typer.echo(
             f"job {job.name}: follow it with `backupsync logs {job.name} {whose} -f {_flags(target, job)}`"
         )

@@ -1,0 +1,150 @@
+"""The options of DDP mode, and what the local backend decides for a DDP job before it starts a process."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from backupsync.control_api import AggregatorStatus
+from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.types import JobStatus
+from backupsync.spec import parse_manifest
+from backupsync.spec.overrides import Overrides
+from backupsync_client.cli.app import app
+from backupsync_client.cli.ddp_notes import local_rank_warning
+from backupsync_client.cli.job_source import ddp_fields, job_source
+from backupsync_client.cli.script_rerun import reason_to_replace
+from backupsync_client.formatting import with_option
+from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
+from backupsync_client.local.launch_config import Gpus
+from backupsync_client.local.state_directory import JobDirectory
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "no-cluster"))
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("print(1)\n")
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The state of a DDP job that was stopped at iteration 7."""
+    directory = JobDirectory(tmp_path / "state", "train")
+    with directory.lock.held("train"):
+        prepare(job_of("--ddp --workers 3 train.py"), Path("train.py"), directory, RunOptions())
+    progress = AggregatorStatus(job="train", uid="u", epoch=1, phase="Suspended", iteration=7)
+    directory.write_status(JobStatus(phase="Suspended", progress=progress))
+    return directory
+
+
+def call(line):
+    return CliRunner().invoke(app, shlex.split(line))
+
+
+def printed(line):
+    result = call(line)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def job_of(arguments, command="run"):
+    return parse_manifest(printed(f"{command} --dry-run {arguments}"))
+
+
+@pytest.mark.parametrize("command", ["run", "submit"])
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [("train.py", ("train", "train.py", None)), ("-m pkg.fit", ("pkg-fit", None, "pkg.fit"))],
+)
+def test_the_options_describe_the_job_and_the_rest_is_the_scripts(command, target, expected):
+    own = ["--workers", "9", "-m", "x", "--ddp", "-h"]
+    options = "--ddp --script-resumes --workers 7 --backup-workers 1 --processes 2"
+    job = job_of(f"{options} {target} {shlex.join(own)}", command)
+    program = job.spec.program
+    assert (job.metadata.name, program.script, program.module) == expected
+    assert (program.ddp, program.resumes, program.chief, program.argv) == (True, True, None, own)
+    assert (job.spec.aggregation.total, job.spec.worker.process_count) == (8, 2)
+
+
+@pytest.mark.parametrize(("option", "mode"), [("", "ReadWriteOnce"), ("--script-resumes", "ReadWriteMany")])
+def test_only_a_script_that_resumes_needs_a_shared_volume(option, mode):
+    claim = job_of(f"--ddp {option} train.py", "submit").spec.checkpoint.volume_claim_template
+    assert claim["spec"]["accessModes"] == [mode]
+
+
+def test_a_module_is_uploaded_with_its_package_and_what_that_imports():
+    Path("pkg").mkdir()
+    for name, text in {"pkg/fit.py": "import helper", "pkg/config.json": "{}", "helper.py": "x = 1"}.items():
+        Path(name).write_text(text)
+    program, _ = yaml.safe_load_all(printed("submit --dry-run --ddp -m pkg.fit"))
+    assert set(program["data"]) == {"pkg_fit.py", "pkg_config.json", "helper.py"}
+
+
+def test_a_suggested_option_goes_before_the_module():
+    source = job_source(Path("pkg.fit"), ["a b"], Overrides(), ddp_fields(True, False), module=True)
+    program = job_of(with_option(source.command_line, "--script-resumes")).spec.program
+    assert (program.module, program.argv, program.resumes) == ("pkg.fit", ["a b"], True)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("run -m pkg.fit", "put --ddp"),
+        ("submit --dry-run --script-resumes train.py", "put --ddp"),
+        ("run --ddp -m train.py", "omit -m"),
+        ("run --ddp --workers 2 --shards 2 train.py", "aggregation.shards = 2"),
+        ("run --ddp --virtual profile.yaml train.py", "use --inject"),
+        ("run --ddp --replay trace.jsonl train.py", "omit the option"),
+        ("get-model train --local", "saves the model itself"),
+        ("logs train --chief --local", "--rank 0"),
+    ],
+)
+def test_what_has_no_meaning_is_refused_with_a_remedy(stopped, line, words):
+    result = call(line)
+    assert result.exit_code == 2
+    assert words in result.stderr
+
+
+def test_a_running_job_keeps_its_number_of_workers(stopped):
+    with stopped.lock.held("train"):
+        assert "keep the sum at 3" in call("scale train --local --backup-workers 1").stderr
+        printed("scale train --local --workers 2 --backup-workers 1")
+
+
+def test_a_stopped_job_continues_only_if_its_script_resumes(stopped):
+    plain, resuming = job_of("--ddp train.py"), job_of("--ddp --script-resumes train.py")
+    assert not reason_to_replace(resuming, stopped)
+    check_can_start(resuming, stopped, RunOptions())
+    assert "--script-resumes" in reason_to_replace(plain, stopped)
+    with pytest.raises(BackupSyncError, match=r"program\.resumes.*--replace"):
+        check_can_start(plain, stopped, RunOptions())
+    with pytest.raises(BackupSyncError, match=r"program\.ddp = false"):
+        check_can_start(job_of("train.py"), stopped, RunOptions())
+
+
+def test_each_worker_sees_only_its_own_gpus():
+    gpus = Gpus("VISIBLE", ("0", "2", "3"), others=("1",))
+    assert [gpus.only_for_worker(rank, 2)["VISIBLE"] for rank in range(2)] == ["0,2", "3,1"]
+    assert [gpus.only_for_worker(rank, 1)["VISIBLE"] for rank in range(5)] == ["0", "2", "3", "1", "0"]
+    assert Gpus().only_for_worker(1, 1) == {}
+
+
+@pytest.mark.parametrize(
+    ("line", "warns"),
+    [
+        ("if args.local_rank == 0:", True),
+        ("if local_rank not in [-1, 0]:", True),
+        ('if int(os.environ.get("LOCAL_RANK", 0)) == 0:', True),
+        ('if os.environ["LOCAL_RANK"] != "0":', True),
+        ("if local_rank == -1:  # or local_rank == 0", False),
+        ("local_rank = 0", False),
+    ],
+)
+def test_a_script_that_singles_out_local_rank_zero_gets_a_warning(line, warns):
+    Path("train.py").write_text(f"import os\n{line}\n")
+    assert ("line 2" in local_rank_warning(job_of("--ddp --workers 2 train.py").spec, Path())) == warns
+    assert not local_rank_warning(job_of("--ddp --processes 2 train.py").spec, Path())

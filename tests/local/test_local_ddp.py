@@ -1,0 +1,156 @@
+"""Local DDP jobs with real processes, compared with real torchrun."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import psutil
+import pytest
+import torch
+import yaml
+from documents import job_document
+from tools import ROOT
+
+from backupsync_client.local.sockets import reserved_free_port
+
+DESCRIBES_ITSELF = """
+import atexit, json, os, pathlib, signal, sys, threading, torch
+import ddp_digits
+
+seen = {
+    "environment": dict(os.environ), "argv": sys.argv, "path": sys.path[:], "cwd": os.getcwd(),
+    "file": __file__, "name": __name__, "threads": torch.get_num_threads(), "seed": torch.initial_seed(),
+    "signals": [str(signal.getsignal(n)) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)],
+}
+ddp_digits.main()
+threading.Timer(0.2, seen.update, kwargs={"waits for threads": True}).start()
+atexit.register(lambda: pathlib.Path(f"out/{os.environ['RANK']}.json").write_text(json.dumps(seen)))
+"""
+FAILS = """
+import sys, torch.distributed as dist
+
+dist.init_process_group("gloo")
+print("hello from rank", dist.get_rank())
+dist.barrier()
+if dist.get_rank() == 1:
+    try:
+        sys.exit(75)  # the code with which our workers ask for a restart
+    finally:
+        dist.destroy_process_group()
+dist.barrier()
+"""
+SAVES_WHEN_STOPPED = """
+import os, pathlib, signal, subprocess, sys, time
+
+def save(*_):
+    pathlib.Path("saving").touch(exist_ok=False)
+    while not pathlib.Path("may-finish").exists():
+        time.sleep(0.02)
+    print("has saved")
+    sys.exit(0)
+
+if os.environ["RANK"] == "0":
+    signal.signal(signal.SIGTERM, save)
+subprocess.Popen(["sh", "-c", "trap '' TERM; sleep 300"])
+pathlib.Path(f"ready-{os.environ['RANK']}-{os.getpid()}").touch()
+while True:
+    time.sleep(0.02)
+"""
+
+
+def write(job, source, workers=2, processes=1, **program):
+    (job.directory / "train.py").write_text(source)
+    shutil.copy(ROOT / "examples/ddp_digits.py", job.directory)
+    spec = {
+        "program": {"script": "train.py", "ddp": True} | program,
+        "aggregation": {"workers": workers},
+        "training": {},
+        "worker": {"processes": processes},
+    }
+    job.manifest.write_text(yaml.safe_dump(job_document({"name": job.name}, spec)))
+    return job
+
+
+def torchrun(directory, *arguments):
+    """Run two nodes on this machine. Like the job, they start from a shell, which sets variables too."""
+    with ExitStack() as stack:
+        port = stack.enter_context(reserved_free_port())
+        command = ["/bin/sh", "-c", 'exec "$0" "$@"', sys.executable, "-m", "torch.distributed.run"]
+        command += ["--nnodes=2", f"--master-port={port}"]
+        nodes = []
+        for rank in range(2):
+            node = subprocess.Popen(
+                [*command, f"--node-rank={rank}", *arguments], cwd=directory, env=os.environ
+            )
+            nodes.append(stack.enter_context(node))
+            stack.callback(node.terminate)
+        assert [node.wait() for node in nodes] == [0, 0]
+
+
+def description(out, rank):
+    """Return what a rank saw, without the values that differ between any two runs."""
+    seen = json.loads((out / f"{rank}.json").read_text())
+    for name in ("MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE"):
+        del seen["environment"][name]
+    for name in ("TORCHELASTIC_SIGNALS_TO_HANDLE", "BACKUPSYNC_TERMINATION_LOG"):  # for the launchers
+        seen["environment"].pop(name, None)
+    return seen
+
+
+@pytest.mark.slow
+def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job):
+    write(job, DESCRIBES_ITSELF, processes=2, argv=["--steps", "20"])
+    torchrun(job.directory, "--nproc-per-node=2", "train.py", "--steps", "20")
+    ours = job.directory / "out"
+    theirs = ours.rename(job.directory / "torchrun")
+
+    assert job.run() == 0, job.explain()
+
+    for rank in range(4):
+        seen, expected = description(ours, rank), description(theirs, rank)
+        assert seen.pop("seed") != expected.pop("seed")
+        assert seen.pop("environment") == expected.pop("environment")
+        assert seen == expected
+    torch.testing.assert_close(torch.load(ours / "model.pt"), torch.load(theirs / "model.pt"), rtol=0, atol=0)
+    assert "spec.program.ddp" in job.call("export", job.name, "--csv", "metrics.csv").stderr
+
+
+def test_a_failure_names_the_rank_that_caused_it(job):
+    assert write(job, FAILS, script=None, module="train").run() == 1, job.explain()
+    (failed,) = (condition for condition in job.status.conditions if condition.type == "Failed")
+    assert "rank 1" in failed.message
+    assert "sys.exit(75)" in failed.message
+    assert "hello from rank 0" in job.output
+    assert "hello from rank 1" not in job.output
+    assert "hello from rank 1" in job.home.worker_log(1, 1, 0).read_text()
+
+
+def start_until_ready(job, processes):
+    """Return the script's processes by rank."""
+    write(job, SAVES_WHEN_STOPPED, workers=1, processes=processes).start()
+    job.wait(lambda: len(list(job.directory.glob("ready-*"))) == processes)
+    running = job.processes()
+    return [running[int(path.name.split("-")[2])] for path in sorted(job.directory.glob("ready-*"))]
+
+
+@pytest.mark.slow
+def test_after_ctrl_c_a_script_can_save_although_another_rank_has_exited(job):
+    _, other = start_until_ready(job, processes=2)
+    job.interrupt()
+    job.wait(lambda: (job.directory / "saving").exists() and other.status() == psutil.STATUS_ZOMBIE)
+    (job.directory / "may-finish").touch()
+    assert job.finish() == 130, job.explain()
+    assert "has saved" in job.output
+    job.wait_until_nothing_is_left()
+
+
+@pytest.mark.slow
+def test_nothing_outlives_a_killed_backend(job):
+    start_until_ready(job, processes=1)
+    job.kill(job.engine.pid, signal.SIGKILL)
+    job.finish()
+    job.wait_until_nothing_is_left()
