@@ -1,7 +1,8 @@
 """Starting the aggregator, and replacing it with a new epoch when it exits, hangs or loses a shard.
 
 Without durable checkpoints, a job that has made progress fails instead of silently restarting from zero. A
-job with a chief needs no checkpoint for this, because the chief fills the new aggregator.
+job with a chief needs no checkpoint for this, because the chief fills the new aggregator. A DDP job
+trains without its aggregator, and therefore never fails because of it.
 """
 
 from msgspec import structs
@@ -48,6 +49,8 @@ def durable(draft: PlanBuilder) -> bool:
     """Whether checkpoints outlive their owner as it was started, regardless of later spec edits."""
     if draft.observed.losing:
         return False
+    if draft.spec.is_ddp:
+        return bool(draft.spec.program.resumes)
     started = draft.status.aggregator_durable
     return _durable_next(draft) if started is None else started
 
@@ -72,7 +75,7 @@ def can_restart(draft: PlanBuilder) -> bool:
 
 def _can_replace(draft: PlanBuilder) -> bool:
     """Whether the current aggregator alone can stop without losing the training progress."""
-    return draft.spec.has_chief or can_restart(draft)
+    return draft.spec.script_owns_state or can_restart(draft)
 
 
 def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
@@ -146,11 +149,18 @@ def start_aggregator(draft: PlanBuilder) -> None:
         draft.note(f"{name} is waiting for the previous aggregator to release its address")
     else:
         first = draft.status.aggregator_attempt == 1
-        origin = "the chief's parameters" if draft.spec.has_chief else "a checkpoint"
+        origin = _origin(draft, "a checkpoint")
         replaces = f"it replaces the previous aggregator and resumes from {origin}"
-        if not draft.spec.has_chief:
+        if not draft.spec.script_owns_state:
             record_durability(draft)
         draft.add_action(Start(draft.aggregator_id, "the job has no aggregator yet" if first else replaces))
+
+
+def _origin(draft: PlanBuilder, checkpoint: str) -> str:
+    """Return what a new aggregator resumes from."""
+    if draft.spec.is_ddp:
+        return "the workers' next iteration, and until then they skip no backward pass"
+    return "the chief's parameters" if draft.spec.has_chief else checkpoint
 
 
 def stop_old_aggregators(draft: PlanBuilder) -> None:
@@ -179,7 +189,7 @@ def _record_progress(draft: PlanBuilder) -> None:
 
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_exit(replica)
-    if replica.exit is ExitKind.PERMANENT:
+    if replica.exit is ExitKind.PERMANENT and not draft.spec.is_ddp:
         message = f"{name_of(replica.id)} failed with a non-retryable error: {detail}"
         draft.fail(reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else permanent_reason(replica), message)
     elif replica.exit is ExitKind.DISRUPTED:
@@ -261,7 +271,7 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     )
     draft.update(aggregator_iteration=max(status.aggregator_iteration, draft.iteration))
     crashes, limit = draft.status.aggregator_crashes, draft.spec.run_policy.backoff_limit
-    if crashes > limit:
+    if crashes > limit and not draft.spec.is_ddp:
         latest = f"attempt {old.attempt} {what}: {detail}"
         draft.fail(
             reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED,
@@ -270,7 +280,7 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     elif check_resumable(draft, f"{what}: {detail}"):
         allocate_epoch(draft)
         origin = "the latest checkpoint" if durable(draft) else "the beginning, as no iteration had completed"
-        origin = "the chief's parameters" if draft.spec.has_chief else origin
+        origin = _origin(draft, origin)
         message = (
             f"{name_of(old)} {what}; attempt {draft.status.aggregator_attempt} resumes from {origin}; "
             f"cause: {detail}"

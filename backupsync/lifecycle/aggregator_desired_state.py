@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
+from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome
 from backupsync.lifecycle.pending_pods import cannot_train, list_pending
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import SendDesired
@@ -25,6 +25,8 @@ _FIELD_NAMES = {
     "notice": "the shutdown notice for its node",
     "shards": "the set of shards",
     "chief": "the chief",
+    "outcome": "the job's outcome",
+    "continues_from": "the iteration from which it counts",
 }
 """How messages refer to the fields of the desired state."""
 
@@ -78,6 +80,18 @@ def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = 
     old = draft.status.desired
     if old is not None:
         _update_desired(draft, suspend=suspend or old.suspend, stop=stop or old.stop)
+
+
+def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:
+    """Tell the aggregator of a DDP job how the job has ended."""
+    if draft.status.desired is not None:
+        _update_desired(draft, outcome=outcome)
+
+
+def pass_on_progress(draft: PlanBuilder) -> None:
+    """Tell a DDP job's new aggregator, which has no checkpoint, how far its predecessor had counted."""
+    if (progress := draft.status.progress) is not None and not draft.has_responded:
+        _update_desired(draft, continues_from=(progress.iteration, progress.examples))
 
 
 def bump_generation(draft: PlanBuilder) -> None:

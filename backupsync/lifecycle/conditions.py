@@ -144,6 +144,8 @@ def _set_ready(draft: PlanBuilder) -> None:
         )
     stuck = list_pending(draft) if draft.observed.pods else []
     waiting = "; ".join(filter(None, (describe_pending(stuck), describe_sidecars(draft))))
+    if draft.spec.is_ddp:
+        return _set_ready_with_ddp(draft, stuck, waiting)
     if agg is None:
         replica = draft.replicas.get(draft.aggregator_id)
         if replica is not None and replica.phase == "Running" and briefly_silent(draft):
@@ -157,6 +159,18 @@ def _set_ready(draft: PlanBuilder) -> None:
         message = "; ".join(filter(None, causes))
         return draft.condition("Ready", "False", _root_cause(stuck, WAITING_FOR_CHIEF), message)
     return _set_ready_to_train(draft, agg, stuck, waiting)
+
+
+def _set_ready_with_ddp(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
+    """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
+    total, agg = draft.spec.aggregation.total, draft.aggregator
+    if cannot_train(draft):
+        message = "; ".join(filter(None, (f"training needs all {total} workers to run", waiting)))
+        draft.condition("Ready", "False", _root_cause(stuck, reasons.JOINING), message)
+    elif not briefly_silent(draft):
+        alone = "no backward pass is skipped until the aggregator responds" if agg is None else ""
+        message = "; ".join(filter(None, (f"all {total} workers have started", alone, waiting)))
+        draft.condition("Ready", "True", reasons.TRAINING, message)
 
 
 def _describe_missing_chief(agg: AggregatorStatus) -> str:
@@ -279,6 +293,8 @@ def _set_suspended(draft: PlanBuilder) -> None:
         reason = reasons.STOPPED if status.halt == "Stopped" else reasons.SUSPENDED
         message = causes.get(status.halt, "the job was suspended")
         draft.condition("Suspended", "True", reason, f"{message}; training can be resumed")
+    elif status.halting_since is not None and draft.spec.is_ddp:
+        draft.condition("Suspended", "False", reasons.SUSPENDING, "waiting for the workers to exit")
     elif status.halting_since is not None:
         draft.condition(
             "Suspended",

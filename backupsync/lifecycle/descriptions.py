@@ -118,6 +118,8 @@ def _merge_lines(group: list[str | Action]) -> Iterator[str]:
 
 
 def _describe_desired(desired: Desired) -> str:
+    if desired.outcome is not None:
+        return f"complete the trace, because the job has {desired.outcome.phase.lower()}"
     if desired.stop or desired.suspend:
         why = "end" if desired.stop else "be suspended"
         if desired.chief:

@@ -82,7 +82,8 @@ def _describe_pending(draft: PlanBuilder, replica: Replica) -> PendingPod:
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.checkpoint.volume_claim_template
-    if replica.id.role in _MOUNT_CLAIM and claim is not None and "unbound immediate" in message:
+    mounts = replica.id.role in (*_MOUNT_CLAIM, draft.checkpoint_owner)
+    if mounts and claim is not None and "unbound immediate" in message:
         named = (claim.get("spec") or {}).get("storageClassName")
         message = message if named else f"{message.rstrip('.')}; {_NO_CLASS}"
     return PendingPod(
@@ -200,6 +201,9 @@ def below_quorum(draft: PlanBuilder) -> bool:
 
 def cannot_train(draft: PlanBuilder) -> bool:
     """Whether training lacks the aggregator, a running chief, a shard or workers."""
+    if draft.spec.is_ddp:  # it needs all workers, and nothing else
+        members, succeeded = draft.status.members, draft.status.group.succeeded
+        return not all(draft.is_running(id_of(m)) or m.rank in succeeded for m in members)
     no_chief = draft.status.chief is not None and not draft.is_running(draft.status.chief.id)
     return below_quorum(draft) or no_chief or bool(draft.missing_shards)
 

@@ -8,7 +8,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.lifecycle.aggregator import check_aggregator, start_aggregator, stop_old_aggregators
-from backupsync.lifecycle.aggregator_desired_state import send_desired, update_desired
+from backupsync.lifecycle.aggregator_desired_state import pass_on_progress, send_desired, update_desired
 from backupsync.lifecycle.backoff import map_histories
 from backupsync.lifecycle.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
 from backupsync.lifecycle.completion import check_completion, check_deadline, clean_up, delete_lost_pods
@@ -18,6 +18,9 @@ from backupsync.lifecycle.crash_accounting import (
     report_hung_workers,
     reset_crashes_after_skipped_batch,
 )
+from backupsync.lifecycle.ddp import failures as ddp_failures
+from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
+from backupsync.lifecycle.ddp import workers as ddp_workers
 from backupsync.lifecycle.gpus import warn_of_idle_gpus
 from backupsync.lifecycle.membership import (
     clear_finished_restarts,
@@ -72,6 +75,9 @@ def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
         moves=tuple(structs.replace(move, at=move.at - by) for move in status.moves),
         scripts=status.scripts
         and structs.replace(status.scripts, since=status.scripts.since - by, closing_since=None),
+        group=structs.replace(
+            status.group, retry_at=max(0.0, status.group.retry_at - by), exited_at=None, closing_since=None
+        ),
         stragglers=shift_back(status.stragglers, by),
     )
 
@@ -100,6 +106,13 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
     if job.spec.run_policy.managed_by not in (None, MANAGER):
         return _ignore(draft)
     _record_observations(draft)
+    (_plan_ddp if job.spec.is_ddp else _plan_parameter_server)(draft)
+    delete_lost_pods(draft)
+    refresh_conditions(draft)
+    return draft.plan()
+
+
+def _plan_parameter_server(draft: PlanBuilder) -> None:
     if ends_with_scripts(draft):
         wait_for_scripts(draft)
     else:
@@ -109,13 +122,23 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
         resume(draft)
         check_deadline(draft)
         if not draft.finished:
-            _reconcile_running(draft)
+            _reconcile_running(draft, _STEPS)
     if draft.finished:
         report_hung_workers(draft)
         clean_up(draft)
-    delete_lost_pods(draft)
-    refresh_conditions(draft)
-    return draft.plan()
+
+
+def _plan_ddp(draft: PlanBuilder) -> None:
+    outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
+    if not draft.finished and outcome is None and not suspend_if_requested(draft, ddp_shutdown.SUSPENSION):
+        ddp_shutdown.resume(draft)
+        outcome = ddp_failures.check_failures(draft)
+        if outcome is None:
+            _reconcile_running(draft, _DDP_STEPS)
+    if outcome is not None:
+        ddp_shutdown.finish(draft, outcome)
+    if draft.finished:
+        ddp_shutdown.stop_finished(draft)
 
 
 def is_idle(status: JobStatus, observed: Observed) -> bool:
@@ -226,8 +249,8 @@ def strip_metrics(answer: AggregatorStatus) -> AggregatorStatus:
     return structs.replace(answer, members=tuple(members), refusals=(), remarks=())
 
 
-def _reconcile_running(draft: PlanBuilder) -> None:
-    for step in _STEPS:
+def _reconcile_running(draft: PlanBuilder, steps: tuple[Callable[[PlanBuilder], None], ...]) -> None:
+    for step in steps:
         step(draft)
         if draft.finished:
             return
@@ -312,3 +335,22 @@ _STEPS: Final[tuple[Callable[[PlanBuilder], None], ...]] = (
     _report_phase,
 )
 """The steps that reconcile a running job, in order, until one of them finishes the job."""
+_DDP_STEPS: Final[tuple[Callable[[PlanBuilder], None], ...]] = (
+    check_deadline,
+    _set_start_time,
+    check_aggregator,
+    ddp_workers.allocate_workers,
+    ddp_workers.replace_straggler,
+    watch_pending,
+    warn_of_idle_gpus,
+    _report_scaling,
+    update_desired,
+    pass_on_progress,
+    stop_old_aggregators,
+    prune_exited_pods,
+    send_desired,
+    start_aggregator,
+    ddp_workers.start_workers,
+    _report_phase,
+)
+"""The same for a DDP job."""

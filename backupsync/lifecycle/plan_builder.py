@@ -78,17 +78,18 @@ class PlanBuilder:
     @property
     def get_model_command(self) -> str:
         """The command that downloads this job's model."""
-        return f"backupsync get-model {self.job.metadata.name} -n {self.job.metadata.namespace or 'default'}"
+        command = "get-files" if self.spec.script_owns_state else "get-model"
+        return f"backupsync {command} {self.job.metadata.name} -n {self.job.metadata.namespace or 'default'}"
 
     @property
     def checkpoint_owner(self) -> Role:
         """The role that holds the training state and writes the checkpoints."""
-        return "chief" if self.spec.has_chief else "aggregator"
+        return "worker" if self.spec.is_ddp else "chief" if self.spec.has_chief else "aggregator"
 
     @property
     def keep_model(self) -> str:
         """What to set so that the model outlives the job's pods."""
-        return "set spec.checkpoint.volumeClaimTemplate" if self.spec.has_chief else KEEP_MODEL
+        return "set spec.checkpoint.volumeClaimTemplate" if self.spec.script_owns_state else KEEP_MODEL
 
     @property
     def iteration(self) -> int:

@@ -42,12 +42,22 @@ _NO_RESULT_REASONS: Final = (
 
 def handle_stragglers(draft: PlanBuilder) -> None:
     """Run straggler detection, emit its events and conditions, and apply its remediation."""
+    if (remedy := assess_stragglers(draft)) is not None:
+        _apply(draft, remedy)
+    _requeue_for_timeout(draft)
+
+
+def assess_stragglers(
+    draft: PlanBuilder, *, restarts_all: bool = False, no_restart: str = ""
+) -> Remediation | None:
+    """Run detection, report its results, and return the remediation to apply; see `JobView`."""
     samples = _samples(draft)
+    job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
     history = draft.status.stragglers
     step = history.under_way
     if step is not None and step.rank not in {m.rank for m in draft.status.members}:
         history = structs.replace(history, under_way=None)  # its rank was scaled away
-    assessment = assess(draft.spec.stragglers, _job_view(draft, samples), samples, history, draft.now)
+    assessment = assess(draft.spec.stragglers, job, samples, history, draft.now)
     draft.assessment = assessment
     draft.update(stragglers=assessment.history)
     for notice in assessment.notices:
@@ -55,9 +65,7 @@ def handle_stragglers(draft: PlanBuilder) -> None:
     for finding in assessment.conditions:
         if not (_has_result(draft, finding.type) and _not_polled_yet(draft, samples)):
             draft.condition(finding.type, finding.status, finding.reason, finding.message)
-    if assessment.remedy is not None and not assessment.remedy.dry:
-        _apply(draft, assessment.remedy)
-    _requeue_for_timeout(draft)
+    return None if assessment.remedy is None or assessment.remedy.dry else assessment.remedy
 
 
 def is_paused(draft: PlanBuilder) -> bool:

@@ -3,7 +3,8 @@
 A suspension that has started always completes, because the aggregator has already released its workers.
 """
 
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -25,6 +26,15 @@ SUSPEND_REFUSED: Final = (
 )
 
 
+class SuspensionSteps(NamedTuple):
+    """The parts of a suspension that depend on who saves the job's progress."""
+
+    announce: Callable[[PlanBuilder, str], None]
+    """Emits the event that starts it, given its cause."""
+    wait: Callable[[PlanBuilder], None]
+    """Runs in each plan until it calls `finish_suspending`."""
+
+
 def requested_suspension(draft: PlanBuilder) -> str:
     """Return why the job should not run: "Stopped", "Suspended", or "" if it should run."""
     if draft.observed.stop_requested:
@@ -39,16 +49,18 @@ def queued(draft: PlanBuilder) -> bool:
     return held and (draft.observed.evicted or suspending or can_restart(draft))
 
 
-def suspend_if_requested(draft: PlanBuilder) -> bool:
+def suspend_if_requested(draft: PlanBuilder, steps: SuspensionSteps | None = None) -> bool:
     """Suspend the job or keep it suspended, if requested. Return whether the job must not run."""
+    steps = steps or SuspensionSteps(_announce_checkpoint, _wait_for_checkpoint)
     wanted = _allowed_suspension(draft, requested_suspension(draft))
     status = draft.status
     if wanted and wanted != status.halt:
         draft.update(halt=wanted)
     if status.phase != "Suspended":
         if status.halting_since is None and wanted:
-            _start_suspending(draft)
-        _wait_for_checkpoint(draft)
+            _start_suspending(draft, steps)
+        if draft.status.halting_since is not None:
+            steps.wait(draft)
     if draft.status.phase != "Suspended":
         return draft.status.halting_since is not None
     if wanted:
@@ -59,9 +71,8 @@ def suspend_if_requested(draft: PlanBuilder) -> bool:
 def _allowed_suspension(draft: PlanBuilder, wanted: str) -> str:
     """Refuse a suspension from which the job could not resume. An explicit stop is always honoured."""
     in_progress = draft.status.halting_since is not None or draft.status.phase == "Suspended"
-    refused = (
-        wanted == "Suspended" and not in_progress and not can_restart(draft) and not draft.observed.evicted
-    )
+    allowed = can_restart(draft) or draft.observed.evicted or draft.spec.is_ddp  # which says what it loses
+    refused = wanted == "Suspended" and not in_progress and not allowed
     if refused and not draft.status.suspend_refused:
         draft.emit_event("Warning", reasons.SUSPEND_REFUSED, why_refused(draft))
     if refused != draft.status.suspend_refused:
@@ -121,7 +132,7 @@ def _discard_progress(draft: PlanBuilder) -> str:
     return f"training restarts from the beginning: {why}"
 
 
-def _start_suspending(draft: PlanBuilder) -> None:
+def _start_suspending(draft: PlanBuilder, steps: SuspensionSteps) -> None:
     if draft.status.start_time is None:
         draft.note("the job has not been started")
         if queued(draft):
@@ -130,11 +141,14 @@ def _start_suspending(draft: PlanBuilder) -> None:
                 "Normal", reasons.QUEUED, f"the job is waiting in the queue: {draft.observed.held}"
             )
         else:
-            _finish_suspending(draft, "it had not been started")
+            finish_suspending(draft, "it had not been started")
         return
     draft.update(halting_since=draft.now)
     why = "the user stopped the job" if draft.status.halt == "Stopped" else "spec.runPolicy.suspend is true"
-    why = draft.observed.held if queued(draft) else why
+    steps.announce(draft, draft.observed.held if queued(draft) else why)
+
+
+def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
     if can_restart(draft):
         draft.emit_event(
             "Normal", reasons.SUSPENDING, f"{why}; waiting for the {draft.checkpoint_owner}'s checkpoint"
@@ -146,8 +160,7 @@ def _start_suspending(draft: PlanBuilder) -> None:
 
 def _wait_for_checkpoint(draft: PlanBuilder) -> None:
     since, agg = draft.status.halting_since, draft.last_aggregator_status
-    if since is None:
-        return
+    assert since is not None
     stopped = draft.status.halt == "Stopped"
     request_shutdown(draft, suspend=not stopped, stop=stopped)
     until = since + draft.spec.run_policy.suspend_grace_seconds
@@ -156,17 +169,17 @@ def _wait_for_checkpoint(draft: PlanBuilder) -> None:
         _wait_for_chief(draft, since)
     elif agg is not None and agg.phase == "Suspended":
         lost = agg.iteration - (agg.checkpoint_iteration or 0)
-        _finish_suspending(draft, _describe_checkpoint(agg, lost), lossless=not lost)
+        finish_suspending(draft, _describe_checkpoint(agg, lost), lossless=not lost)
     elif not draft.has_responded:
-        _finish_suspending(draft, "the aggregator had not started")
+        finish_suspending(draft, "the aggregator had not started")
     elif not runs:
-        _finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
+        finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
     elif draft.now >= until:
         message = (
             "no checkpoint was written within spec.runPolicy.suspendGraceSeconds; the previous checkpoint "
             "remains valid"
         )
-        _finish_suspending(draft, message)
+        finish_suspending(draft, message)
     else:
         draft.requeue_at(until)
         draft.note("waiting for the aggregator's checkpoint before stopping any replica")
@@ -183,18 +196,18 @@ def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
         draft.note("waiting for the chief's checkpoint before stopping the other replicas")
         send_desired(draft)
     elif not draft.status.begun:
-        _finish_suspending(draft, "training had not started")
+        finish_suspending(draft, "training had not started")
     elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
         message = (
             "the chief did not save and exit within spec.runPolicy.suspendGraceSeconds; the script's "
             "previous checkpoint remains valid"
         )
-        _finish_suspending(draft, message, lossless=False)
+        finish_suspending(draft, message, lossless=False)
     else:
         message = (
             f"it had reached iteration {draft.iteration}, and resumes from the script's latest checkpoint"
         )
-        _finish_suspending(draft, message)
+        finish_suspending(draft, message)
 
 
 def _describe_checkpoint(agg: AggregatorStatus, lost: int) -> str:
@@ -208,7 +221,8 @@ def _set_suspended(draft: PlanBuilder) -> None:
     draft.clear_members()
 
 
-def _finish_suspending(draft: PlanBuilder, how: str, *, lossless: bool = True) -> None:
+def finish_suspending(draft: PlanBuilder, how: str, *, lossless: bool = True) -> None:
+    """Mark the job as Suspended. `how` says what it resumes from."""
     _set_suspended(draft)
     draft.emit_event("Normal" if lossless else "Warning", reasons.SUSPENDED, f"the job is suspended: {how}")
 

@@ -247,6 +247,22 @@ class ChiefIntent(Struct, frozen=True, kw_only=True):
         return ReplicaId("chief", 0, self.attempt)
 
 
+class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state that the workers of a DDP job share. All but `restarts` describes their current attempt."""
+
+    restarts: int = 0
+    """Restarts of all workers, which count against backoffLimit."""
+    iteration: int = 0
+    """The job's iteration when they were allocated."""
+    retry_at: float = 0.0
+    succeeded: tuple[int, ...] = ()
+    """The ranks of the workers that have exited with 0, whose pods may be deleted before the job ends."""
+    exited_at: float | None = None
+    """When the failure of a rank was first observed."""
+    closing_since: float | None = None
+    """Since when the job has been waiting only for the aggregator's final status."""
+
+
 class ScriptWait(Struct, frozen=True, kw_only=True):
     """The state of a job that has finished training and waits for the code after the scripts' loops."""
 
@@ -297,6 +313,8 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """Index and time of each move of a slow shard within `stragglers.budget.periodSeconds`."""
     chief: ChiefIntent | None = None
     """None before the first start, and without `program.chief`. It is kept when the job stops or ends."""
+    group: WorkerGroup = WorkerGroup()
+    """Used only in a DDP job."""
     aggregator_attempt: int = 0
     """The aggregator's attempt, which is its epoch; 0 before the first start."""
     aggregator_crashes: int = 0

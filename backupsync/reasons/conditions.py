@@ -47,7 +47,7 @@ MANAGED_BY = groups.ACCEPTED.declare(
     remedy="Unless this is intended, delete the job and create it without `managedBy`.",
 )
 
-TRAINING = groups.READY.declare("Training", "The job is running iterations.")
+TRAINING = groups.READY.declare("Training", "The job is running iterations, or all workers of a DDP job have started.")
 EVALUATING = groups.READY.declare(
     "Evaluating", "Training has finished, and the job is waiting for the final evaluation."
 )
@@ -60,7 +60,7 @@ SCRIPT_RUNNING = groups.READY.declare(
 )
 JOINING = groups.READY.declare(
     "Joining",
-    "The aggregator responds, but fewer than N workers have joined.",
+    "The aggregator responds, but fewer than N workers have joined. A DDP job waits for all N + b.",
     remedy="Wait, then check the workers: `kubectl get pods -l backupsync.dev/job=NAME`. A running worker "
     "that does not join logs the reason. A rejected worker appears in the aggregator's log with a code "
     "(`wrong-key`, `not-a-member`, `schema`).",

@@ -123,6 +123,12 @@ CHIEF_REPLACED = groups.EVENTS.declare(
     "checkpoint restart in place.",
     remedy="Read its log: `backupsync logs NAME --chief -p`.",
 )
+WORKERS_RESTARTED = groups.EVENTS.declare(
+    "WorkersRestarted",
+    "All workers of a [DDP job](../how-to/ddp-on-a-cluster.md) restart, because one failed, was lost or is "
+    "a straggler.",
+    remedy="Check in the log that the script has resumed from its checkpoint.",
+)
 SHARD_REPLACED = groups.EVENTS.declare(
     "ShardReplaced",
     "A shard exited, disappeared or was unreachable, and its next attempt will start. The event is a "

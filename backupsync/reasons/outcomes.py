@@ -26,7 +26,7 @@ BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "BackoffLimitExceeded",
     "One rank crashed more than `spec.runPolicy.backoffLimit` times, without training for 10 minutes and 10 "
     "gradients in between. Deletions, evictions and lost nodes never count. The message has the termination "
-    "message of the last attempt, usually your program's traceback.",
+    "message of the last attempt, usually your program's traceback. In a DDP job, every restart counts.",
     remedy="Read `backupsync logs NAME --rank R`.",
 )
 AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
@@ -132,9 +132,14 @@ SCRIPT_FAILED = groups.FAILED.declare(
     "ScriptFailed",
     "After its loop the script raised, exited with a code other than 0, or was killed. The model and the "
     "checkpoint are kept. A chief's script fails the job as soon as it raises or exits with a code of its "
-    "own.",
-    remedy="The message has the traceback. Without a chief, `backupsync get-model NAME` works. Locally, fix "
-    "the script and run with `--resume`.",
+    "own. In a DDP job, the message names the rank that failed first.",
+    remedy="The message has the traceback. Without a chief or DDP, `backupsync get-model NAME` works. "
+    "Locally, fix the script and run with `--resume`.",
+)
+DDP_WORKER_LOST = groups.FAILED.declare(
+    "DdpWorkerLost",
+    "A worker of a DDP job was deleted, evicted or killed, and the workers could not be restarted.",
+    remedy="If the script resumes from its own checkpoints, set `spec.program.resumes`.",
 )
 SCRIPT_TIMED_OUT = groups.FAILED.declare(
     "ScriptTimedOut",

@@ -62,6 +62,10 @@ def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusa
     job, windows_left = ctx.job, ctx.windows_left
     if ctx.spec.mode is StragglerMode.OBSERVE:
         yield GuardRefusal("Observe", "no action is taken because stragglers.mode is Observe")
+    if job.no_restart:
+        yield GuardRefusal(
+            "NoRestart", f"no action is taken because all workers would have to restart, and {job.no_restart}"
+        )
     if job.paused:
         yield GuardRefusal(
             "Paused", "no action is taken because an annotation on the job pauses restarts and replacements"
@@ -217,7 +221,8 @@ def choose_remediation(
             continue
         remedy = _build_remediation(ctx, history, reading, verdicts[rank].reason)
         history = _record(ctx, history, remedy, reading)
-        notices.append(_event(remedy))
+        if remedy.dry or not ctx.job.restarts_all:  # the planner announces such a restart
+            notices.append(_event(remedy))
     return Decision(history=history, refusals=refusals, remedy=remedy, notices=tuple(notices))
 
 
@@ -245,7 +250,7 @@ def _build_remediation(
     rank, attempt = reading.member.rank, reading.member.attempt
     dry = ctx.spec.mode is StragglerMode.DRY_RUN
     record = ctx.records[rank]
-    if not record.urgent and ctx.spec.restart_first and not record.restarted:
+    if not record.urgent and ctx.spec.restart_first and not record.restarted and not ctx.job.restarts_all:
         reason = f"restart worker {rank} in place: {because}"
         return Remediation(kind="Restart", rank=rank, attempt=attempt, reason=reason, dry=dry)
     avoid = avoided_nodes(ctx.job, history, reading.member.node, ctx.now)

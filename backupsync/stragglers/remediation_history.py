@@ -48,6 +48,8 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
     finished = structs.replace(history, under_way=None)
     if member is None and step.rank >= job.workers + job.backups:
         return Outcome(history=finished)
+    if job.restarts_all and member is not None and not member.ready:
+        return Outcome(history=history)
     if member is not None and member.attempt != step.attempt:
         return Outcome(
             history=finished, notice=_replaced_event(step, member) if step.kind == "Surge" else None

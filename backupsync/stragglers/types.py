@@ -50,6 +50,10 @@ class JobView(Struct, frozen=True, kw_only=True):
     """False for processes, and if the operator may not read nodes."""
     suspect_nodes: tuple[str, ...] = ()
     """Nodes from which stragglers of other jobs were recently moved."""
+    restarts_all: bool = False
+    """Replacing a worker restarts all of them, so there is no surge replica and no restart in place."""
+    no_restart: str = ""
+    """Why that restart is not allowed; empty if it is."""
 
 
 class WorkerHealth(Struct, frozen=True, kw_only=True):

@@ -95,6 +95,8 @@ class Aggregator:
         if desired.order <= self.desired.order:
             return
         self.desired = desired
+        if desired.outcome is not None:
+            self.phase, self.reason, self.message = structs.astuple(desired.outcome)
         self._raise_floor()
         self.members = {pair: m for pair, m in self.members.items() if pair in self.wanted}
         for pair in self.shards.keys() - self.wanted_shards:

@@ -1,0 +1,1 @@
+"""The planner's steps for a DDP job, whose workers start, stop and fail together."""

@@ -1,0 +1,107 @@
+"""Ending or suspending a DDP job. The planner stops the workers, and then has the trace completed."""
+
+from typing import Final
+
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.control_api import JobOutcome
+from backupsync.lifecycle.aggregator import allocate_epoch
+from backupsync.lifecycle.aggregator_desired_state import report_outcome, request_shutdown, send_desired
+from backupsync.lifecycle.backoff import map_histories, reset_backoff
+from backupsync.lifecycle.completion import DRAIN_SECONDS, clean_up
+from backupsync.lifecycle.conditions import forward_warnings
+from backupsync.lifecycle.ddp.workers import update_group
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.suspension import SuspensionSteps, finish_suspending
+
+
+def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
+    """Return the outcome of an earlier plan, if the job is only waiting for its aggregator."""
+    desired = draft.status.desired
+    return desired.outcome if desired is not None and draft.status.active else None
+
+
+def finish(draft: PlanBuilder, outcome: JobOutcome) -> None:
+    """Finish the job once the aggregator has reported its last iterations and warnings."""
+    report_outcome(draft, outcome)
+    if _awaits_aggregator(draft, outcome.phase):
+        return
+    if draft.observed.pods and (agg := draft.last_aggregator_status) is not None:
+        forward_warnings(draft, structs.replace(agg, phase="Training"))  # no summary will show them
+    if outcome.phase == "Succeeded":
+        draft.succeed(outcome.reason, f"{outcome.message} after {draft.iteration} iterations")
+    else:
+        draft.fail(outcome.reason, outcome.message)
+
+
+def _awaits_aggregator(draft: PlanBuilder, phase: str) -> bool:
+    agg = draft.last_aggregator_status
+    if not draft.is_running(draft.aggregator_id) or (agg is not None and agg.phase == phase):
+        return False
+    since = draft.status.group.closing_since or draft.now
+    update_group(draft, closing_since=since)
+    if not draft.waits_until(since + DRAIN_SECONDS):
+        return False
+    draft.note("waiting for the aggregator to complete the trace")
+    send_desired(draft)
+    return True
+
+
+def stop_finished(draft: PlanBuilder) -> None:
+    """Stop the replicas of a finished job. The aggregator cannot tell a script to exit."""
+    desired = draft.status.desired
+    if desired is not None and desired.outcome is None:  # a deadline has passed
+        failed = next(c for c in draft.status.conditions if c.type == "Failed")
+        report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
+    if not draft.observed.pods or draft.spec.run_policy.clean_pod_policy != "None":
+        _stop_workers(draft, "the job has ended")
+    clean_up(draft)
+
+
+def _stop_workers(draft: PlanBuilder, reason: str) -> None:
+    for replica in draft.running_replicas("worker"):
+        draft.stop(replica, reason, draft.spec.run_policy.suspend_grace_seconds)
+
+
+def _describe_loss(draft: PlanBuilder) -> tuple[bool, str]:
+    """Return whether a suspension keeps the job's progress, and what it loses."""
+    if draft.spec.program.resumes and not draft.observed.losing:
+        return True, "the iterations since the script's latest checkpoint are lost"
+    if not (lost := draft.iteration - draft.status.group.iteration):
+        return True, "no iteration has been counted yet"
+    why = draft.observed.losing or "spec.program.resumes is not set"
+    return False, f"{why}, so all {lost} iterations are lost unless the script has saved them"
+
+
+def _announce_suspension(draft: PlanBuilder, why: str) -> None:
+    keeps, loss = _describe_loss(draft)
+    message = f"{why}; the workers have {draft.spec.run_policy.suspend_grace_seconds:g} s to exit; {loss}"
+    draft.emit_event("Normal" if keeps else "Warning", reasons.SUSPENDING, message)
+
+
+def _wait_for_workers(draft: PlanBuilder) -> None:
+    _stop_workers(draft, "the job is being suspended")
+    if draft.running_replicas("worker"):
+        return
+    stopped = draft.status.halt == "Stopped"
+    request_shutdown(draft, suspend=not stopped, stop=stopped)
+    if not _awaits_aggregator(draft, "Suspended"):
+        keeps, loss = _describe_loss(draft)
+        finish_suspending(draft, loss, lossless=keeps)
+
+
+SUSPENSION: Final = SuspensionSteps(_announce_suspension, _wait_for_workers)
+
+
+def resume(draft: PlanBuilder) -> None:
+    """Resume a suspended job. Only one that the user starts again by hand gets its restarts back."""
+    if draft.status.phase != "Suspended":
+        return
+    if draft.status.aggregator_attempt:
+        allocate_epoch(draft)
+    if draft.status.halt == "Stopped":
+        update_group(draft, restarts=0)
+    draft.status = map_histories(draft.status, reset_backoff)
+    draft.update(phase="Pending", halt="", halted_at=None)
+    report_outcome(draft, None)

@@ -1,0 +1,106 @@
+"""Starting, stopping and restarting the workers of a DDP job, which form one process group.
+
+Nothing shows whether a script has really resumed, so every restart is announced, and training never resets
+their count.
+"""
+
+from typing import Any
+
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.lifecycle.backoff import restart_delay
+from backupsync.lifecycle.membership import id_of
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.straggler_remediation import assess_stragglers
+from backupsync.lifecycle.types import MemberIntent, Start, WorkerGroup
+from backupsync.stragglers.remediation_history import suspect_nodes
+
+
+def update_group(draft: PlanBuilder, **changes: Any) -> None:
+    """Replace fields of the workers' shared state."""
+    draft.update(group=structs.replace(draft.status.group, **changes))
+
+
+def allocate_workers(draft: PlanBuilder) -> None:
+    """Allocate N + b workers for a job that is new, resumed or restored from a backup."""
+    if len(draft.status.members) == draft.spec.aggregation.total:
+        return
+    if draft.status.ranks:
+        loses = draft.status.begun and not draft.spec.program.resumes
+        draft.emit_event("Warning" if loses else "Normal", reasons.RESUMED, _describe_start(draft))
+    _allocate_attempt(draft)
+
+
+def _allocate_attempt(draft: PlanBuilder) -> None:
+    """Give all workers the same new attempt. All avoid the suspected nodes, as any of them could get one."""
+    status, ranks = draft.status, range(draft.spec.aggregation.total)
+    seen = (replica.attempt for replica in draft.replicas if replica.role == "worker")
+    attempt = max((0, *seen, *(history.attempts for history in status.ranks))) + 1
+    avoid = suspect_nodes(status.stragglers, draft.observed.suspect_nodes, draft.now) if attempt > 1 else ()
+    for rank in ranks:
+        draft.update_history(rank, attempts=attempt)
+    draft.update(
+        members=tuple(MemberIntent(rank=rank, attempt=attempt, avoid=avoid) for rank in ranks),
+        group=WorkerGroup(restarts=status.group.restarts, iteration=draft.iteration),
+    )
+
+
+def _describe_start(draft: PlanBuilder) -> str:
+    if draft.spec.program.resumes:
+        return "all workers start again, and the script must resume from its own checkpoint"
+    return "all workers run the script again from the beginning"
+
+
+def why_no_restart(draft: PlanBuilder) -> str:
+    """Return why the workers must not be restarted, or an empty string."""
+    if not draft.spec.program.resumes:
+        return "spec.program.resumes does not say that the script resumes from its own checkpoints"
+    return draft.observed.losing or describe_restart_limit(draft)
+
+
+def describe_restart_limit(draft: PlanBuilder) -> str:
+    """Say that the job has no restart left; return an empty string if it has."""
+    limit = draft.spec.run_policy.backoff_limit
+    used_up = draft.status.group.restarts >= limit
+    return f"the job has no restarts left (spec.runPolicy.backoffLimit is {limit})" if used_up else ""
+
+
+def restart_workers(draft: PlanBuilder, cause: str) -> None:
+    """Announce and count a restart of all workers. It is delayed if the last one led to no iteration."""
+    group = draft.status.group
+    restarts, trained = group.restarts + 1, draft.iteration > group.iteration
+    _allocate_attempt(draft)
+    delay = 0.0 if trained else restart_delay(restarts, 0, pods=draft.observed.pods)
+    update_group(draft, restarts=restarts, retry_at=draft.now + delay)
+    message = (
+        f"restart {restarts} of at most {draft.spec.run_policy.backoff_limit}, at iteration "
+        f"{draft.iteration}: {_describe_start(draft)}; cause: {cause}"
+    )
+    draft.emit_event("Warning", reasons.WORKERS_RESTARTED, message)
+
+
+def replace_straggler(draft: PlanBuilder) -> None:
+    """Run straggler detection, and restart all workers if it decides to replace one."""
+    group = draft.status.group
+    exiting = bool(group.succeeded) or group.exited_at is not None
+    blocked = "some workers have already exited" if exiting else why_no_restart(draft)
+    if (remedy := assess_stragglers(draft, restarts_all=True, no_restart=blocked)) is not None:
+        restart_workers(draft, f"stragglers.mode is Enforce, so the job will {remedy.reason}")
+
+
+def start_workers(draft: PlanBuilder) -> None:
+    """Start the workers once those of the previous attempt, which may still be saving, have exited."""
+    wanted, group = set(draft.intended()), draft.status.group
+    old = [replica for replica in draft.running_replicas("worker") if replica.id not in wanted]
+    for replica in old:
+        draft.stop(replica, "all workers restart", draft.spec.run_policy.suspend_grace_seconds)
+    if old or group.exited_at is not None:
+        return
+    if draft.waits_until(group.retry_at):
+        draft.note("the workers are waiting for their restart backoff")
+        return
+    for member in draft.status.members:
+        if not member.seen:
+            reason = "the rank has no worker yet" if member.attempt == 1 else "all workers start again"
+            draft.add_action(Start(id_of(member), reason))

@@ -1,0 +1,227 @@
+"""The workers of a DDP job start, restart and end together, whatever happens to the aggregator."""
+
+import random
+
+import pytest
+from simulated_backend import World
+from slow_workers import begin, message
+
+from backupsync.lifecycle import reopen
+from backupsync.lifecycle.types import Start, Stop
+from backupsync.runtime.exit_codes import UNUSABLE_GPU
+from backupsync.runtime.termination_message import RankFailure, format_rank_failure
+
+BACKENDS = pytest.mark.parametrize("pods", [False, True])
+LOSSES = {
+    "vanished": World.vanish,
+    "deleted": World.delete,
+    "evicted": World.evict,
+    "killed": World.oom,
+    "terminated": lambda world, worker: world.exit(worker, 75),
+    "node lost": lambda world, worker: world.silence_node(worker, lost=True),
+}
+
+
+def new_job(workers: int = 2, backups: int = 1, *, pods=True, resumes=False, **policy) -> World:
+    world = World(workers, backups, **policy)
+    world.pods = pods
+    world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": resumes}, "training": {}}
+    return world
+
+
+def raises(world: World, rank: int, error: str, time: float) -> None:
+    failure = RankFailure(rank, time, f"raised {error}", f"Traceback of {error}")
+    world.exit(world.worker(rank), 1, format_rank_failure(failure))
+
+
+def outcome(world: World) -> tuple[str, str]:
+    world.settle()
+    assert not world.alive()
+    condition = world.condition(world.status.phase)
+    return condition.reason, condition.message
+
+
+def attempts(world: World) -> list[int]:
+    return [id_.attempt for id_ in world.alive() if id_.role == "worker"]
+
+
+@BACKENDS
+def test_the_job_succeeds_with_its_last_worker_and_the_aggregators_last_count(pods):
+    world = new_job(pods=pods).up()
+    for rank in (1, 2):
+        world.exit(world.worker(rank), 0)
+    world.reconcile()
+    world.vanish(world.worker(2))
+    world.now += 86400
+    assert not world.reconcile().actions
+    assert world.condition("Ready").status == "True"
+    world.exit(world.worker(0), 0)
+    world.reconcile()
+    world.aggregator.iteration = 9
+    assert (world.status.phase, world.aggregator.phase) == ("Running", "Succeeded")
+    reason, text = outcome(world)
+    assert (reason, "9 iterations" in text) == ("Completed", True)
+
+
+@BACKENDS
+def test_the_rank_that_failed_first_is_named_although_it_exits_later(pods):
+    world = new_job(pods=pods).up()
+    raises(world, 0, "ConnectionError", time=2.0)
+    world.reconcile()
+    raises(world, 2, "ValueError", time=1.0)
+    reason, text = outcome(world)
+    assert reason == "ScriptFailed"
+    assert "rank 2 raised ValueError\nTraceback of ValueError" in text
+    assert "ConnectionError" not in text
+
+
+def test_a_killed_rank_is_named_although_its_peers_noticed_first():
+    world = new_job().up()
+    raises(world, 0, "gloo: Connection closed by peer", time=5.0)
+    for _ in range(2):
+        world.reconcile()
+        world.now += 30
+    world.exit(world.worker(1), 137, format_rank_failure(RankFailure(1, 5.1, "was killed")))
+    assert "rank 1 was killed" in outcome(world)[1]
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_lost_worker_fails_a_job_that_does_not_resume(loss):
+    world = new_job().up()
+    raises(world, 0, "ConnectionError", time=1.0)
+    LOSSES[loss](world, world.worker(1))
+    reason, text = outcome(world)
+    assert (reason, "worker 1" in text, "program.resumes" in text) == ("DdpWorkerLost", True, True)
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_all_workers_restart_once_the_old_ones_have_had_time_to_exit(loss):
+    world = new_job(resumes=True, suspendGraceSeconds=200).up()
+    LOSSES[loss](world, world.worker(1))
+    actions = world.reconcile().actions + world.reconcile().actions
+    assert [a.grace_seconds for a in actions if isinstance(a, Stop) and a.replica.rank != 1] == [200, 200]
+    assert not any(isinstance(action, Start) for action in actions)
+    world.settle()
+    assert (attempts(world), world.epoch.attempt) == ([2, 2, 2], 1)
+    assert world.announced().count("WorkersRestarted") == 1
+
+
+def test_training_does_not_reset_the_count_of_restarts():
+    world = new_job(resumes=True, backoffLimit=2).up()
+    for restart in (1, 2):
+        world.evict(world.worker(restart))
+        world.settle()
+        assert f"restart {restart} of at most 2" in message(world, "WorkersRestarted")
+        world.now += 86400
+        world.train(1000)
+    raises(world, 0, "ValueError", time=1.0)
+    reason, text = outcome(world)
+    assert (reason, "Traceback of ValueError" in text) == ("BackoffLimitExceeded", True)
+
+
+def test_a_script_that_fails_before_its_first_iteration_is_not_restarted():
+    world = new_job(resumes=True)
+    world.reconcile()
+    for rank in range(3):
+        raises(world, rank, "ImportError", time=1.0)
+    assert outcome(world)[0] == "ScriptFailed"
+
+
+def test_an_unusable_gpu_at_the_start_is_retried_without_resumes():
+    world = new_job()
+    world.reconcile()
+    world.exit(world.worker(1), 72, UNUSABLE_GPU)
+    world.settle()
+    assert attempts(world) == [2, 2, 2]
+
+
+@BACKENDS
+@pytest.mark.parametrize("code", [0, 1, 78])
+def test_no_failure_of_the_aggregator_stops_the_workers(pods, code):
+    world = new_job(pods=pods, backoffLimit=0).up()
+    for _ in range(3):
+        world.reconcile()
+        reached = world.status.progress.iteration
+        world.exit(world.epoch, code)
+        world.reconcile()
+        assert (world.condition("Ready").status, world.status.desired.continues_from[0]) == ("True", reached)
+        world.settle()
+    assert (attempts(world), world.epoch.attempt) == ([1, 1, 1], 4)
+    world.vanish(world.epoch)
+    world.dismiss()
+    assert outcome(world)[0] == "Completed"
+
+
+def test_a_pending_backup_worker_counts_against_the_deadline():
+    world = new_job(pendingDeadlineSeconds=50)
+    world.stuck["worker", 2] = ("Unschedulable", "no GPU")
+    assert world.up().condition("Ready").reason == "Unschedulable"
+    assert outcome(world)[0] == world.status.desired.outcome.reason == "PendingDeadlineExceeded"
+
+
+@BACKENDS
+@pytest.mark.parametrize(("resumes", "loss"), [(False, "all 5 iterations"), (True, "latest checkpoint")])
+def test_a_suspension_says_what_it_loses_and_allows_another_size(pods, resumes, loss):
+    world = new_job(pods=pods, resumes=resumes).up()
+    world.policy["suspend"] = True
+    world.settle()
+    assert loss in message(world, "Suspending")
+    assert (world.status.phase, world.alive()) == ("Suspended", [])
+    world.policy["suspend"], world.aggregation["workers"] = False, 3
+    world.settle()
+    assert (attempts(world), world.status.group.restarts) == ([2, 2, 2, 2], 0)
+    assert world.announced().count("Resumed") == 1
+
+
+def test_a_failed_local_job_can_be_run_again():
+    world = new_job(pods=False).up()
+    world.oom(world.worker(0))
+    world.settle()
+    world.status = reopen(world.status)
+    world.settle()
+    assert (world.status.phase, attempts(world)) == ("Running", [2, 2, 2])
+
+
+@BACKENDS
+def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
+    windows = begin(lambda **sizes: new_job(**sizes, resumes=True), {2: 1}, pods=pods)
+    world = windows.world
+    windows.until(lambda: "StragglerRecovered" in world.announced())
+    expected = ["StragglerDetected", "WorkersRestarted", "StragglerReplaced", "StragglerRecovered"]
+    assert world.announced()[1:] == expected
+    assert {(m.attempt, m.avoid) for m in world.status.members} == {(2, ("n-2-1",) * pods)}
+
+
+@pytest.mark.parametrize(
+    ("mode", "settings", "guard"),
+    [
+        ("Enforce", {}, "NoRestart"),
+        ("Enforce", {"resumes": True, "backoffLimit": 0}, "NoRestart"),
+        ("Observe", {"resumes": True}, "Observe"),
+        ("DryRun", {"resumes": True}, "DryRun"),
+    ],
+)
+def test_otherwise_a_straggler_is_only_reported(mode, settings, guard):
+    windows = begin(lambda **sizes: new_job(**sizes, **settings), {2: 1}, mode=mode)
+    windows.until(lambda: "StragglerDetected" in windows.world.announced())
+    assert windows.window().assessment.verdicts[2].guard == guard
+    assert attempts(windows.world) == [1] * 5
+
+
+@BACKENDS
+def test_random_faults_never_mix_attempts_or_leave_the_job_stuck(pods):
+    for seed in range(30):
+        choose, world = random.Random(seed), new_job(pods=pods, resumes=True)
+        for _ in range(40):
+            world.reconcile(lose=[choose.randrange(8)])
+            assert len(set(attempts(world))) <= 1, seed
+            choose.choice([world.boot, world.reap, world.train])()
+            world.now += choose.choice([0.1, 5, 60])
+            if world.alive() and choose.random() < 0.15:
+                choose.choice([World.vanish, World.evict, LOSSES["terminated"]])(
+                    world, choose.choice(world.alive())
+                )
+            world.policy["suspend"] = choose.random() < 0.05
+        world.policy["suspend"] = False
+        world.settle()
+        assert (world.status.phase, len(world.alive())) in (("Running", 4), ("Failed", 0)), seed
