@@ -326,6 +326,17 @@ spec:
                 the script's epochs and schedule depend on it: set runPolicy.suspend to true, and wait until the
                 job's state is Suspended
               fieldPath: .spec.aggregation.workers
+            - rule: >-
+                !has(self.spec.program.ddp) || !self.spec.program.ddp ||
+                self.spec.aggregation.workers + self.spec.aggregation.backupWorkers ==
+                oldSelf.spec.aggregation.workers + oldSelf.spec.aggregation.backupWorkers ||
+                !has(self.status) || !has(self.status.startTime) ||
+                (oldSelf.spec.runPolicy.suspend && has(self.status.state) && self.status.state == 'Suspended')
+              message: >-
+                with program.ddp, workers + backupWorkers is the size of the script's process group, and cannot
+                change while the job runs: set runPolicy.suspend to true, and wait until the job's state is
+                Suspended
+              fieldPath: .spec.aggregation.workers
           required: [spec]
           properties:
             apiVersion:
@@ -342,17 +353,21 @@ spec:
                   maxLength: 253
             spec:
               required: [program, aggregation]
-              # crd.py adds a rule for each field of `training` that a job with a chief leaves to its script.
+              # crd.py adds a rule for each field that has no meaning with a chief or in a DDP job.
               x-kubernetes-validations:
-                - rule: (has(self.program.chief) && self.program.chief) || has(self.training)
+                - rule: >-
+                    (has(self.program.ddp) && self.program.ddp) ||
+                    (has(self.program.chief) && self.program.chief) || has(self.training)
                   message: "is required: Training length, batch size, optimizer, schedule and evaluation."
                   fieldPath: .training
                 - rule: >-
+                    (has(self.program.ddp) && self.program.ddp) ||
                     (has(self.program.chief) && self.program.chief) || !has(self.training) ||
                     has(self.training.batchSize)
                   message: "is required: Number of examples in the mini-batch of one worker."
                   fieldPath: .training.batchSize
                 - rule: >-
+                    (has(self.program.ddp) && self.program.ddp) ||
                     (has(self.program.chief) && self.program.chief) || !has(self.training) ||
                     has(self.training.optimizer)
                   message: >-
@@ -360,6 +375,7 @@ spec:
                     each worker.
                   fieldPath: .training.optimizer
                 - rule: >-
+                    (has(self.program.ddp) && self.program.ddp) ||
                     (has(self.program.chief) && self.program.chief) || !has(self.training) ||
                     has(self.training.iterations) || has(self.training.examples) || has(self.training.epochs)
                   message: "set exactly one of iterations, examples, epochs (given: none)"
@@ -492,9 +508,17 @@ spec:
               properties:
                 program:
                   x-kubernetes-validations:
-                    - rule: has(self.entrypoint) != has(self.script)
+                    - rule: >-
+                        !has(self.ddp) || !self.ddp || (!has(self.entrypoint) && has(self.script) != has(self.module))
+                      message: with ddp, set exactly one of script (path) and module, and no entrypoint
+                    - rule: "!has(self.module) || (has(self.ddp) && self.ddp)"
+                      message: "module requires ddp: set ddp to true, or set script instead of module"
+                    - rule: "!has(self.resumes) || !self.resumes || (has(self.ddp) && self.ddp)"
+                      message: "resumes requires ddp: set ddp to true, or remove resumes"
+                    - rule: >-
+                        (has(self.ddp) && self.ddp) || has(self.module) || has(self.entrypoint) != has(self.script)
                       message: set exactly one of entrypoint (module:Class) and script (path)
-                    - rule: "!has(self.chief) || !self.chief || has(self.script)"
+                    - rule: "!has(self.chief) || !self.chief || !has(self.entrypoint)"
                       message: "a chief runs a script: set script instead of entrypoint, or remove chief"
                     # A rule cannot read the keys of args, but it can count them.
                     - rule: "!has(self.chief) || !self.chief || size(dyn(self.args)) == 0"

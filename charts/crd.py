@@ -16,7 +16,7 @@ import yaml
 from msgspec import inspect as types
 from pydantic.alias_generators import to_snake
 
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, ddp
 from backupsync.spec.training import LEFT_TO_SCRIPT, OWNED_BY_SCRIPT
 from backupsync.status_fields import Aggregator, Chief, Member, Progress, Shard, Workers
 
@@ -51,6 +51,7 @@ def text() -> str:
     model = BackupSyncJob.model_json_schema(by_alias=True)
     top["spec"] = _structural(model["properties"]["spec"], model["$defs"], top["spec"])
     top["spec"]["x-kubernetes-validations"] += _chief_rules(top["spec"]["properties"]["training"])
+    top["spec"]["x-kubernetes-validations"] += _ddp_rules(top["spec"])
     status = top["status"]["properties"]
     objects = {"workers": Workers, "aggregator": Aggregator, "chief": Chief, "progress": Progress}
     for name, kind in objects.items():
@@ -69,12 +70,28 @@ def _chief_rules(training: Schema) -> Iterator[Schema]:
             yield {"rule": rule, "message": LEFT_TO_SCRIPT, "fieldPath": f".training.{name}"}
 
 
+def _ddp_rules(spec: Schema) -> Iterator[Schema]:
+    """Yield a rule for each field that a DDP job must leave at its default."""
+    training = (n for n in spec["properties"]["training"]["properties"] if to_snake(n) in ddp.TRAINING_FIELDS)
+    for path, message in (ddp.UNUSED_FIELDS | {f"training.{n}": ddp.SET_IN_SCRIPT for n in training}).items():
+        field = spec
+        for name in path.split("."):
+            field = field["properties"][name]
+        terms = ["!has(self.program.ddp)", "!self.program.ddp"]
+        terms += ["!has(self.training)"] if path.startswith("training.") else []
+        terms.append(f"({_is_default(f'self.{path}', field)})")
+        terms += [f"self.{path} == {json.dumps(ddp.ALSO_ALLOWED[path])}"] if path in ddp.ALSO_ALLOWED else []
+        yield {"rule": " || ".join(terms), "message": message, "fieldPath": f".{path}"}
+
+
 def _is_default(path: str, field: Schema) -> str:
     """Return a CEL expression for whether a field has the value that the API server fills in."""
     if "default" not in field:
         return f"!has({path})"
     if "properties" in field:
         return " && ".join(_is_default(f"{path}.{name}", one) for name, one in field["properties"].items())
+    if field["default"] == {}:  # a rule cannot read the keys of a free-form mapping, but it can count them
+        return f"size(dyn({path})) == 0"
     return f"{path} == {json.dumps(field['default'])}"
 
 

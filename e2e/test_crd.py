@@ -14,8 +14,9 @@ import yaml
 
 from backupsync.kube import names
 from backupsync.spec import parse_manifest
+from backupsync.spec.ddp import FIXED_SIZE
 from support.api import Api, ApiError, Object, path_of
-from support.cross_field_rules import CROSS_FIELD, SMALL, WITH_CHIEF, problems
+from support.cross_field_rules import CROSS_FIELD, SMALL, WITH_CHIEF, WITH_DDP, problems
 from support.manifest import merged
 from support.waiting import wait
 
@@ -179,6 +180,22 @@ def test_shards_change_only_once_the_job_is_suspended(api: Api, namespace: str, 
     assert is_refused(change), "its last checkpoint is still being written"
     api.patch("job", namespace, job, {"status": {"state": "Suspended"}}, "status")
     patched(api, namespace, job, {**change, "runPolicy": {"suspend": False}})
+
+
+def test_a_ddp_job_changes_its_size_only_once_it_is_suspended(api: Api, namespace: str) -> None:
+    api.create("job", namespace, merged(SMALL, {"metadata": {"name": "ddp"}, "spec": WITH_DDP}))
+    try:
+        running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
+        api.patch("job", namespace, "ddp", {"status": running}, "status")
+        assert FIXED_SIZE in api.kubectl("-n", namespace, "scale", "bsj/ddp", "--replicas", "7", check=False)
+        with pytest.raises(ApiError, match="process group"):
+            patched(api, namespace, "ddp", {"aggregation": {"backupWorkers": 0}})
+        patched(api, namespace, "ddp", {"aggregation": {"workers": 6, "backupWorkers": 0}})
+        api.patch("job", namespace, "ddp", {"spec": {"runPolicy": {"suspend": True}}})
+        api.patch("job", namespace, "ddp", {"status": {"state": "Suspended"}}, "status")
+        patched(api, namespace, "ddp", {"aggregation": {"workers": 7}})
+    finally:
+        api.delete("job", namespace, "ddp")
 
 
 def test_a_job_with_a_chief_changes_n_only_once_it_is_suspended(api: Api, namespace: str) -> None:

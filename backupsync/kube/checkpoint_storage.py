@@ -1,6 +1,6 @@
 """Where a job's checkpoints are stored on a cluster: a PVC, a user's volume, a bucket or an emptyDir.
 
-In a job with a chief, that place is the chief's working directory.
+In a job with a chief, that place is the chief's working directory, and in a DDP job the workers'.
 """
 
 import posixpath
@@ -41,7 +41,7 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     path, claim, role = job.spec.checkpoint.path, job.spec.checkpoint.volume_claim_template, _writer(job)
     if is_store_url(path):
         return CheckpointLocation("Store", path, True, f"checkpoints are stored in {path}")
-    stored = "the script's files are stored in" if role == "chief" else "checkpoints are stored in"
+    stored = "the script's files are stored in" if role != "aggregator" else "checkpoints are stored in"
     below = "" if path is None or path.startswith("/") else path
     mount = _mount_of(job, path if path and path.startswith("/") else CHECKPOINT_DIRECTORY, role)
     if mount is not None:
@@ -65,7 +65,7 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     """Return where the aggregator writes.
 
-    It shares a chief's volume only if any node can mount that, so that either pod can be replaced alone.
+    It shares a script's volume only if any node can mount that, so that either pod can be replaced alone.
     """
     place = checkpoint_location(job, uid)
     if place.role == "aggregator":
@@ -91,7 +91,7 @@ def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
 
 
 def _writer(job: BackupSyncJob) -> Role:
-    return "chief" if job.spec.has_chief else "aggregator"
+    return "worker" if job.spec.is_ddp else "chief" if job.spec.has_chief else "aggregator"
 
 
 def run_uid(resource: Mapping[str, Any]) -> str:
@@ -156,9 +156,9 @@ def path_problem(job: BackupSyncJob) -> str | None:
     if path is None:
         return None
     text, role = f"spec.checkpoint.path = {path!r}:", _writer(job)
-    if is_store_url(path) and role == "chief":
+    if is_store_url(path) and role != "aggregator":
         return (
-            f"{text} on a cluster this is the chief's working directory, which must be on a volume; set "
+            f"{text} on a cluster this is the {role}'s working directory, which must be on a volume; set "
             "spec.checkpoint.volumeClaimTemplate instead, or let the script upload its own files"
         )
     if is_store_url(path) and job.spec.checkpoint.retention == "Delete":
@@ -180,7 +180,19 @@ def path_problem(job: BackupSyncJob) -> str | None:
     return None
 
 
+def sharing_problem(job: BackupSyncJob) -> str | None:
+    """Return an error message if restarted workers could not all read the script's checkpoints."""
+    if not job.spec.program.resumes or can_share(job, checkpoint_location(job, ""), "worker"):
+        return None
+    return (
+        "spec.program.resumes = true: every worker must be able to read the script's checkpoints; set "
+        "spec.checkpoint.volumeClaimTemplate with the access mode ReadWriteMany, or set spec.checkpoint.path "
+        "to a directory on a shared volume of spec.worker.template"
+    )
+
+
 _NOT_DURABLE = {
+    "worker": "cannot be read once the workers have exited, so the script's results are lost",
     "aggregator": "is deleted with the aggregator's pod, so training cannot resume if that pod is lost",
     "chief": "cannot be read once the chief has exited, so the script's checkpoints and results are lost",
 }

@@ -38,6 +38,8 @@ HTTP_PORT: Final = 8080
 """Serves the aggregator's /status, /control, /metrics and /healthz."""
 METRICS_PORT: Final = 8081
 """Serves a worker's /metrics."""
+RENDEZVOUS_PORT: Final = 29500
+"""MASTER_PORT in a DDP job, as by default under torchrun."""
 
 KEY_DIRECTORY: Final = "/var/run/backupsync/key"
 """Mount path of the job's Secret. The file `key` holds the key as 64 hex digits."""
@@ -84,6 +86,12 @@ def target_labels(namespace: str, job: str, replica: ReplicaId) -> dict[str, str
 def service_name(job: str, role: Role = "aggregator") -> str:
     """Return the name of a role's headless Service."""
     return f"{job}-{role}"
+
+
+def rendezvous(namespace: str, job: str, attempt: int) -> str:
+    """Return HOST:PORT of a DDP job's worker 0. Each attempt has its own name, so no DNS cache is stale."""
+    first = pod_name(job, ReplicaId("worker", 0, attempt))
+    return f"{first}.{service_name(job, 'worker')}.{namespace}.svc:{RENDEZVOUS_PORT}"
 
 
 def secret_name(job: str, uid: str) -> str:

@@ -49,7 +49,48 @@ def _training(**fields: object) -> Object:
     return {"training": dict.fromkeys(SMALL["spec"]["training"]) | fields}
 
 
+WITH_DDP: Object = {
+    "program": {"entrypoint": None, "args": None, "script": "train.py", "ddp": True},
+    "training": None,
+}
+"""The change that makes the small job a DDP job."""
+
+
+def _with_ddp(bad: Object, good: Object) -> Case:
+    return Case(
+        *(WITH_DDP | c | {"program": WITH_DDP["program"] | c.get("program", {})} for c in (bad, good))
+    )
+
+
 CROSS_FIELD = {
+    "DDP with a script and a module": _with_ddp(
+        {"program": {"module": "a.b"}}, {"program": {"module": "a.b", "script": None}}
+    ),
+    "DDP with an entrypoint": _with_ddp({"program": {"script": None, "entrypoint": "a:B"}}, {}),
+    "a module without DDP": Case(
+        {"program": {"entrypoint": None, "module": "a"}}, {"program": {"ddp": False}}
+    ),
+    "resumes without DDP": Case({"program": {"resumes": True}}, {"program": {"resumes": False}}),
+    "DDP with a chief": _with_ddp({"program": {"chief": True}}, {"program": {"chief": False}}),
+    "DDP with a chief's template": _with_ddp({"chief": {}}, {"worker": {"processes": 3}}),
+    "DDP with args": _with_ddp({"program": {"args": {}}}, {"program": {"argv": ["-x"], "resumes": True}}),
+    "DDP with shards": _with_ddp({"aggregation": {"shards": 2}}, {"aggregation": {"shards": 1}}),
+    "DDP with local steps": _with_ddp({"aggregation": {"localSteps": 2}}, {"aggregation": {"localSteps": 1}}),
+    "DDP in Async": _with_ddp(
+        {"aggregation": {"mode": "Async", "backupWorkers": 0}},
+        {"aggregation": {"mode": "Sync", "backupWorkers": 0}},
+    ),
+    "DDP with compression": _with_ddp(
+        {"aggregation": {"wire": {"compression": "Int8"}}}, {"aggregation": {"wire": {"port": 7000}}}
+    ),
+    "DDP with a quorum": _with_ddp(
+        {"aggregation": {"belowQuorum": {"policy": "Shrink"}}},
+        {"aggregation": {"belowQuorum": {"deadlineSeconds": 600}}},
+    ),
+    "DDP with encryption": _with_ddp({"security": {"encryption": "Curve"}}, {}),
+    "DDP with a warm start": _with_ddp({"checkpoint": {"from": {"job": "a"}}}, {"checkpoint": {"path": "a"}}),
+    "DDP with an optimizer": _with_ddp(_training(optimizer={"lr": 1}), _training()),
+    "DDP with a seed": _with_ddp(_training(seed=1), _training(threads=2)),
     "no training": Case({"training": None}, WITH_CHIEF),
     "no training and no chief": _with_chief({"program": {"chief": False}}, {}),
     "no batch size": Case({"training": {"batchSize": None}}, WITH_CHIEF | _training(seed=1)),

@@ -63,6 +63,23 @@ def test_a_queued_job_has_no_pod_and_shows_kueues_reason(run: Callable[..., Any]
     run(body)
 
 
+def test_a_preempted_ddp_job_starts_all_workers_again(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        async with cluster.operator(kueue=True):
+            kueue = await admitted(cluster, program={"script": "train.py", "ddp": True}, training={})
+            assert (kueue.count("aggregator"), kueue.count("worker")) == (1, 3)
+            await cluster.until("ready pods", lambda: kueue.condition("PodsReady") == "True")
+            await kueue.preempt()
+            await cluster.until("a released quota", lambda: kueue.condition("QuotaReserved") == "False")
+            assert not cluster.running_pods()
+            await kueue.admit()
+            await cluster.until(
+                "new pods", lambda: {f"digits-worker-{r}-2" for r in range(3)} <= cluster.pods()
+            )
+
+    run(body)
+
+
 def test_an_admitted_job_runs_where_its_flavor_is(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async with cluster.operator(kueue=True):

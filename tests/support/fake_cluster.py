@@ -28,7 +28,7 @@ class StubAggregator(Aggregator):
         self.job, self.job_uid = launch.job, launch.uid
         self.owner = launch.uid
         """The uid in its pod's labels: another one if the job was restored from a backup."""
-        self.total = launch.manifest["spec"]["training"]["iterations"] or 0
+        self.total = launch.manifest["spec"]["training"].get("iterations", 10**9) or 0
         self.end_seen = self.mute = False
         self.last: AggregatorStatus | None = None
 

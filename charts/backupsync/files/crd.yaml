@@ -293,6 +293,16 @@ spec:
             the script's epochs and schedule depend on it: set runPolicy.suspend to true, and wait until
             the job's state is Suspended
           fieldPath: .spec.aggregation.workers
+        - rule: >-
+            !has(self.spec.program.ddp) || !self.spec.program.ddp || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
+            == oldSelf.spec.aggregation.workers + oldSelf.spec.aggregation.backupWorkers || !has(self.status)
+            || !has(self.status.startTime) || (oldSelf.spec.runPolicy.suspend && has(self.status.state)
+            && self.status.state == 'Suspended')
+          message: >-
+            with program.ddp, workers + backupWorkers is the size of the script's process group, and cannot
+            change while the job runs: set runPolicy.suspend to true, and wait until the job's state is
+            Suspended
+          fieldPath: .spec.aggregation.workers
         required:
         - spec
         properties:
@@ -315,23 +325,28 @@ spec:
             - program
             - aggregation
             x-kubernetes-validations:
-            - rule: (has(self.program.chief) && self.program.chief) || has(self.training)
+            - rule: >-
+                (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
+                || has(self.training)
               message: >-
                 is required: Training length, batch size, optimizer, schedule and evaluation.
               fieldPath: .training
             - rule: >-
-                (has(self.program.chief) && self.program.chief) || !has(self.training) || has(self.training.batchSize)
+                (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
+                || !has(self.training) || has(self.training.batchSize)
               message: 'is required: Number of examples in the mini-batch of one worker.'
               fieldPath: .training.batchSize
             - rule: >-
-                (has(self.program.chief) && self.program.chief) || !has(self.training) || has(self.training.optimizer)
+                (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
+                || !has(self.training) || has(self.training.optimizer)
               message: >-
                 is required: The optimizer. It runs in the aggregator or, with `aggregation.localSteps`,
                 in each worker.
               fieldPath: .training.optimizer
             - rule: >-
-                (has(self.program.chief) && self.program.chief) || !has(self.training) || has(self.training.iterations)
-                || has(self.training.examples) || has(self.training.epochs)
+                (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
+                || !has(self.training) || has(self.training.iterations) || has(self.training.examples)
+                || has(self.training.epochs)
               message: 'set exactly one of iterations, examples, epochs (given: none)'
               fieldPath: .training
             - rule: >-
@@ -558,14 +573,278 @@ spec:
               message: >-
                 with program.chief, the script decides this: remove the field, and set it in the script
               fieldPath: .training.loader
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.program.chief)) || self.program.chief
+                == false
+              message: >-
+                with program.ddp, every worker runs the script's optimizer, so there is no chief: remove
+                the field
+              fieldPath: .program.chief
+            - rule: '!has(self.program.ddp) || !self.program.ddp || (!has(self.chief))'
+              message: >-
+                with program.ddp, every worker runs the script's optimizer, so there is no chief: remove
+                the field
+              fieldPath: .chief
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (size(dyn(self.program.args)) == 0)
+              message: >-
+                with program.ddp, the script reads only its command line, which is program.argv: remove
+                the field
+              fieldPath: .program.args
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.shards)) || self.aggregation.shards
+                == 1
+              message: >-
+                with program.ddp, there is no parameter server to shard: remove the field
+              fieldPath: .aggregation.shards
+            - rule: '!has(self.program.ddp) || !self.program.ddp || (!has(self.shard))'
+              message: >-
+                with program.ddp, there is no parameter server to shard: remove the field
+              fieldPath: .shard
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.mode == "BackupSync")
+                || self.aggregation.mode == "Sync"
+              message: 'with program.ddp, every update is synchronous: remove the field'
+              fieldPath: .aggregation.mode
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.choose)) || self.aggregation.choose
+                == "Never"
+              message: >-
+                with program.ddp, a worker skips a backward pass only if it is late, so there is no split
+                to choose: remove the field
+              fieldPath: .aggregation.choose
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.localSteps)) ||
+                self.aggregation.localSteps == 1
+              message: >-
+                with program.ddp, the script decides when gradients are averaged: remove the field
+              fieldPath: .aggregation.localSteps
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.belowQuorum.policy ==
+                "Wait" && self.aggregation.belowQuorum.deadlineSeconds == 600.0 && self.aggregation.belowQuorum.minimum
+                == 1)
+              message: 'with program.ddp, training needs all workers: remove the field'
+              fieldPath: .aggregation.belowQuorum
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.droppedBatches))
+                || self.aggregation.droppedBatches == "Discard"
+              message: >-
+                with program.ddp, the script's own sampler assigns the mini-batches: remove the field
+              fieldPath: .aggregation.droppedBatches
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.maxRequeues == 3)
+              message: >-
+                with program.ddp, the script's own sampler assigns the mini-batches: remove the field
+              fieldPath: .aggregation.maxRequeues
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.abandonLate == true)
+              message: >-
+                with program.ddp, a backward pass that has started always finishes: remove the field
+              fieldPath: .aggregation.abandonLate
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.nonFiniteLimit == 10)
+              message: >-
+                with program.ddp, gradients go through the script's process group, not through BackupSync:
+                remove the field
+              fieldPath: .aggregation.nonFiniteLimit
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.wire.dtype == "float32")
+              message: >-
+                with program.ddp, gradients go through the script's process group, not through BackupSync:
+                remove the field
+              fieldPath: .aggregation.wire.dtype
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.wire.compression))
+                || self.aggregation.wire.compression == "None"
+              message: >-
+                with program.ddp, gradients go through the script's process group, not through BackupSync:
+                remove the field
+              fieldPath: .aggregation.wire.compression
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.wire.chunkBytes == 4194304)
+              message: >-
+                with program.ddp, gradients go through the script's process group, not through BackupSync:
+                remove the field
+              fieldPath: .aggregation.wire.chunkBytes
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.security.encryption == "None")
+              message: >-
+                with program.ddp, gradients go through the script's process group, not through BackupSync:
+                remove the field
+              fieldPath: .security.encryption
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.aggregation.wire.stallSeconds ==
+                600.0)
+              message: >-
+                with program.ddp, the timeout of the script's process group detects a hung worker: remove
+                the field
+              fieldPath: .aggregation.wire.stallSeconds
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.checkpoint.from))
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.from
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.checkpoint.best))
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.best
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.checkpoint.everyIterations == 100)
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.everyIterations
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (self.checkpoint.keep == 3)
+              message: >-
+                with program.ddp, the script loads and saves its own checkpoints: remove the field
+              fieldPath: .checkpoint.keep
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.runPolicy.afterLoopSeconds))
+              message: >-
+                with program.ddp, the job runs until the script exits or runPolicy.activeDeadlineSeconds
+                has passed: remove the field
+              fieldPath: .runPolicy.afterLoopSeconds
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.iterations))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.iterations
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.examples))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.examples
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.epochs))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.epochs
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.stopWhen))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.stopWhen
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.initFrom))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.initFrom
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.frozenParameters))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.frozenParameters
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.batchSize))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.batchSize
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.accumulate
+                == 1)
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.accumulate
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.seed
+                == 0)
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.seed
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.optimizer))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.optimizer
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.schedule))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.schedule
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.warmup))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.warmup
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.scaling
+                == "None")
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.scaling
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.referenceWorkers))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.referenceWorkers
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.clipNorm))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.clipNorm
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.clipMeanNorm))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.clipMeanNorm
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.clipMeanValue))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.clipMeanValue
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.emaDecay))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.emaDecay
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.evaluation.everyIterations
+                == 0 && !has(self.training.evaluation.everyEpochs) && self.training.evaluation.deadlineSeconds
+                == 300.0)
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.evaluation
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.device
+                == "auto")
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.device
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.deterministic))
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.deterministic
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.autocast
+                == "None")
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.autocast
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.loader.workers
+                == 0 && self.training.loader.pinMemory == true && self.training.loader.dropLast == false)
+              message: >-
+                with program.ddp, the script decides this: remove the field, and set it in the script
+              fieldPath: .training.loader
             properties:
               program:
                 description: The training code to run.
                 type: object
                 x-kubernetes-validations:
-                - rule: has(self.entrypoint) != has(self.script)
+                - rule: >-
+                    !has(self.ddp) || !self.ddp || (!has(self.entrypoint) && has(self.script) != has(self.module))
+                  message: >-
+                    with ddp, set exactly one of script (path) and module, and no entrypoint
+                - rule: '!has(self.module) || (has(self.ddp) && self.ddp)'
+                  message: 'module requires ddp: set ddp to true, or set script instead of module'
+                - rule: '!has(self.resumes) || !self.resumes || (has(self.ddp) && self.ddp)'
+                  message: 'resumes requires ddp: set ddp to true, or remove resumes'
+                - rule: >-
+                    (has(self.ddp) && self.ddp) || has(self.module) || has(self.entrypoint) != has(self.script)
                   message: set exactly one of entrypoint (module:Class) and script (path)
-                - rule: '!has(self.chief) || !self.chief || has(self.script)'
+                - rule: '!has(self.chief) || !self.chief || !has(self.entrypoint)'
                   message: >-
                     a chief runs a script: set script instead of entrypoint, or remove chief
                 - rule: '!has(self.chief) || !self.chief || size(dyn(self.args)) == 0'
@@ -586,11 +865,29 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 4096
+                  module:
+                    description: >-
+                      With ddp, a module such as `package.train` to run instead of a script, as `python
+                      -m` does.
+                    type: string
+                    pattern: ^\w[\w-]*(\.\w[\w-]*)*$
+                    maxLength: 512
+                  ddp:
+                    description: >-
+                      Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes.
+                      Up to b late workers skip their backward pass, and there is no parameter server.
+                    type: boolean
+                  resumes:
+                    description: >-
+                      With ddp, declares that the script resumes from its own checkpoints when it is started
+                      again. A lost or slow worker can then be replaced, which restarts all workers. On
+                      a cluster, they must share a volume.
+                    type: boolean
                   chief:
                     description: >-
                       Runs one more copy of the script, the chief, which receives the mean gradient and
                       runs the script's own optimizer, scheduler, evaluation and saving. Use it with Transformers,
-                      Lightning or `backupsync.backward()`. Without it, the script calls `backupsync.join()`
+                      Lightning or `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()`
                       and `training` is required.
                     type: boolean
                   args:
@@ -962,7 +1259,7 @@ spec:
                 description: >-
                   Training length, batch size, optimizer, schedule and evaluation. It is optional with
                   program.chief, where only seed, threads, clipNorm, deterministic and frozenParameters
-                  may be set.
+                  may be set, and with program.ddp, where only threads may.
                 type: object
                 required: []
                 x-kubernetes-validations:
@@ -1382,7 +1679,8 @@ spec:
                     description: >-
                       On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints.
                       Without it or a volume at `path`, checkpoints are lost with the aggregator's pod.
-                      In a job with a chief, it holds the chief's working directory.
+                      In a job with a chief, it holds the chief's working directory. In a DDP job it holds
+                      that of worker 0, or with ReadWriteMany of all workers.
                     type: object
                     properties:
                       metadata:
@@ -1696,7 +1994,9 @@ spec:
                     type: boolean
                     default: false
                   suspendGraceSeconds:
-                    description: Seconds to wait for the checkpoint when the job is suspended.
+                    description: >-
+                      Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP
+                      job always have this long to exit after SIGTERM.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
@@ -1704,7 +2004,8 @@ spec:
                   backoffLimit:
                     description: >-
                       Number of crashes of one rank, or of the aggregator, that the job tolerates before
-                      it fails. The count resets after 10 minutes and 10 gradients of training.
+                      it fails. The count resets after 10 minutes and 10 gradients of training. In a DDP
+                      job, it limits the total number of restarts, whatever their cause.
                     type: integer
                     minimum: 0
                     format: int64
@@ -2109,6 +2410,11 @@ spec:
                         its GPUs.
                       type: string
                       maxLength: 1024
+                    skippedRatio:
+                      description: >-
+                        In a DDP job, the fraction of its backward passes that this rank skipped, over
+                        all its attempts.
+                      type: number
                     attempt:
                       description: >-
                         Number of workers created for this rank so far. The current pod is named JOB-worker-RANK-ATTEMPT.
@@ -2316,6 +2622,14 @@ spec:
                       The metrics that the program logged last, averaged over the accepted gradients.
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  skippedRatio:
+                    description: In a DDP job, the fraction of all backward passes that were skipped.
+                    type: number
+                  savedSeconds:
+                    description: >-
+                      In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would
+                      have saved.
+                    type: number
                   iterations:
                     description: Total number of updates, exact or estimated, if known.
                     type: integer

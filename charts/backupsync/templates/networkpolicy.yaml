@@ -55,6 +55,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     # Workers connect to their aggregator and its shards, and shards and chiefs to their aggregator.
+    # The workers of a DDP job connect to each other, on ports that gloo and NCCL choose.
     - from:
         - podSelector:
             matchLabels:

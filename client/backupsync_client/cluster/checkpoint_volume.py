@@ -39,13 +39,15 @@ EMPTY_DIR_GONE: Final = (
     "its checkpoints were in an emptyDir that was deleted with the aggregator's pod, so the model is gone. "
     "Set spec.checkpoint.volumeClaimTemplate to keep it"
 )
-_GONE_WITH_CHIEF: Final = {
+_GONE_WITH_SCRIPT: Final = {
+    "worker": "its worker 0 is not running, and the script's files were in an emptyDir of that pod. Set "
+    "spec.checkpoint.volumeClaimTemplate to keep them",
     "chief": "its chief is not running, and the script's files were in an emptyDir of that pod. Set "
     "spec.checkpoint.volumeClaimTemplate to keep them",
-    "aggregator": "its aggregator is not running, and the trace was in that pod. A job with a chief keeps "
+    "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
 }
-"""The same for a job with a chief, by the role whose files are gone."""
+"""The same for a DDP job or one with a chief, by the role whose files are gone."""
 FIND_RUNS: Final = f"""
 import os
 def find_runs(root):
@@ -259,7 +261,8 @@ def pod_with_checkpoints(
 ) -> Iterator[tuple[str, str]]:
     """Yield a pod and container that mount the checkpoints: the one that writes, or a temporary one."""
     info = job_of(job)
-    pods = [(r, p) for r, p in list_pods(connection, info.namespace, info.name) if r.role == place.role]
+    listed = list_pods(connection, info.namespace, info.name)
+    pods = [(r, p) for r, p in listed if (r.role, r.rank) == (place.role, 0)]
     running = [(r, p) for r, p in pods if is_running(r, p) and not p["metadata"].get("deletionTimestamp")]
     ended = info.state in ("Succeeded", "Failed")  # the pod may end while it is read
     if running and not (ended and place.durable):
@@ -271,7 +274,7 @@ def pod_with_checkpoints(
             "try again"
         )
     if not place.durable:
-        gone = _GONE_WITH_CHIEF[place.role] if parse_job(job).spec.has_chief else EMPTY_DIR_GONE
+        gone = _GONE_WITH_SCRIPT[place.role] if parse_job(job).spec.script_owns_state else EMPTY_DIR_GONE
         raise NotFound(f"job {info.name}: {gone}")
     image = image or info.images.get("aggregator")
     if not image:

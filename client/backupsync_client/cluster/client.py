@@ -354,14 +354,14 @@ class Client:
 
         Raises:
             NotFound: Neither the job nor its volume exists, or its checkpoints were not kept.
-            Invalid: The job has a chief; use `get_files`.
+            Invalid: The job has a chief or is a DDP job; use `get_files`.
         """
         if (job := find_job(self._connection, name)) is None:
             return fetch_retained(self._connection, name, out, averaged, image, best)
         return fetch_model(self._connection, job, out, averaged, image, best)
 
     def files(self, name: str, paths: Sequence[str] = (), *, image: str | None = None) -> Sequence[File]:
-        """List the files in the working directory of a job's chief, or else in its checkpoint directory.
+        """List the files in the working directory of a chief or DDP job, or else in the checkpoint directory.
 
         Args:
             name: The job's name.

@@ -226,9 +226,10 @@ def fetch_model(
     """Fetch the model into `out`; see `Client.get_model`."""
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
-    if place.role == "chief":
+    if place.role != "aggregator":
+        why = "is a DDP job" if info.ddp else "has a chief"
         raise Invalid(
-            f"job {info.name}: has a chief, so its script saves the model; list what it has written with "
+            f"job {info.name}: {why}, so its script saves the model; list what it has written with "
             f"`backupsync files {info.name}`, and download it with `backupsync get-files {info.name}`"
         )
     kind = "best" if best else "finished" if info.state == "Succeeded" else "newest"

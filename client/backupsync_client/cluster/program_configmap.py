@@ -28,7 +28,7 @@ def find_program(manifest: Path, program: ProgramSpec) -> Path | None:
         script = folder / program.script
         inside = script.is_file() and script.resolve().is_relative_to(folder.resolve())
         return script if inside else None
-    head = (program.entrypoint or "").partition(":")[0].partition(".")[0]
+    head = (program.entrypoint or program.module or "").partition(":")[0].partition(".")[0]
     for path in (folder / head, folder / f"{head}.py"):
         if (path.is_dir() and any(path.glob("**/*.py"))) or path.is_file():
             return path

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
 from backupsync.kube.template_validation import (
     check_fields,
     gpu_warnings,
@@ -89,6 +89,8 @@ def read_submission(
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:
         raise ManifestError(str(manifest), problems)
+    if problem := sharing_problem(checked):
+        raise BackupSyncError(f"{manifest}: {problem}")
     place = checkpoint_location(checked, "UID")
     note = "; ".join([*warnings, *([] if place.durable else [place.message])])
     files, program_source = _program(manifest, checked, packed, pack, modules)
@@ -134,12 +136,12 @@ def _program(
         return {}, "not uploaded; it is expected in the worker's image or in a volume of its template"
     found = program_configmap.find_program(manifest, job.spec.program)
     if found is None:
-        wanted = job.spec.program.script or job.spec.program.entrypoint
+        wanted = job.spec.program.script or job.spec.program.module or job.spec.program.entrypoint
         return {}, (
             f"not uploaded; it is expected in the worker's image, because {wanted} is not next to the "
             "manifest"
         )
-    return _pack(job, found, program_directory_of(manifest))
+    return _pack(job, found, program_directory_of(manifest), modules)
 
 
 def _pack(

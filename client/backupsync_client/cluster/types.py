@@ -117,6 +117,8 @@ class Job(_CamelCase, frozen=True, kw_only=True):
     """The parameter server shards. Empty unless `aggregation.shards` is above 1."""
     chief: Chief | None = None
     """The chief. None unless `program.chief` is true and the job has started."""
+    ddp: bool = False
+    """Whether it is a DDP job (`program.ddp`)."""
 
     @property
     def finished(self) -> bool:
@@ -167,14 +169,14 @@ class Run(_CamelCase, frozen=True, kw_only=True):
     removed: bool = False
     """Whether this call removed the directory."""
     chief: bool = False
-    """Whether the job had a chief, so that the directory holds its script's files."""
+    """Whether the job had a chief or used DDP, so that the directory holds its script's files."""
 
 
 class File(_CamelCase, frozen=True, kw_only=True):
     """A file on a job's volume."""
 
     path: str
-    """Relative to the chief's working directory, or to the checkpoint directory of a job without a chief."""
+    """Relative to the working directory of a chief or a DDP job, or else to the checkpoint directory."""
     size: int
     """Size in bytes."""
     written: datetime
@@ -218,6 +220,7 @@ def job_of(document: dict[str, Any]) -> Job:
         deleting=meta.get("deletionTimestamp") is not None,
         generation=int(meta.get("generation", 0)),
         aggregation=aggregation,
+        ddp=bool((spec.get("program") or {}).get("ddp")),
         suspend=bool((spec.get("runPolicy") or {}).get("suspend", False)),
         stragglers=dict(spec.get("stragglers") or {}),
         stragglers_paused=(meta.get("annotations") or {}).get(PAUSE_ANNOTATION) == "true",

@@ -72,7 +72,7 @@ class Executor:
                 failures += await _gather_errors(self._act(record, action))
         gate = asyncio.Semaphore(MAX_CONCURRENT_PODS)
         stops = (action for action in plan.actions if isinstance(action, Stop))
-        failures += await _gather_errors(*(self._stop(record, action, gate) for action in stops))
+        failures += await _gather_errors(*(self._stop(record, context, action, gate) for action in stops))
         starts = [action for action in plan.actions if isinstance(action, Start)]
         surging = {id_of(member) for member in plan.status.members if member.candidate}
         surging |= {shard.id for shard in plan.status.shards if shard.candidate}
@@ -117,7 +117,9 @@ class Executor:
                 _log.info("job %s: deleting the job: %s", record.key, reason)
                 await self._api.delete(JOBS, record.key.namespace, record.key.name, uid=record.uid)
 
-    async def _stop(self, record: JobRecord, action: Stop, gate: asyncio.Semaphore) -> None:
+    async def _stop(
+        self, record: JobRecord, context: JobContext, action: Stop, gate: asyncio.Semaphore
+    ) -> None:
         name = names.pod_name(record.key.name, action.replica)
         pod = self._store.owned(PODS, record.key, record.uid).get(name)
         if pod is None:
@@ -125,7 +127,8 @@ class Executor:
         _log.info("job %s: stopping %s: %s", record.key, name, action.reason)
         # Use the pod's own grace period, or the shortest graceful one; force deletion only on lost nodes.
         grace = 0.0 if action.force else 1.0 if action.grace_seconds <= 0 else None
-        if grace is None and action.replica.role == "chief":  # suspendGraceSeconds may have changed since
+        saves = context.job.spec.script_owns_state and action.replica.role == context.place.role
+        if grace is None and saves:  # suspendGraceSeconds may have changed since
             grace = math.ceil(action.grace_seconds)
         async with gate:
             await self._children.delete(PODS, pod, grace)
@@ -145,7 +148,7 @@ class Executor:
         for action in starts:
             name = names.pod_name(record.key.name, action.replica)
             _log.info("job %s: starting %s: %s", record.key, name, action.reason)
-        if any(action.replica.role in ("aggregator", "chief") for action in starts):
+        if any(action.replica.role in ("aggregator", context.place.role) for action in starts):
             try:
                 self._children.check_claim(record, context)
             except UnusableClaim as error:

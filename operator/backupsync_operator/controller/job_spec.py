@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.checkpoint_storage import path_problem, warm_start_problem
+from backupsync.kube.checkpoint_storage import path_problem, sharing_problem, warm_start_problem
 from backupsync.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
 from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.lifecycle.types import JobStatus
@@ -73,7 +73,7 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
         )
     shapes = [str(problem) for problem in template_problems(job)]
     yield from shapes
-    problems = () if shapes else (path_problem(job), warm_start_problem(job))
+    problems = () if shapes else (path_problem(job) or sharing_problem(job), warm_start_problem(job))
     yield from (problem for problem in problems if problem)
 
 

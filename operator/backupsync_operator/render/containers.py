@@ -41,7 +41,7 @@ _GPU_SHARES: Final = ("nvidia.com/mig-", "nvidia.com/gpu.shared")
 _SHM_PATH: Final = "/dev/shm"  # noqa: S108  a mount point
 USER: Final = 65532
 """uid and gid of the images' user (the nonroot user of distroless images)."""
-_KEY, _SCRATCH, _TMP, _CHECKPOINT, _WARM_START, _SHM = (
+_KEY, _SCRATCH, _TMP, CHECKPOINT_VOLUME, _WARM_START, _SHM = (
     "backupsync-key",
     "backupsync-scratch",
     "backupsync-tmp",
@@ -110,7 +110,7 @@ def _shard(context: JobContext, replica: ReplicaId, threads: int) -> ShardLaunch
 
 
 def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunch:
-    return WorkerLaunch(
+    launch = WorkerLaunch(
         **_common(context),
         endpoint=_aggregator_endpoint(context, wire_port(context)),
         rank=replica.rank,
@@ -121,6 +121,10 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         threads=threads,
         working_directory=names.WORKING_DIRECTORY if context.job.spec.has_chief else UNSET,
     )
+    if not context.job.spec.is_ddp:
+        return launch
+    rendezvous = names.rendezvous(context.namespace, context.name, replica.attempt)
+    return structs.replace(launch, rendezvous=rendezvous, working_directory=context.place.directory)
 
 
 def _chief(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunch:
@@ -178,8 +182,9 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec.pop("shard", None)
     spec.pop("chief", None)
     spec["program"].pop("requirements", None)
-    if not context.job.spec.has_chief:
-        spec["program"].pop("chief", None)  # older images reject even `chief: false`
+    for name in ("chief", "ddp", "resumes"):
+        if not spec["program"].get(name):
+            spec["program"].pop(name, None)  # older images reject even `chief: false`
     spec["aggregation"].pop("shards", None)  # older images reject even `shards: 1`
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
@@ -226,7 +231,7 @@ def _first_desired(context: JobContext) -> Desired:
     )
 
 
-OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, _CHECKPOINT, _WARM_START, _SHM)
+OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
 def complete_container(
@@ -299,9 +304,9 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
         result.append({"name": _SHM, "emptyDir": {"medium": "Memory"}})
     if context.writes_checkpoints(role) and context.place.kind == "Claim":
         claim = {"claimName": names.claim_name(context.name)}
-        result.append({"name": _CHECKPOINT, "persistentVolumeClaim": claim})
+        result.append({"name": CHECKPOINT_VOLUME, "persistentVolumeClaim": claim})
     elif role == context.place.role and context.place.kind == "Scratch":
-        result.append({"name": _CHECKPOINT, "emptyDir": {}})
+        result.append({"name": CHECKPOINT_VOLUME, "emptyDir": {}})
     if role == "aggregator" and (earlier := _warm_start_claim(context)):
         result.append({"name": _WARM_START, "persistentVolumeClaim": {"claimName": earlier}})
     return [*kept, *result]
@@ -318,7 +323,7 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
         {"name": _SCRATCH, "mountPath": names.SCRATCH_DIRECTORY},
     ]
     if context.writes_checkpoints(role) and context.place.kind in ("Claim", "Scratch"):
-        ours.append({"name": _CHECKPOINT, "mountPath": names.CHECKPOINT_DIRECTORY})
+        ours.append({"name": CHECKPOINT_VOLUME, "mountPath": names.CHECKPOINT_DIRECTORY})
     if role == "aggregator" and _warm_start_claim(context):
         ours.append({"name": _WARM_START, "mountPath": names.WARM_START_DIRECTORY, "readOnly": True})
     places = {m["mountPath"] for m in ours}
@@ -333,7 +338,8 @@ def _needs_shared_memory(
 ) -> bool:
     """Whether the pod has several processes and only the default 64 MiB of /dev/shm, too little for NCCL."""
     has_its_own = pod_spec.get("hostIPC") or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
-    return role == "worker" and context.job.spec.worker.process_count > 1 and not has_its_own
+    several = context.job.spec.worker.process_count > 1 or context.job.spec.is_ddp  # with its DataLoader's
+    return role == "worker" and several and not has_its_own
 
 
 def _holds_program(mount: dict[str, Any]) -> bool:

@@ -11,10 +11,12 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
     """Return the job's Services.
 
-    Workers connect to shards by pod address, so only a service mesh needs the shards' Service.
+    Workers connect to shards by pod address, so only a service mesh needs the shards' Service. The workers'
+    Service gives the pods of a DDP job their DNS names.
     """
     of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
-    return [service(context, epoch), *of_shards]
+    of_workers = [_service(context, "worker", context.selector("worker"))] if context.job.spec.is_ddp else []
+    return [service(context, epoch), *of_shards, *of_workers]
 
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
@@ -54,7 +56,8 @@ def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
 def ports_of(context: JobContext, role: Role) -> dict[str, int]:
     """Return the ports on which a role listens, by name."""
     if role == "worker":
-        return {"metrics": names.METRICS_PORT}
+        for_ddp = {"rendezvous": names.RENDEZVOUS_PORT} if context.job.spec.is_ddp else {}
+        return {"metrics": names.METRICS_PORT, **for_ddp}
     if role == "chief":
         return {}
     if role == "shard":
@@ -108,8 +111,11 @@ def budgets(context: JobContext) -> list[dict[str, Any]]:
 
     The workers' budget lets b workers be drained at a time. An aggregator or a chief without durable
     checkpoints gets one while it trains, so that a drain is blocked instead of ending the job. Shards have
-    none, because an evicted shard passes its state to its replacement during its grace period.
+    none, because an evicted shard passes its state to its replacement during its grace period. A DDP job
+    needs every worker, so it blocks a drain unless its script resumes.
     """
+    if (spec := context.job.spec).is_ddp:
+        return [] if spec.program.resumes else [_budget(context, "worker", spec.aggregation.total)]
     result = [of_workers] if (of_workers := budget(context)) else []
     if context.status.phase == "Running" and not context.place.durable:
         result.append(_budget(context, context.place.role, 1))

@@ -12,7 +12,7 @@ from backupsync.kube import names
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
-from backupsync_operator.render import shards
+from backupsync_operator.render import ddp, shards
 from backupsync_operator.render.colocation import place_beside
 from backupsync_operator.render.containers import (
     USER,
@@ -53,6 +53,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
     _keep_init_logs(spec.get("initContainers"))
     spec["volumes"] = volumes(context, replica.role, spec)
+    if replica.role == "worker" and context.job.spec.is_ddp:
+        ddp.complete_worker(context, replica, spec)
     _avoid_suspected_nodes(context, replica, spec)
     apply_defaults(spec, context.defaults[replica.role], _peers(context, replica.role))
     if replica.role == "shard":
@@ -74,16 +76,17 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
 
 
 def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
-    """Return a pod's default security context. An aggregator on its chief's volume runs as the same user."""
-    shares = role == "aggregator" and context.job.spec.has_chief and context.writes_checkpoints(role)
-    user = user_of(context.job, "chief") if shares else {}
+    """Return a pod's default security context. An aggregator on a script's volume runs as the same user."""
+    shares = role == "aggregator" and context.job.spec.script_owns_state and context.writes_checkpoints(role)
+    user = user_of(context.job, context.place.role) if shares else {}
     return {"fsGroup": USER, "fsGroupChangePolicy": "OnRootMismatch", **user}
 
 
 def _grace_seconds(context: JobContext, role: Role) -> int:
     """Return a role's default grace period. A shard waits for a move, and else for a checkpoint."""
     needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
-    return max(_GRACE_SECONDS[role], needed if role in ("shard", "chief") else 0)
+    saves = role in ("shard", "chief") or (role == "worker" and context.job.spec.is_ddp)
+    return max(_GRACE_SECONDS[role], needed if saves else 0)
 
 
 def _main_container(spec: dict[str, Any], role: Role) -> dict[str, Any]:

@@ -1,0 +1,77 @@
+"""The pods of a DDP job: rendezvous, working directory, shared memory and disruption budget."""
+
+import pytest
+from documents import Object
+from pod_rendering import container, context_of, environment, render, resource
+
+from backupsync.kube import names
+from backupsync.launch_config import WorkerLaunch
+from backupsync.lifecycle.types import ReplicaId
+from backupsync.spec import BackupSyncJob
+from backupsync_operator.controller.job_spec import InvalidSpec, job_of
+from backupsync_operator.render import budgets, services
+
+FIRST, SECOND, AGGREGATOR = (
+    ReplicaId("worker", 0, 3),
+    ReplicaId("worker", 1, 3),
+    ReplicaId("aggregator", 0, 1),
+)
+
+
+def with_ddp(mode: str | None = None, **program: object) -> Object:
+    checkpoint = {"volumeClaimTemplate": {"spec": {"accessModes": [mode]}}} if mode else {}
+    return {"program": {"module": "a.b", "ddp": True, **program}, "training": {}, "checkpoint": checkpoint}
+
+
+def on_volume(**source: Object) -> Object:
+    worker = {"name": "worker", "volumeMounts": [{"name": "runs", "mountPath": "/runs"}]}
+    template = {"spec": {"containers": [worker], "volumes": [{"name": "runs", **source}]}}
+    return with_ddp(resumes=True) | {"checkpoint": {"path": "/runs/a"}, "worker": {"template": template}}
+
+
+def test_workers_meet_at_the_dns_name_of_worker_0_of_their_attempt():
+    first, launch = render(FIRST, with_ddp()), environment(render(SECOND, with_ddp()), WorkerLaunch)
+    service = services(context_of(with_ddp()), 1)[-1]
+    host = (first["spec"]["hostname"], first["spec"]["subdomain"], first["metadata"]["namespace"])
+    assert launch.rendezvous == f"{'.'.join(host)}.svc:29500"
+    assert host[:2] == ("digits-worker-0-3", service["metadata"]["name"])
+    assert service["spec"]["selector"].items() <= first["metadata"]["labels"].items()
+    assert BackupSyncJob.model_validate(launch.manifest).spec.is_ddp
+
+
+def test_a_worker_has_shared_memory_and_time_to_save():
+    made = render(SECOND, with_ddp() | {"runPolicy": {"suspendGraceSeconds": 200}})
+    assert "/dev/shm" in [mount["mountPath"] for mount in container(made, "worker")["volumeMounts"]]
+    assert made["spec"]["terminationGracePeriodSeconds"] == 200
+
+
+@pytest.mark.parametrize(
+    ("mode", "mounted"),
+    [(None, []), ("ReadWriteOnce", [FIRST]), ("ReadWriteMany", [FIRST, SECOND, AGGREGATOR])],
+)
+def test_the_access_mode_decides_who_mounts_the_claim(mode, mounted):
+    pods = {replica: render(replica, with_ddp(mode)) for replica in (FIRST, SECOND, AGGREGATOR)}
+    assert [
+        r for r in pods if any("persistentVolumeClaim" in v for v in pods[r]["spec"]["volumes"])
+    ] == mounted
+    (directory,) = {environment(pods[r], WorkerLaunch).working_directory for r in (FIRST, SECOND)}
+    assert directory.startswith(names.CHECKPOINT_DIRECTORY)
+
+
+@pytest.mark.parametrize(
+    "spec", [with_ddp(resumes=True), with_ddp("ReadWriteOnce", resumes=True), on_volume(emptyDir={})]
+)
+def test_resuming_needs_a_shared_volume(spec):
+    with pytest.raises(InvalidSpec, match=r"spec\.program\.resumes = true.*ReadWriteMany"):
+        job_of(resource(spec))
+
+
+def test_the_shared_volume_may_come_from_the_template():
+    spec = on_volume(nfs={"server": "s", "path": "/"})
+    job_of(resource(spec))
+    assert environment(render(SECOND, spec), WorkerLaunch).working_directory == "/runs/a"
+
+
+def test_only_a_job_that_cannot_resume_blocks_a_drain():
+    assert [budget["spec"]["minAvailable"] for budget in budgets(context_of(with_ddp()))] == [3]
+    assert budgets(context_of(with_ddp("ReadWriteMany", resumes=True))) == []
