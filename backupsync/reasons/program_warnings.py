@@ -230,3 +230,22 @@ BATCH_SIZE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
     "batches twice as large, `epochs: 3` trains six epochs.",
     remedy="Set `training.batchSize` as the message suggests.",
 )
+SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(
+    "SkippingUnsafe",
+    "In a DDP job, some or all backward passes are computed even by a late rank, because skipping them could "
+    "give a wrong result or hang. The message names the cause. Those passes run as in plain DDP.",
+    remedy="Training is correct, but waits for slow workers. [DDP mode](../how-to/ddp.md#when-a-pass-is-not-"
+    "skipped) lists the causes.",
+)
+DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
+    "DdpNotUsed",
+    "The script of a DDP job never ran a `DistributedDataParallel` model, so no pass could be skipped. "
+    "Unless it exchanges gradients in another way, its ranks ran as independent copies.",
+    remedy="Wrap the model in `DistributedDataParallel`, or turn on your framework's DDP strategy.",
+)
+GRAPH_CHANGED = groups.PROGRAM_WARNINGS.declare(
+    "GraphChanged",
+    "In a DDP job, a late rank computed its backward pass, because the graph had a custom autograd function "
+    "or a parameter hook that the rank had not observed yet. Later passes with it can be skipped.",
+    remedy="No action is needed, unless the script defines or compiles a function in every step.",
+)

@@ -108,6 +108,11 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     """Step time that the injection profile requested."""
     to_the_end: bool = False
     """Whether it was selected in advance to run to completion, so that its compute time is uncensored."""
+    passes: int | UnsetType = UNSET
+    """In a DDP job, the worker's backward passes in this iteration: its micro-batches times its processes."""
+    skipped: int | UnsetType = UNSET
+    """How many of `passes` it skipped. If it skipped all, the outcome is dropped. The times include an
+    estimate for the skipped passes."""
 
 
 class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
@@ -120,7 +125,8 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     required: int
     """The current N."""
     accepted: int
-    """Number of gradients averaged: N, unless `note` explains why there were fewer."""
+    """Number of gradients averaged: N, unless `note` explains why there were fewer. In a DDP job, up to
+    N + b."""
     live: int
     """Number of live workers."""
     seconds: float
@@ -149,6 +155,8 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     """Mean norm of its gradients, before clipping."""
     normalized: bool | UnsetType = UNSET
     """True if averaged buffers, such as the vectors of `spectral_norm`, were scaled back to length 1."""
+    saved_seconds: float | UnsetType = UNSET
+    """In a DDP job, the estimated time that skipping saved; with b = 0, that one backup worker would have."""
 
     @property
     def figures(self) -> dict[str, float]:

@@ -7,10 +7,11 @@ from typing import Literal
 import msgspec
 
 from backupsync.wire.chief_messages import ChiefHello
+from backupsync.wire.ddp_messages import RankHello
 from backupsync.wire.messages import Challenge, Hello
 from backupsync.wire.shard_messages import ShardHello
 
-AnyHello = Hello | ShardHello | ChiefHello
+AnyHello = Hello | ShardHello | ChiefHello | RankHello
 
 
 def worker_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:

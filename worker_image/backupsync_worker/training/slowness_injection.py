@@ -69,6 +69,12 @@ def delay_after_backward(
             _wait_until(due, step.hog, watch, wait, check)
 
 
+def pause(seconds: float, *, hog: bool) -> None:
+    """Sleep or, with `hog`, keep a CPU busy."""
+    if seconds > 0:
+        (_burn if hog else time.sleep)(seconds)
+
+
 def _wait_until(
     due: float, hog: bool, watch: Stopwatch, wait: Callable[[float], None], check: Callable[[], None]
 ) -> None:

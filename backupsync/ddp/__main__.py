@@ -1,0 +1,66 @@
+"""`torchrun ... -m backupsync.ddp --backup-workers 1 train.py ARGS`: runs a script in DDP mode."""
+
+import argparse
+import re
+import sys
+from importlib import import_module
+from pathlib import Path
+
+from backupsync.ddp import enable
+from backupsync.errors import BackupSyncError
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="backupsync.ddp",
+        usage="torchrun [TORCHRUN OPTIONS] -m backupsync.ddp [OPTIONS] (SCRIPT | -m MODULE) [ARGS]",
+        description="Run a DistributedDataParallel script, and let late ranks skip their backward pass.",
+        allow_abbrev=False,
+    )
+    option = parser.add_argument
+    option(
+        "--backup-workers",
+        type=int,
+        default=1,
+        metavar="B",
+        help="workers that may skip each pass (default: 1); 0 only estimates what one would save",
+    )
+    option(
+        "--processes-per-worker",
+        type=int,
+        metavar="P",
+        help="ranks that count as one worker (default: those of a node if there are several nodes, else 1)",
+    )
+    option("--port", type=int, default=0, help="the aggregator's port, beside rank 0 (default: a free one)")
+    option("--trace", metavar="FILE", help="append the times of every iteration to FILE, as JSON lines")
+    option("-m", "--module", action="store_true", help="run a module, as python -m does")
+    option("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    return parser
+
+
+def main() -> None:
+    """Run the script."""
+    parser = _parser()
+    options = parser.parse_args()
+    command = options.command[options.command[:1] == ["--"] :]
+    if not command:
+        parser.error("name the script to run, such as train.py")
+    if not options.module and not Path(command[0]).is_file():
+        parser.error(f"there is no file {command[0]}; for a module, put -m before its name")
+    if not sys.flags.safe_path:
+        del sys.path[0]  # the working directory, which `python SCRIPT` does not search
+    start = import_module("backupsync_worker.ddp.start")
+    try:
+        enable(
+            options.backup_workers,
+            processes_per_worker=options.processes_per_worker,
+            port=options.port,
+            trace=options.trace,
+        )
+    except BackupSyncError as error:
+        parser.error(re.sub(r"^(\w+) =", lambda name: "--" + name[1].replace("_", "-"), str(error)))
+    start.run_script(command[0], command[1:], module=options.module)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,230 @@
+"""Admits the ranks of a DDP job, answers them, and turns their reports into trace lines.
+
+The caller owns the socket: a job's aggregator, or the process that rank 0 starts under another launcher.
+"""
+
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from backupsync import reasons
+from backupsync.ddp.decisions import Decider, Update, Work
+from backupsync.trace import Gradient, Iteration, Line, Membership, Noticed
+from backupsync.wire import ddp_messages as wire
+from backupsync.wire.auth import aggregator_proof, matches, worker_proof
+from backupsync.wire.frames import Buffer, FrameError, decode, encode
+from backupsync.wire.messages import Challenge, Outcome, Reason, RefusalCode, Refused
+
+_MAX_CHALLENGES: Final = 4096
+_PING_SECONDS: Final = 1.0
+"""Only a send reveals a closed connection. Silence means nothing, as a script may evaluate for hours."""
+
+
+class RankServer:
+    """Serves the ranks of one job. `send` returns whether the connection is still open."""
+
+    def __init__(
+        self,
+        uid: str,
+        key: bytes,
+        epoch: int,
+        *,
+        processes: int,
+        send: Callable[[bytes, Sequence[Buffer]], bool],
+        record: Callable[[Line], None],
+        iteration: int = 0,
+    ) -> None:
+        self.iteration, self.examples = iteration, 0
+        self.live: dict[int, str] = {}
+        """The device of each worker whose ranks are all connected."""
+        self._uid, self._key, self._epoch, self._processes = uid, key, epoch, processes
+        self._send, self._record = send, record
+        self._attempts: dict[int, int] = {}
+        self._decider = Decider(0, 0)
+        self._challenged: dict[bytes, tuple[wire.RankHello, Challenge]] = {}
+        self._ranks: dict[bytes, int] = {}
+        self._routes: dict[int, bytes] = {}
+        self._closed: list[bytes] = []
+        self._noticed: set[str] = set()
+        self._pinged = -math.inf
+
+    @property
+    def due(self) -> float | None:
+        """When `tick` must be called next, if a decision is pending."""
+        return self._decider.due
+
+    @property
+    def connected(self) -> int:
+        """The number of connected ranks."""
+        return len(self._routes)
+
+    def admits(self, route: bytes) -> bool:
+        """Whether this is the connection of an authenticated rank."""
+        return route in self._ranks
+
+    def set_members(self, attempts: Mapping[int, int], backups: int, now: float) -> None:
+        """Admit these attempts of the workers. Any change means that all workers start again."""
+        if attempts != self._attempts:
+            for route in list(self._ranks):
+                self._remove(route, "released", now)
+            self._attempts, self._decider = dict(attempts), Decider(len(attempts), 0, self._processes)
+        self._decider.backups = max(0, min(backups, len(attempts) - 1))
+
+    def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
+        """Handle one message. Raises FrameError, after telling the peer, if the message is refused."""
+        try:
+            message, _ = decode(frames, 0, wire.FROM_RANK)
+            if (rank := self._ranks.get(route)) is not None:
+                self._on_message(rank, message, now)
+            elif isinstance(message, wire.RankHello):
+                self._challenge(route, message)
+            else:
+                self._admit(route, message, now)
+        except FrameError as error:
+            self._send(route, encode(Refused(error.code, error.detail[:4096])))
+            raise
+
+    def tick(self, now: float) -> None:
+        """Send the permissions that are due, and notice lost ranks."""
+        for rank, decision in self._decider.expire(now):
+            self._tell(rank, decision)
+        if now - self._pinged >= _PING_SECONDS:
+            self._pinged = now
+            for route in self._closed:  # only now, so that their last messages have been read
+                self._remove(route, "lost", now)
+            self._closed = [
+                route
+                for rank, route in self._routes.items()
+                if not self._tell(rank, wire.Pace(rank in self._decider.slow))
+            ]
+
+    def _challenge(self, route: bytes, hello: wire.RankHello) -> None:
+        if hello.protocol != wire.DDP_PROTOCOL:
+            raise FrameError(
+                RefusalCode.PROTOCOL,
+                f"the aggregator uses DDP protocol {wire.DDP_PROTOCOL}, but the rank uses {hello.protocol}; "
+                "run the same version of BackupSync on both",
+            )
+        if hello.job != self._uid:
+            raise FrameError(RefusalCode.WRONG_JOB, f"this aggregator does not serve job {hello.job}")
+        challenge = Challenge(secrets.token_bytes(32), self._epoch)
+        self._challenged[route] = hello, challenge
+        if len(self._challenged) > _MAX_CHALLENGES:
+            del self._challenged[next(iter(self._challenged))]
+        self._send(route, encode(challenge))
+
+    def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
+        if not isinstance(proof, wire.RankProof) or route not in self._challenged:
+            raise FrameError(RefusalCode.NOT_JOINED, "the rank sent a message before it had authenticated")
+        hello, challenge = self._challenged.pop(route)
+        if not matches(worker_proof(self._key, hello, challenge), proof.mac):
+            raise FrameError(RefusalCode.WRONG_KEY, "the rank could not prove that it holds this job's key")
+        worker = hello.rank // self._processes
+        if self._attempts.get(worker) != hello.attempt or worker >= len(self._attempts):
+            detail = f"worker {worker} (attempt {hello.attempt}) is not a worker of this job"
+            raise FrameError(RefusalCode.NOT_A_MEMBER, detail)
+        self._ranks.pop(self._routes.get(hello.rank, b""), None)
+        self._ranks[route], self._routes[hello.rank] = hello.rank, route
+        self._tell(hello.rank, wire.RankWelcome(aggregator_proof(self._key, hello, challenge)))
+        if worker not in self.live and all(rank in self._routes for rank in self._ranks_of(worker)):
+            self.live[worker] = ""
+            self._record_membership(worker, "joined", now)
+
+    def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
+        match message:
+            case wire.Ready():
+                if decision := self._decider.on_ready(rank, message, now):
+                    self._tell(rank, decision)
+            case wire.Done():
+                before = self._decider.slow
+                if update := self._decider.on_done(rank, message, now):
+                    for changed in before ^ self._decider.slow:
+                        self._tell(changed, wire.Pace(changed not in before))
+                    self._record_update(update, now)
+            case wire.RankNotice(name, fact, remedy) if name not in self._noticed:
+                self._noticed.add(name)
+                why = reasons.Reason(name)
+                self._record(Noticed(at=now, iteration=self.iteration, reason=why, fact=fact, remedy=remedy))
+            case wire.Goodbye():
+                self._remove(self._routes[rank], "released", now)
+
+    def _tell(self, rank: int, message: wire.ToRank) -> bool:
+        return rank in self._routes and self._send(self._routes[rank], encode(message))
+
+    def _remove(self, route: bytes, event: str, now: float) -> None:
+        if (rank := self._ranks.pop(route, None)) is not None:
+            del self._routes[rank]
+            if self.live.pop(worker := rank // self._processes, None) is not None:
+                self._record_membership(worker, event, now)
+
+    def _ranks_of(self, worker: int) -> range:
+        return range(worker * self._processes, (worker + 1) * self._processes)
+
+    def _record_membership(self, worker: int, event: str, now: float) -> None:
+        attempt = self._attempts[worker]
+        self._record(Membership(at=now, iteration=self.iteration, rank=worker, attempt=attempt, event=event))
+
+    def _record_update(self, update: Update, now: float) -> None:
+        self.iteration = max(self.iteration, update.iteration)  # restarted ranks count from 0 again
+        work = {worker: [update.work[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
+        accepted = 0
+        for worker in sorted(work, key=lambda worker: max(one.full_seconds for one in work[worker])):
+            if worker in self.live:
+                self.live[worker] = work[worker][0].passes[-1].device
+            self._record(line := self._gradient(worker, work[worker], accepted, now))
+            if line.outcome == Outcome.ACCEPTED:
+                accepted += 1
+                self.examples += line.examples
+        self._record(
+            Iteration(
+                at=now,
+                iteration=self.iteration,
+                required=len(work) - self._decider.backups,
+                accepted=accepted,
+                live=len(work),
+                seconds=update.seconds,
+                saved_seconds=update.saved_seconds,
+                examples=self.examples,
+                loss=_loss(update.work),
+            )
+        )
+        self.iteration += 1
+
+    def _gradient(self, worker: int, work: list[Work], place: int, now: float) -> Gradient:
+        passes = [done for one in work for done in one.passes]
+        computed = [done for done in passes if not done.skipped]
+        slowest = max(work, key=lambda one: one.full_seconds)
+        other = sum(done.other for done in slowest.passes)
+        return Gradient(
+            at=now,
+            iteration=self.iteration,
+            rank=worker,
+            attempt=self._attempts[worker],
+            ticket=self.iteration * len(self._attempts) + worker,
+            outcome=(Outcome.ACCEPTED if computed else Outcome.DROPPED).value,
+            place=place if computed else None,
+            reason=None if computed else Reason.LATE.value,
+            applied_at=self.iteration if computed else None,
+            examples=sum(done.examples for done in computed or passes),
+            passes=len(passes),
+            skipped=len(passes) - len(computed),
+            loss=_loss(work),
+            arrival_seconds=slowest.full_seconds,
+            busy_seconds=slowest.full_seconds,
+            compute_seconds=slowest.full_seconds - other,
+            data_seconds=other,
+            push_seconds=0.0,
+            cpu_seconds=sum(done.cpu for done in slowest.passes),
+            run_queue_seconds=sum(done.run_queue for done in slowest.passes),
+            throttled_seconds=sum(done.throttled for done in slowest.passes),
+            to_the_end=True,
+        )
+
+
+def _loss(work: list[Work]) -> float | None:
+    """Return the mean over ranks of the sum over micro-batches, which scripts divide by their number."""
+    loss = sum(math.nan if done.loss is None else done.loss for one in work for done in one.passes) / len(
+        work
+    )
+    return loss if math.isfinite(loss) else None

@@ -1,0 +1,123 @@
+"""The aggregator that rank 0 starts under the user's own launcher.
+
+It reads its `Settings` from standard input, prints its port, and serves until rank 0 ends.
+"""
+
+import math
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+import zmq
+
+from backupsync.ddp.server import RankServer
+from backupsync.ddp.totals import SkipTotals
+from backupsync.trace import Line, Noticed
+from backupsync.trace.files import encode
+from backupsync.wire.frames import Buffer, FrameError
+
+JOB: Final = "standalone"
+LAST_REPORTS_SECONDS: Final = 2.0
+"""How long the other ranks may take to report their last pass, once rank 0 has ended."""
+_MAX_MESSAGE_BYTES: Final = 64 * 1024
+_POLL_SECONDS: Final = 0.2
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """What rank 0 passes to the aggregator."""
+
+    listen: str
+    key: bytes
+    workers: int
+    """N + b."""
+    backups: int
+    processes: int
+    trace: str | None
+
+
+class _Aggregator:
+    def __init__(self, settings: Settings, router: "zmq.Socket[bytes]", trace: IO[bytes] | None) -> None:
+        self.totals = SkipTotals()
+        self._router, self._trace = router, trace
+        self._started, self._deadline, self._parent = time.monotonic(), math.inf, os.getppid()
+        self._server = RankServer(
+            JOB, settings.key, 1, processes=settings.processes, send=self._send, record=self._record
+        )
+        self._server.set_members(dict.fromkeys(range(settings.workers), 1), settings.backups, 0.0)
+
+    def stop(self, *_: object) -> None:
+        self._deadline = min(self._deadline, self._now() + LAST_REPORTS_SECONDS)
+
+    def serve(self) -> None:
+        server = self._server
+        while self._deadline == math.inf or (server.connected and self._now() < self._deadline):
+            wait = _POLL_SECONDS if server.due is None else min(_POLL_SECONDS, server.due - self._now())
+            self._router.poll(max(0, math.ceil(wait * 1000)))
+            with suppress(zmq.Again, FrameError):
+                for _ in range(2 * server.connected + 1):
+                    route, *frames = self._router.recv_multipart(zmq.DONTWAIT)
+                    server.receive(route, frames, self._now())
+            server.tick(self._now())
+            if os.getppid() != self._parent:
+                self.stop()
+
+    def _now(self) -> float:
+        return time.monotonic() - self._started
+
+    def _send(self, route: bytes, frames: Sequence[Buffer]) -> bool:
+        try:
+            self._router.send_multipart([route, *frames], zmq.DONTWAIT)
+        except zmq.ZMQError:
+            return False
+        return True
+
+    def _record(self, line: Line) -> None:
+        if isinstance(line, Noticed):
+            sys.stderr.write(f"backupsync: warning: {line.fact}; {line.remedy}\n")
+        else:
+            self.totals.take(line)
+        if self._trace is not None:
+            try:
+                self._trace.write(encode(line))
+            except OSError as error:
+                sys.stderr.write(f"backupsync: warning: the trace ends here: {error}\n")
+                self._trace = None
+
+
+def main() -> None:
+    """Serve, and print the summary."""
+    settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=Settings)
+    with ExitStack() as stack:
+        router = stack.enter_context(stack.enter_context(zmq.Context()).socket(zmq.ROUTER))
+        router.router_mandatory, router.linger, router.maxmsgsize = True, 0, _MAX_MESSAGE_BYTES
+        router.backlog, router.ipv6 = 1024, "*" in settings.listen and socket.has_dualstack_ipv6()
+        trace = None
+        try:
+            router.bind(settings.listen)
+            if settings.trace:
+                Path(settings.trace).parent.mkdir(parents=True, exist_ok=True)
+                trace = stack.enter_context(Path(settings.trace).open("ab", buffering=0))
+        except zmq.ZMQError as error:
+            sys.exit(f"backupsync: the aggregator cannot listen: {error}; choose another port")
+        except OSError as error:
+            sys.stderr.write(f"backupsync: warning: no trace is written: {error}; choose another file\n")
+        aggregator = _Aggregator(settings, router, trace)
+        signal.signal(signal.SIGTERM, aggregator.stop)
+        for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):  # these are meant for the script
+            signal.signal(number, signal.SIG_IGN)
+        os.write(1, router.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2].encode() + b"\n")
+        aggregator.serve()
+    warnings = [f"warning: {warning.message}" for warning in aggregator.totals.warnings()]
+    lines = [*aggregator.totals.summary(settings.backups), *warnings]
+    sys.stderr.write("".join(f"backupsync: {line}\n" for line in lines))
+
+
+if __name__ == "__main__":
+    main()

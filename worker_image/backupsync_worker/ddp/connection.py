@@ -1,0 +1,177 @@
+"""A rank's connection to the aggregator. Training never depends on it: without it, nothing is skipped."""
+
+import secrets
+import sys
+import threading
+import time
+from typing import Final, NamedTuple, TypeVar
+
+import zmq
+
+from backupsync.run_warnings import Remark
+from backupsync.spec import WireSpec
+from backupsync.wire import ddp_messages as wire
+from backupsync.wire.auth import aggregator_proof, matches, worker_proof
+from backupsync.wire.messages import Challenge, Refused
+from backupsync.zmq_client import SLICE, Address, ConnectionLost, Link, resolve
+
+_RETRY_SECONDS: Final = 0.25
+_ANSWER_SECONDS: Final = 0.5
+"""How long a slow rank waits for a decision before it computes the pass."""
+_M = TypeVar("_M")
+
+
+class Credentials(NamedTuple):
+    """Where a rank connects to, and as whom."""
+
+    endpoint: str
+    job: str
+    key: bytes
+    rank: int
+    attempt: int = 1
+    wire: WireSpec = WireSpec()
+
+
+def say(message: str) -> None:
+    """Print a message without `logging`, whose configuration belongs to the script."""
+    sys.stderr.write(f"backupsync: {message}\n")
+
+
+class Connection:
+    """Connects in the background, and again after a loss. No method raises, and all are thread-safe."""
+
+    def __init__(self) -> None:
+        self.slow = False
+        """Whether the rank should `ask` before each backward pass."""
+        self._lock = threading.RLock()
+        self._link: Link[wire.ToRank] | None = None
+        self._decisions: dict[tuple[int, int], bool] = {}
+        self._notices: dict[str, wire.RankNotice] = {}
+        self._connected, self._closing = threading.Event(), threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def open(self, credentials: Credentials) -> None:
+        """Connect. Returns once connected, or after `wire.timeoutSeconds` while the attempts go on."""
+        self._thread = threading.Thread(target=self._run, args=(credentials,), name="backupsync", daemon=True)
+        self._thread.start()
+        self._connected.wait(credentials.wire.timeout_seconds)
+
+    def send(self, message: wire.FromRank) -> None:
+        """Send a message if there is a connection."""
+        with self._lock:
+            if self._link is not None and not self._link.try_send(message):
+                self._disconnect()
+
+    def warn(self, warning: Remark) -> None:
+        """Report a warning, once per reason."""
+        with self._lock:
+            if warning.reason not in self._notices:
+                notice = wire.RankNotice(warning.reason, warning.fact[:4096], warning.remedy)
+                self._notices[warning.reason] = notice
+                self.send(notice)
+
+    def may_skip(self, iteration: int, index: int) -> bool:
+        """Whether a permission for this pass has arrived."""
+        with self._lock:
+            self._receive()
+            self._decisions = {at: skip for at, skip in self._decisions.items() if at >= (iteration, index)}
+            return self._decisions.get((iteration, index), False)
+
+    def ask(self, ready: wire.Ready) -> bool:
+        """Wait for the decision about a pass, and return whether it may be skipped."""
+        key, deadline = (ready.iteration, ready.index), time.monotonic() + _ANSWER_SECONDS
+        with self._lock:
+            self.send(ready)
+            while self._link is not None and key not in self._decisions:
+                if time.monotonic() > deadline:
+                    self.slow = False  # do not wait for a frozen aggregator in every pass
+                    break
+                self._link.wait(SLICE)
+                self._receive()
+            return self._decisions.get(key, False)
+
+    def close(self, *, finished: bool, prints: bool) -> None:
+        """Deliver the queued messages. If `prints`, print the warnings that have no aggregator to go to."""
+        with self._lock:
+            self._closing.set()
+            if finished:
+                self.send(wire.Goodbye())
+            if self._link is None and prints:
+                for notice in self._notices.values():
+                    say(f"warning: {notice.fact}; {notice.remedy}")
+            self._disconnect(linger=2.0)
+        if self._thread is not None:
+            self._thread.join(3.0)
+
+    def _receive(self) -> None:
+        try:
+            while self._link is not None and (received := self._link.receive()):
+                match received[0]:
+                    case wire.Decision(iteration, index, skip):
+                        self._decisions[iteration, index] = skip
+                    case wire.Pace(slow):
+                        self.slow = slow
+                    case _:
+                        self._disconnect()
+        except ConnectionLost:
+            self._disconnect()
+
+    def _disconnect(self, linger: float = 0.0) -> None:
+        """Close the link. Its permissions end with it, because the next aggregator does not know them."""
+        if self._link is not None:
+            self._link.close(linger)
+        self._link, self.slow, self._decisions = None, False, {}
+
+    def _run(self, credentials: Credentials) -> None:
+        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        turn, reported, patience = 0, False, time.monotonic() + credentials.wire.timeout_seconds
+        while not self._closing.is_set():
+            try:
+                if self._link is None:
+                    self._connect(context, credentials, turn)
+                    if reported:
+                        say(f"rank {credentials.rank} has connected to the aggregator")
+                    reported, patience = False, 0.0
+            except (ConnectionLost, zmq.ZMQError) as error:
+                turn += 1
+                if not reported and time.monotonic() > patience and not self._closing.is_set():
+                    reported = True
+                    say(
+                        f"rank {credentials.rank} trains as plain DDP until it can connect to "
+                        f"{credentials.endpoint}: {error}"
+                    )
+            self._closing.wait(_RETRY_SECONDS)
+            with self._lock:
+                self._receive()
+        with self._lock:
+            self._disconnect(linger=2.0)
+        context.term()
+
+    def _connect(self, context: "zmq.Context[zmq.Socket[bytes]]", own: Credentials, turn: int) -> None:
+        link = Link(context, Address(resolve(own.endpoint, turn)), own.wire, 0, wire.TO_RANK)
+        deadline = time.monotonic() + own.wire.timeout_seconds
+        try:
+            hello = wire.RankHello(own.job, own.rank, own.attempt, wire.DDP_PROTOCOL, secrets.token_bytes(32))
+            link.send(hello)
+            challenge = self._expect(link, Challenge, deadline)
+            link.send(wire.RankProof(worker_proof(own.key, hello, challenge)))
+            welcome = self._expect(link, wire.RankWelcome, deadline)
+            if not matches(aggregator_proof(own.key, hello, challenge), welcome.mac):
+                raise ConnectionLost("the aggregator could not prove that it holds this job's key")
+            with self._lock:
+                self._link = link
+                for notice in self._notices.values():
+                    self.send(notice)
+            self._connected.set()
+        finally:
+            if self._link is not link:
+                link.close()
+
+    def _expect(self, link: Link[wire.ToRank], kind: type[_M], deadline: float) -> _M:
+        while (received := link.receive()) is None:
+            if time.monotonic() > deadline or self._closing.is_set():
+                raise ConnectionLost("the aggregator does not answer")
+            link.wait(SLICE)
+        if not isinstance(message := received[0], kind):
+            raise ConnectionLost(message.detail if isinstance(message, Refused) else "unexpected message")
+        return message

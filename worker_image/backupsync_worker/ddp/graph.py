@@ -1,0 +1,144 @@
+"""Inspects the autograd graph of a loss, and releases it without computing its gradients."""
+
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import Any, Final, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.autograd.graph import GradientEdge, get_gradient_edge
+from torch.utils.checkpoint import _CheckpointFrame
+
+_BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
+
+
+class Graph:
+    """The nodes and the leaf tensors that a backward pass from `roots` would reach."""
+
+    def __init__(self, roots: Sequence[Tensor]) -> None:
+        self.nodes: set[Any] = set()
+        self.leaves: list[Tensor] = []
+        self.custom: dict[Hashable, str] = {}
+        """The name of each kind of node or parameter hook that runs other code than torch's operators."""
+        todo: list[Any] = [get_gradient_edge(root).node for root in roots if root.requires_grad]
+        while todo:
+            if (node := todo.pop()) is None or node in self.nodes:
+                continue
+            self.nodes.add(node)
+            todo += [following for following, _ in node.next_functions]
+            if type(node) not in _BUILT_IN:
+                self.custom[node.name(), id(type(node))] = node.name()
+            elif (leaf := getattr(node, "variable", None)) is not None:
+                self.leaves.append(leaf)
+                for hook in (leaf._backward_hooks or {}).values():
+                    self.custom[getattr(hook, "__code__", type(hook))] = "a parameter hook"
+
+    def release(self) -> None:
+        """Free the saved activations, as backward would. The script still holds the graph."""
+        for node in self.nodes:
+            for name in _saved_names(type(node)):  # type: ignore[arg-type]
+                with suppress(RuntimeError):  # an earlier pass has freed it
+                    saved = getattr(node, name)
+                    for one in saved if isinstance(saved, tuple) else (saved,):
+                        _release(one)
+        for node in self.nodes:
+            if type(node).__name__ == "CopySlices":
+                _release_in_place(node)
+
+
+@cache
+def _saved_names(kind: type) -> list[str]:
+    return [name for name in dir(kind) if name.startswith("_raw_saved_")]
+
+
+def _release(saved: Any) -> None:
+    if (unpack := getattr(saved, "unpack_hook", None)) is None:
+        with suppress(RuntimeError):  # it is None, or already has hooks
+            saved.register_hooks(lambda _: None, _freed)
+    for cell in getattr(unpack, "__closure__", None) or ():
+        if isinstance(frame := cell.cell_contents, _CheckpointFrame):
+            vars(frame).clear()  # the inputs of a non-reentrant checkpoint
+
+
+def _release_in_place(node: Any) -> None:
+    """Run the node of an in-place activation on a view, since it gives no access to what it has saved."""
+    edges = [GradientEdge(*edge) for edge in node.next_functions if edge[0] is not None]
+    if len(edges) == 1:
+        with suppress(RuntimeError, AttributeError):  # it is part of a checkpoint, which is already released
+            like = node._input_metadata[0]
+            zero = torch.zeros((), dtype=like.dtype, device=like.device).expand(like.shape)
+            torch.autograd.grad([GradientEdge(node, 0)], edges, [zero], allow_unused=True)
+
+
+def _freed(_: None) -> NoReturn:
+    raise RuntimeError("the graph was freed by a skipped backward pass; pass retain_graph=True to keep it")
+
+
+class NoContribution(torch.autograd.Function):
+    """A loss that depends directly on some leaves, and whose gradients are zero or undefined."""
+
+    @staticmethod
+    def forward(context: Any, undefined: bool, *leaves: Tensor) -> Tensor:
+        """Return a scalar."""
+        context.undefined, context.leaves = undefined, leaves
+        return torch.zeros((), device=leaves[0].device)
+
+    @staticmethod
+    def backward(context: Any, *_: Tensor) -> tuple[Tensor | None, ...]:
+        """Return the gradients, which take no memory. A hook always receives a tensor."""
+        return None, *(
+            None if context.undefined and not leaf._backward_hooks else leaf.new_zeros(()).expand_as(leaf)
+            for leaf in context.leaves
+        )
+
+
+def count_collectives() -> int | None:
+    """Return how many collectives this rank has started in all process groups; None if that is unknown."""
+    groups: Any = dist.distributed_c10d._world.pg_map
+    try:
+        return sum(group._get_sequence_number_for_group() for group in groups)
+    except RuntimeError:
+        return None
+
+
+class CommunicationCounter:
+    """Counts the communication of a backward pass, apart from DDP's own all-reduces."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._before: int | None = None
+
+    @contextmanager
+    def counting(self, parameters: Sequence[Tensor]) -> Iterator[None]:
+        """Count during the block. DDP communicates in hooks on the nodes of its `parameters`."""
+        nodes = [get_gradient_edge(one).node for one in parameters if one.requires_grad]
+        handles = [node.register_prehook(self._pause) for node in nodes]
+        handles += [node.register_hook(self._resume) for node in nodes]
+        # Sequence numbers leave out point-to-point messages.
+        originals = {name: vars(dist.ProcessGroup)[name] for name in ("send", "recv", "recv_anysource")}
+        for name in originals:
+            setattr(dist.ProcessGroup, name, self._counted(getattr(dist.ProcessGroup, name)))
+        self._resume()
+        try:
+            yield
+            self._pause()
+        finally:
+            for name, method in originals.items():
+                setattr(dist.ProcessGroup, name, method)
+            for handle in handles:
+                handle.remove()
+
+    def _counted(self, method: Any) -> Any:
+        def counted(*args: Any, **kwargs: Any) -> Any:
+            self.count += 1
+            return method(*args, **kwargs)
+
+        return counted
+
+    def _resume(self, *_: Any) -> None:
+        self._before = count_collectives()
+
+    def _pause(self, *_: Any) -> None:
+        self.count += self._before is None or count_collectives() != self._before

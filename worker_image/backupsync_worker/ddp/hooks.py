@@ -1,0 +1,198 @@
+"""Wraps DDP's forward pass and `torch.autograd.backward`, and computes or skips each backward pass."""
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from backupsync import reasons
+from backupsync.ddp.decisions import WARM_UP
+from backupsync.run_warnings import Remark
+from backupsync_worker.ddp.graph import CommunicationCounter, Graph
+from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model
+from backupsync_worker.ddp.reporter import Reporter
+
+Original = Callable[..., Any]
+
+
+class Hooks:
+    """The hooks of this process. All ranks call `on_all_reduce` after DDP's, so it may use collectives."""
+
+    def __init__(self, reporter: Reporter, on_all_reduce: Callable[[Any], None] = lambda _: None) -> None:
+        self.reporter, self._on_all_reduce = reporter, on_all_reduce
+        self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
+        self._thread: int | None = None
+        """The thread of the last DDP forward pass."""
+        self._in_backward = self._observing = self._reads_activations = False
+        self._nested: list[Tensor] | None = None
+        self._skippable = True
+        self._unscaled: Tensor | None = None
+
+    def install(self) -> None:
+        """Patch torch."""
+        _wrap(DistributedDataParallel, "_pre_forward", self._pre_forward)
+        _wrap(DistributedDataParallel, "_post_forward", self._post_forward)
+        _wrap(torch.autograd, "backward", self._backward)
+        _wrap(torch.amp.grad_scaler.GradScaler, "scale", self._scale_loss)
+        _wrap(Tensor, "register_hook", self._read_gradient)
+        _wrap(Tensor, "retain_grad", self._read_gradient)
+
+    @property
+    def used(self) -> bool:
+        """Whether the script has run a DDP model."""
+        return self._thread is not None
+
+    def _pre_forward(self, original: Original, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self._in_backward:
+            return original(ddp, *args, **kwargs)
+        self._thread = threading.get_native_id()
+        if not torch.is_grad_enabled() or not self._supports(ddp):
+            return original(ddp, *args, **kwargs)
+        self.reporter.before_forward(ddp.device)
+        result = original(ddp, *args, **kwargs)
+        inputs = _tensors((args, kwargs))
+        if (model := self._models.get(ddp)) is None:
+            model = self._models[ddp] = Model(ddp)
+        model.on_forward(inputs)
+        self.reporter.begin_forward(next((one.size(0) for one in inputs if one.dim()), 0))
+        return result
+
+    def _supports(self, ddp: Any) -> bool:
+        if ddp._use_python_reducer or ddp._delay_all_reduce_all_params:
+            self._warn("the model does not use DDP's standard reducer")
+        elif ddp.device.type not in ("cpu", "cuda"):
+            self._warn(f"the model is on {ddp.device.type}, and only cpu and cuda are supported")
+        elif ddp.device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+            self._warn("the training step is captured in a CUDA graph")
+        else:
+            return True
+        return False
+
+    def _post_forward(self, original: Original, ddp: Any, output: Any) -> Any:
+        self.reporter.end_forward()
+        if torch.is_grad_enabled() and (model := self._models.get(ddp)):
+            model.after_forward()
+        return original(ddp, output)
+
+    def _scale_loss(self, original: Original, scaler: Any, outputs: Any) -> Any:
+        self._unscaled = outputs.detach() if isinstance(outputs, Tensor) else None
+        return original(scaler, outputs)
+
+    def _read_gradient(self, original: Original, tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+        self._reads_activations |= not tensor.is_leaf
+        return original(tensor, *args, **kwargs)
+
+    def _backward(self, original: Original, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        roots, compute = _tensors(tensors), partial(original, tensors, *args, **kwargs)
+        if self._observing and torch._C._current_graph_task_id() != -1:  # reentrant checkpointing
+            hidden = [leaf for leaf in Graph(roots).leaves if isinstance(leaf, nn.Parameter)]
+            self._nested = [*(self._nested or ()), *hidden]
+        ours = roots and not self._in_backward and threading.get_native_id() == self._thread
+        if not ours or not (models := [model for model in self._models.values() if model.pending]):
+            compute()
+            return
+        options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
+        plain = all(option is None or option is False for option in options)
+        self._in_backward = True
+        try:
+            skipped = self._compute_or_skip(models, roots, compute, original if plain else None)
+            self._finish(models, roots[0] if self._unscaled is None else self._unscaled, skipped)
+        finally:
+            self._in_backward = self._observing = self._reads_activations = False
+            self._unscaled = self._nested = None
+
+    def _compute_or_skip(
+        self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Original | None
+    ) -> Model | None:
+        """Return the model whose pass was skipped. `backward` is None if the script has set its options."""
+        for model in models:
+            self._warn(model.before_backward())
+        permitted = self.reporter.may_skip()
+        early = any(model.inspections[model.synchronizes] < WARM_UP for model in models)
+        if not (permitted or early):
+            self._run(roots, compute)
+            return None
+        graph = Graph(roots)
+        for model in models:
+            model.inspections[model.synchronizes] += 1
+        reached = next((model for model in models if model.is_in(graph)), None)
+        if reached is None or not self._is_safe(reached, graph, plain=backward is not None):
+            self._run(roots, compute)
+        elif permitted and backward and reached.warmed_up and not reached.unobserved(graph):
+            reached.skip(graph, lambda loss: self._run([loss], partial(backward, loss), skipped=True))
+            return reached
+        else:
+            self._observe(reached, graph, partial(self._run, roots, compute))
+        return None
+
+    def _is_safe(self, model: Model, graph: Graph, *, plain: bool) -> bool:
+        if not plain:
+            problem = "the script calls backward with retain_graph, create_graph or inputs"
+        else:
+            problem = READS_ACTIVATIONS if self._reads_activations else model.problem(graph)
+        self._skippable = True
+        self._warn(problem)
+        return not problem
+
+    def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
+        """Compute a pass, and find out whether another rank would have noticed if it had been skipped."""
+        new = model.unobserved(graph) if model.warmed_up else []
+        self._observing, counter = True, CommunicationCounter()
+        with counter.counting(model.parameters):
+            compute()
+        problem = model.observe(graph, self._nested, communicated=counter.count > 0)
+        self._warn(problem)
+        if new and not problem:
+            fact = f"a late rank computed its backward pass, because {new[0]} was new in its graph"
+            remedy = "no action is needed, unless the script defines or compiles a function in every step"
+            self.reporter.connection.warn(Remark(reasons.GRAPH_CHANGED, fact, remedy))
+
+    def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
+        """Run a backward pass. The engine calls our callback before DDP's, which waits for other ranks."""
+        engine: Any = torch.autograd.Variable._execution_engine
+        end, node = partial(self.reporter.end_backward, skipped=skipped), roots[0].grad_fn
+        handle = node.register_prehook(lambda _: engine.queue_callback(end)) if node else None
+        try:
+            backward()
+        finally:
+            if handle is not None:
+                handle.remove()
+
+    def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None) -> None:
+        reduced = [model for model in models if model.after_backward(skipped=model is skipped)]
+        for model in reduced:
+            if model.spans_all_ranks:
+                self._on_all_reduce(model.ddp)
+        if not all(model.pending for model in models):
+            self.reporter.end_pass(loss, last=bool(reduced), skipped=bool(skipped), skippable=self._skippable)
+
+    def _warn(self, problem: str) -> None:
+        if problem:
+            self._skippable = False
+            fact = f"backward passes are computed even by a late rank, because {problem}"
+            remedy = "training is correct, but these passes wait for slow workers, as in plain DDP"
+            self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
+
+
+def _wrap(owner: Any, name: str, hook: Original) -> None:
+    """Replace a function with `hook`, which receives the original first and is hidden from torch.compile."""
+    original = getattr(owner, name)
+
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return hook(original, *args, **kwargs)
+
+    setattr(owner, name, wraps(original)(torch._disable_dynamo(wrapper)))
+
+
+def _tensors(value: Any, depth: int = 4) -> list[Tensor]:
+    if isinstance(value, Tensor):
+        return [value]
+    parts: Sequence[Any] = value if isinstance(value, list | tuple) else ()
+    if isinstance(value, Mapping):
+        parts = list(value.values())
+    return [one for part in parts for one in _tensors(part, depth - 1)] if depth else []

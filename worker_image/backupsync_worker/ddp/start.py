@@ -1,0 +1,120 @@
+"""Turns on DDP mode in a rank, and runs a script as `python` would.
+
+torch is patched only once the script has imported it, because a script may first set variables for it.
+"""
+
+import os
+import runpy
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from backupsync_lightning_hook import after_import
+
+import backupsync.ddp.decisions  # noqa: F401 -- before a module of the script can shadow its imports
+from backupsync import reasons
+from backupsync.inject import InjectedStep
+from backupsync.launch_config import WorkerLaunch
+from backupsync.run_warnings import Remark
+from backupsync.runtime.import_path import prepend_import_path
+from backupsync.spec import BackupSyncJob
+from backupsync.wire.ddp_messages import Done
+from backupsync.wire.messages import Outcome, Timing
+from backupsync_worker.ddp.connection import Connection, Credentials
+from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
+from backupsync_worker.training.slowness_injection import SlownessInjector
+
+if TYPE_CHECKING:
+    from backupsync_worker.ddp.hooks import Hooks
+
+
+class Rank:
+    """DDP mode in this process. The callbacks are those of `Reporter` and `Hooks`."""
+
+    enabled: ClassVar[bool] = False
+
+    def __init__(
+        self,
+        inject: Callable[[int], InjectedStep | None] = lambda _: None,
+        on_done: Callable[[Done], None] = lambda _: None,
+        on_all_reduce: Callable[[Any], None] = lambda _: None,
+    ) -> None:
+        def install(*_: object) -> None:
+            from backupsync_worker.ddp import hooks, reporter  # noqa: PLC0415 -- they import torch
+
+            self._hooks = hooks.Hooks(reporter.Reporter(self.connection, inject, on_done), on_all_reduce)
+            self._hooks.install()
+
+        Rank.enabled = True
+        self.connection = Connection()
+        self._hooks: Hooks | None = None
+        after_import("torch", install)
+
+    def close(self, *, finished: bool) -> None:
+        """Send the last reports. `finished` says that the script has ended without an error."""
+        if finished and self._hooks is not None and self._hooks.used:
+            self._hooks.reporter.timer.synchronize()
+        elif finished:
+            fact = (
+                "the script never ran a DistributedDataParallel model, so its ranks ran as independent "
+                "copies, unless it exchanges gradients in another way"
+            )
+            remedy = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
+            self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
+        self.connection.close(finished=finished, prints=os.environ.get("RANK", "0") == "0")
+
+
+@contextmanager
+def in_job(launch: WorkerLaunch) -> Iterator[None]:
+    """Run the block as a rank of the job. Raises BackupSyncError."""
+    aggregation = BackupSyncJob.model_validate(launch.manifest).spec.aggregation
+    rank, pid = int(os.environ["RANK"]), os.getpid()
+    metrics, injector = WorkerMetrics(), SlownessInjector(launch)
+    if launch.metrics_port is not None and rank * aggregation.total % int(os.environ["WORLD_SIZE"]) == 0:
+        MetricsServer(metrics, launch.metrics_port, launch.metrics_file)  # in the worker's first process
+    own = Rank(
+        lambda iteration: injector.begin(iteration, iteration * aggregation.total + launch.rank),
+        partial(_export, metrics),
+    )
+    finished = False
+    own.connection.open(
+        Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, aggregation.wire)
+    )
+    try:
+        yield
+        finished = True
+    except SystemExit as error:
+        finished = error.code in (None, 0)
+        raise
+    finally:
+        if os.getpid() == pid:
+            own.close(finished=finished)
+
+
+def _export(metrics: WorkerMetrics, done: Done) -> None:
+    metrics.phase = "compute"
+    metrics.assigned(done.iteration, 0.0)
+    metrics.count_outcome(Outcome.DROPPED if done.skipped else Outcome.ACCEPTED)
+    compute = done.forward + done.backward
+    metrics.computed(Timing(compute, done.other, 0.0, done.cpu, done.run_queue, done.throttled))
+
+
+def run_script(target: str, argv: Sequence[str], *, module: bool) -> None:
+    """Run `python TARGET ARGV` or `python -m TARGET ARGV` in this process."""
+    sys.argv = [target, *argv]
+    if module:
+        prepend_import_path(Path.cwd())
+        runpy.run_module(target, run_name="__main__", alter_sys=True)
+        return
+    # Unlike `runpy.run_path`, this keeps a relative `sys.argv[0]` beside an absolute `__file__`.
+    path = Path(target).absolute()
+    prepend_import_path(path.resolve().parent)
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__, main.__loader__ = str(path), SourceFileLoader("__main__", str(path))
+    vars(main)["__builtins__"] = sys.modules["builtins"]
+    exec(compile(path.read_bytes(), path, "exec"), vars(main))  # noqa: S102
