@@ -19,13 +19,13 @@ from typing import Any, Final
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
-from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCPRendezvous
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync_worker.ddp.rank_files import RankFiles
+from backupsync_worker.ddp.rendezvous import Rendezvous
 
 POLL_SECONDS: Final = 0.1
 _NO_TIMEOUT: Final = timedelta(days=20)
@@ -46,7 +46,7 @@ class Agent(LocalElasticAgent):
             local_world_size=spec.worker.process_count,
             entrypoint=sys.executable,
             args=("-u", "-P", "-m", "backupsync_worker.ddp", str(files.directory)),
-            rdzv_handler=StaticTCPRendezvous(
+            rdzv_handler=Rendezvous(
                 *self.address, launch.rank, nodes, launch.uid, int(_NO_TIMEOUT.total_seconds())
             ),
             max_restarts=0,

@@ -1,0 +1,33 @@
+"""torchrun's static rendezvous, also for a torch that was built without libuv, such as Debian's."""
+
+import os
+
+from torch.distributed import TCPStore
+from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStoreInfo
+from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCPRendezvous
+
+
+class Rendezvous(StaticTCPRendezvous):
+    """Without libuv, rank 0 hosts the script's store, because clients of the agent's ignore USE_LIBUV."""
+
+    _has_libuv = True
+
+    @property
+    def use_agent_store(self) -> bool:
+        """Whether the script's processes connect to the agent's store."""
+        return self._has_libuv
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        """Wait for all workers."""
+        try:
+            return super().next_rendezvous()
+        except RuntimeError as error:
+            if "without libuv" not in str(error):
+                raise
+        self._has_libuv = False
+        os.environ["USE_LIBUV"] = "0"
+        host, is_server = self.master_addr, self.rank == 0
+        store = TCPStore(host, self.master_port, self.world_size, is_server, self.timeout, use_libuv=False)
+        return RendezvousInfo(
+            store, self.rank, self.world_size, RendezvousStoreInfo.build(self.rank, store, host)
+        )
