@@ -108,7 +108,7 @@ def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job)
     ours = job.directory / "out"
     theirs = ours.rename(job.directory / "torchrun")
 
-    assert job.run() == 0, job.explain()
+    assert job.start().engine.wait() == 0, job.explain()
 
     for rank in range(4):
         seen, expected = description(ours, rank), description(theirs, rank)

@@ -29,6 +29,7 @@ from backupsync.lifecycle.types import (
     Stop,
 )
 from backupsync.runtime.exit_codes import Exit, killed_by
+from backupsync.runtime.termination_message import parse_rank_failure
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
@@ -340,6 +341,10 @@ def _desired(job: BackupSyncJob) -> Desired:
 
 def _exit_event(replica: Replica, status: JobStatus) -> Event:
     assert replica.exit is not None
+    if (failure := parse_rank_failure(replica.message)) is not None:
+        # All ranks fail together, and the planner shows the traceback of the first.
+        cause = "lost its connection to another rank" if failure.lost_a_peer else failure.cause
+        return event("Warning", reasons.EXITED, f"{name_of(replica.id)} exited: rank {failure.rank} {cause}")
     message = f"{name_of(replica.id)} exited with code {replica.exit_code}"
     # With a chief, this code means that the chief has saved, or that a worker follows it to a checkpoint.
     if replica.exit_code == 0 or (replica.exit_code == Exit.RESTART and status.chief is not None):

@@ -3,6 +3,7 @@
 import faulthandler
 import os
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
@@ -19,8 +20,9 @@ def main(files: RankFiles) -> None:
     rank, pid = int(os.environ["RANK"]), os.getpid()
     faulthandler.enable(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
     launch = msgspec.json.decode(files.launch.read_bytes(), type=WorkerLaunch)
-    with in_job(launch):
+    with ExitStack() as stack:
         try:
+            stack.enter_context(in_job(launch))
             _run(launch)
         except BaseException as error:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)

@@ -9,6 +9,8 @@ import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +21,7 @@ from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
-from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync_worker.ddp.agent import POLL_SECONDS, Agent
 from backupsync_worker.ddp.rank_files import RankFiles
 from backupsync_worker.tensors.gpu_check import find_gpu_problem
@@ -36,12 +38,11 @@ def main(launch: WorkerLaunch) -> int:
     logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
     setproctitle(f"backupsync worker {launch.job} {launch.rank}")
     spec = BackupSyncJob.model_validate(launch.manifest).spec
-    script = spec.program.script
-    if script is not None and not (path := Path(launch.program_directory, script)).is_file():
-        return _fail(Exit.BAD_INPUT, f"spec.program.script = {script!r}: there is no file {path.absolute()}")
+    if missing := _missing_program(spec.program, Path(launch.program_directory).absolute()):
+        return _fail(Exit.BAD_INPUT, missing)
     if launch.gpus and (problem := find_gpu_problem(range(spec.worker.process_count), launch.gpus)):
         return _fail(Exit.NO_GPU, f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}")
-    os.environ["OMP_NUM_THREADS"] = threads_for(launch, spec, os.environ)
+    os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ)
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
     with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
@@ -53,9 +54,23 @@ def main(launch: WorkerLaunch) -> int:
     return code
 
 
-def threads_for(launch: WorkerLaunch, spec: JobSpec, environment: Mapping[str, str]) -> str:
+def _missing_program(program: ProgramSpec, directory: Path) -> str:
+    """Return an error if the script or the module's top-level package does not exist; else ""."""
+    if program.script is not None:
+        path = directory / program.script
+        return "" if path.is_file() else f"spec.program.script = {program.script!r}: there is no file {path}"
+    name = str(program.module).partition(".")[0]
+    if PathFinder.find_spec(name, [str(Path.cwd()), str(directory)]) or find_spec(name):
+        return ""
+    return (
+        f"spec.program.module = {program.module!r}: there is no module {name} in {directory}; correct the "
+        "name, or install its package"
+    )
+
+
+def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str]) -> str:
     """Return OMP_NUM_THREADS. As under torchrun, a node's only process gets its CPUs, and others get one."""
-    default = launch.threads if spec.worker.process_count == 1 else 1
+    default = cpus if spec.worker.process_count == 1 else 1
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
 
 
