@@ -41,6 +41,10 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     """The iteration whose parameters produced `evaluation`."""
     metrics: dict[str, float] = field(default_factory=dict)
     """The metrics that the program logged last, averaged over the accepted gradients."""
+    skipped_ratio: float | None = None
+    """In a DDP job, the fraction of all backward passes that were skipped."""
+    saved_seconds: float | None = None
+    """In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would have saved."""
 
 
 class WorkerMetrics(Struct, frozen=True, kw_only=True):
@@ -50,6 +54,8 @@ class WorkerMetrics(Struct, frozen=True, kw_only=True):
     """The worker's rank, starting at 0."""
     device: str = ""
     """The device that holds the worker's model: cpu, or the indexes and the name of its GPUs."""
+    skipped_ratio: float | None = None
+    """In a DDP job, the fraction of its backward passes that this rank skipped, over all its attempts."""
 
 
 class ShardMetrics(Struct, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, Loa
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.checkpoints.warm_start import load_warm_start
+from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.network.transport import CannotBind
 from backupsync_aggregator.service import CannotWrite, Service
 
@@ -61,6 +62,8 @@ def run_with_exit_code(role: str, serve: Callable[[], int], *, begun: bool = Fal
 
 def _serve(launch: AggregatorLaunch) -> int:
     job = job_of(launch)
+    if job.spec.is_ddp:
+        return serve_ddp_job(launch, job.spec)
     if not launch.virtual:
         require_open_files(job.spec.aggregation.total, each=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own

@@ -12,16 +12,14 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.checkpoints.state_dict_keys import has_legacy_names
-from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
-from backupsync.launch_config import AggregatorLaunch, control_token, pod_storage
+from backupsync.launch_config import AggregatorLaunch, control_token
 from backupsync.report.trace_history import History
 from backupsync.run_warnings import RunCounters
 from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.library_versions import versions
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
-from backupsync.spec import BackupSyncJob, JobSpec, Mode
+from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.files import TraceError, decode
 from backupsync.wire.auth import derive_key
@@ -43,6 +41,7 @@ from backupsync_aggregator.handlers.handshake import (
 )
 from backupsync_aggregator.handlers.program_warnings import ProgramVersions, ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
+from backupsync_aggregator.launch_settings import desired_of, header_of, trace_of, windows_of
 from backupsync_aggregator.network.admission import RefusalHandler, RefusalLog
 from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.network.peers import Peers
@@ -59,9 +58,7 @@ from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
-from backupsync_aggregator.telemetry.trace_file import TraceFile
 from backupsync_aggregator.telemetry.traffic import traffic_of
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_aggregator.worker_messenger import Messenger
 
 _log = logging.getLogger(__name__)
@@ -84,7 +81,7 @@ class Service:
     ) -> None:
         progress = loaded.progress if loaded else read_progress(directory) if job.spec.has_chief else {}
         self._launch, self._spec = launch, job.spec
-        self._desired = _desired_of(launch)
+        self._desired = desired_of(launch)
         self._shares_memory = shares_memory(launch.endpoint, job.spec)
         self._real = Clock(progress.get("started") or _start_in_trace(launch))
         self._digest: str = progress.get("initial_digest", "")
@@ -102,7 +99,7 @@ class Service:
         self._advisor = BackupAdvisor(job.spec, lambda: self._executor.noise.guess)
         reader = self._advisor.on if job.spec.aggregation.chooses else None
         self._recorder = Recorder(
-            _trace_of(launch), self._metrics, _windows_of(job.spec), account, reader, lambda: self._batches
+            trace_of(launch), self._metrics, windows_of(job.spec), account, reader, lambda: self._batches
         )
         self._closing = ExitStack()
         try:
@@ -407,19 +404,10 @@ class Service:
         }
 
     def _header(self) -> Header:
-        launch = self._launch
-        return Header(
-            job=launch.job,
-            uid=launch.uid,
-            manifest=_with_limit(launch),
-            started=self._real.started,
+        return msgspec.structs.replace(
+            header_of(self._launch, self._real.started),
             initial_digest=self._digest,
             batches_per_epoch=self._batches,
-            versions=versions(),
-            threads=launch.worker_threads,
-            aggregator_threads=launch.threads,
-            injection=launch.injection,
-            virtual=launch.virtual or msgspec.UNSET,
             pace=self._schedule.pace,
         )
 
@@ -440,24 +428,6 @@ def _skipped(loaded: LoadedCheckpoint, at: float) -> Noticed:
     )
 
 
-def _trace_of(launch: AggregatorLaunch) -> TraceFile | None:
-    """Return the trace file, or None if tracing is off."""
-    if launch.trace_file is None or not launch.trace_limit:
-        return None
-    return TraceFile(Path(launch.trace_file), launch.trace_limit, pod_storage())
-
-
-def _with_limit(launch: AggregatorLaunch) -> dict[str, Any]:
-    """Return the effective manifest: the operator omits `trace`, which older aggregators would reject."""
-    limit = {"limitMebibytes": launch.trace_limit >> 20}
-    return {**launch.manifest, "spec": {"trace": limit, **launch.manifest["spec"]}}
-
-
-def _windows_of(spec: JobSpec) -> WindowBuilder:
-    window = spec.stragglers.window
-    return WindowBuilder(window.iterations, window.seconds, is_async=spec.aggregation.mode is Mode.ASYNC)
-
-
 def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
     """Return the round's starting point from a checkpoint's progress; {} means a new job."""
     return Origin(
@@ -469,15 +439,6 @@ def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
         chosen=tuple(progress.get("chosen", ())),
         plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
     )
-
-
-def _desired_of(launch: AggregatorLaunch) -> Desired:
-    try:
-        return msgspec.convert(launch.desired, Desired)
-    except msgspec.ValidationError as error:
-        raise BackupSyncError(
-            f"the aggregator received an invalid list of desired workers and settings: {error}"
-        ) from error
 
 
 def _start_in_trace(launch: AggregatorLaunch) -> float | None:

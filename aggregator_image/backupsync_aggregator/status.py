@@ -1,7 +1,6 @@
 """Builds and publishes the aggregator's status: progress, workers, checkpoints and warnings."""
 
 import logging
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -54,12 +53,7 @@ class RunWarnings:
             length=self._recorder.batches_per_epoch,
             over=over,
         )
-        remarks = warnings_for(self._recorder.account, standing)
-        if problem := self._recorder.problem:
-            remedy = (
-                "the rest of the run will be missing from reports, plots and replays; free some disk space"
-            )
-            remarks = (*remarks, Remark(reasons.TRACE_INCOMPLETE, problem, remedy))
+        remarks = warnings_for(self._recorder.account, standing) + self._recorder.warnings
         if self._saver.slow:
             remedy = "raise checkpoint.everyIterations, or use faster storage"
             remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, self._saver.slow, remedy))
@@ -139,13 +133,7 @@ class StatusPublisher:
         sources, metrics = self._sources, self._sources.metrics
         known = {MemberId(m.rank, m.attempt) for m in status.members if m.state != "Fenced"}
         sources.recorder.keep_only(known | {peer.member for peer in sources.peers})
-        metrics.iteration.set(status.iteration)
-        metrics.required.set(status.required)
-        metrics.backups.set(status.backups)
-        metrics.set_phase(status.phase)
-        metrics.set_training_metrics(status)
-        metrics.set_noise(status.noise_scale)
-        metrics.set_workers(Counter(member.state for member in status.members))
+        metrics.set_status(status)
         if sources.shards is not None:
             metrics.shards.publish(sources.shards.links.count, status.shards, sources.shards.timings)
         if self._identity.manifest.get("spec", {}).get("program", {}).get("chief"):

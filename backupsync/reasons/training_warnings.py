@@ -43,6 +43,14 @@ DATA_NEVER_APPLIED = groups.TRAINING_WARNINGS.declare(
     "Late mini-batches were dropped and never trained on, either within an epoch or in any pass.",
     remedy="`aggregation.droppedBatches: Requeue` assigns them again.",
 )
+MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
+    "MostPassesSkipped",
+    "These workers of a DDP job skipped more than half of their backward passes. No other worker computes a "
+    "skipped mini-batch, so its examples are missing from that epoch. If each worker always reads the same "
+    "part of the data, or the job has only one epoch, the model never learns from them.",
+    remedy="Reshuffle the data across workers in every epoch, as `DistributedSampler.set_epoch()` does, or "
+    "replace the slow machine. With `backupWorkers: 0` nothing is skipped.",
+)
 WORKERS_NEVER_ACCEPTED = groups.TRAINING_WARNINGS.declare(
     "WorkersNeverAccepted",
     "Every gradient of these workers arrived too late: they are always slower than the others.",

@@ -210,7 +210,13 @@ def _without_transfers(line: Line) -> Line:
 
 
 def require_synchronous(job: BackupSyncJob, source: str) -> None:
-    """Raise BackupSyncError for an Async job, which has no N/b split."""
+    """Raise BackupSyncError for an Async job, which has no N/b split, and for a DDP job."""
+    if job.spec.is_ddp:
+        raise BackupSyncError(
+            f"{source}: backup workers cannot be planned for this job, because spec.program.ddp is true, and "
+            "plans assume a parameter server; run it with no backup workers, and its summary and status "
+            "estimate what one would save"
+        )
     if job.spec.aggregation.mode is Mode.ASYNC:
         raise BackupSyncError(
             f"{source}: backup workers cannot be planned from this run, because spec.aggregation.mode is "

@@ -3,13 +3,14 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from backupsync.inject import Place, as_profile, ideal_step_seconds, local_node
 from backupsync.report.model import (
     Arrival,
     BatchStatistics,
     CurvePoint,
+    DdpReport,
     EvaluationPoint,
     LoggedPoint,
     Report,
@@ -29,7 +30,7 @@ from backupsync.report.stats import (
 )
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
-from backupsync.run_warnings import Remark, RunContext, warnings_for
+from backupsync.run_warnings import Remark, RunContext, RunCounters, warnings_for
 from backupsync.trace import Header, Line
 
 MAX_IDEAL_DRAWS: Final = 200_000
@@ -100,6 +101,11 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         ProfileError: The injection profile in its header is invalid.
     """
     summing = Accumulator.of(lines)
+    report = _report(summing, name)
+    return _for_ddp(report, summing.account) if RunContext.of(summing.header.manifest).ddp else report
+
+
+def _report(summing: Accumulator, name: str | None) -> Report:
     header, ended, sums = summing.header, summing.ended, summing.sums()
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode, length = str(aggregation.get("mode", "BackupSync")), header.batches_per_epoch
@@ -152,6 +158,29 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
         reason=ended.reason if ended else "",
         message=ended.message if ended else "",
         remarks=list(_remarks(summing, handed_out)),
+    )
+
+
+def _for_ddp(report: Report, counters: RunCounters) -> Report:
+    """Add the skipped passes. There are no ideal times, as every worker's forward pass is waited for."""
+    ranks, skipped = counters.ranks, counters.skipped_ratio
+    return structs.replace(
+        report,
+        ddp=DdpReport(
+            skipped_ratio=skipped,
+            seconds=counters.ddp_seconds,
+            saved_seconds=counters.saving(report.final_backups),
+        ),
+        workers=[
+            structs.replace(worker, passes=ranks[worker.rank].passes, skipped=ranks[worker.rank].skipped)
+            for worker in report.workers
+        ],
+        # The workers also train while there is no aggregator to record it.
+        iterations=report.training[-1].iteration if report.training else 0,
+        coverage=1 - skipped if ranks else 0.0,
+        ideal_seconds=None,
+        ideal_quantiles=[],
+        arrivals=[structs.replace(arrival, ideal_mean=None) for arrival in report.arrivals],
     )
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, Self
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
 from backupsync.best_and_mean_metrics import Best
@@ -41,6 +41,8 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     """The iteration of each of `metrics` that is older than the last update."""
     missing: tuple[str, ...] = ()
     """Metrics that were evaluated earlier, but have no current value."""
+    skipped_ratio: float | UnsetType = UNSET
+    """The fraction of the backward passes that a DDP job skipped; omitted for other jobs."""
 
     def labelled(self) -> dict[str, str]:
         """Map display labels to the names in `metrics`."""
@@ -62,14 +64,16 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
         if evaluated:
             ages |= dict.fromkeys(evaluated, report.evaluations[-1].iteration)
         rate = report.examples_per_second
+        trained = report.ddp.seconds if report.ddp else rate and report.examples / rate
         return cls(
             outcome=report.outcome,
             iterations=report.iterations,
-            wall_seconds=report.examples / rate if report.resumes and rate else report.wall_seconds,
+            wall_seconds=trained if report.resumes and trained else report.wall_seconds,
             metrics=training | evaluated,
             best=report.best,
             measured_at={name: at for name, at in ages.items() if at < report.iterations},
             missing=tuple(name for name in disambiguate(ever, logged) if name not in evaluated),
+            skipped_ratio=report.ddp.skipped_ratio if report.ddp else UNSET,
         )
 
 
@@ -135,9 +139,9 @@ def _script_options(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def _settings(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields by path. A chief's settings are the options of its script."""
+    """Return the fields by path. With a chief and in DDP mode, the script's options are settings."""
     fields = dict(_leaves(spec, "spec"))
-    if fields.get("spec.program.chief"):
+    if fields.get("spec.program.chief") or fields.get("spec.program.ddp"):
         options = _script_options(fields.pop("spec.program.argv", None) or ())
         return {name: value for name, value in fields.items() if name not in _UNUSED_WITH_CHIEF} | options
     return fields

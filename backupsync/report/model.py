@@ -52,6 +52,21 @@ class WorkerReport(Struct, frozen=True, kw_only=True):
     compute_seconds_p50: float | None = None
     """Median over the mini-batches selected to run to completion, which are uncensored. If there are fewer
     than five, the median over all completed ones."""
+    passes: int | UnsetType = UNSET
+    """In a DDP job, its backward passes, including skipped ones: one per micro-batch and process."""
+    skipped: int | UnsetType = UNSET
+    """How many of them it skipped. A gradient counts as dropped only if all its passes were skipped."""
+
+
+class DdpReport(Struct, frozen=True, kw_only=True):
+    """What a DDP job skipped, and what it gained."""
+
+    skipped_ratio: float
+    """Fraction of all backward passes that were skipped."""
+    seconds: float
+    """Sum of the iteration times."""
+    saved_seconds: float
+    """Estimated time saved over plain DDP; with b = 0, the time that one backup worker would have saved."""
 
 
 class Arrival(Struct, frozen=True, kw_only=True):
@@ -132,7 +147,9 @@ class Report(Struct, frozen=True, kw_only=True):
     iteration_seconds: Quantiles | None
     """Iteration time; None if there was no iteration."""
     ideal_seconds: Quantiles | None
-    """N-th fastest injected step time; None with relative times, mode Async or local steps."""
+    """N-th fastest injected step time; None with relative times, mode Async, local steps or DDP mode."""
+    ddp: DdpReport | UnsetType = UNSET
+    """Omitted unless it is a DDP job, whose iterations are the gradient all-reduces of all its attempts."""
     chief_seconds: Quantiles | UnsetType = UNSET
     """The part of the iteration time in which workers waited for the chief's step, evaluation or checkpoint.
     It is omitted for a job without a chief."""
@@ -197,6 +214,11 @@ class Report(Struct, frozen=True, kw_only=True):
     """Warnings about the run; empty if it was healthy."""
 
     @property
+    def final_backups(self) -> int:
+        """The number of backup workers at the end of the run."""
+        return self.resized_to[1] if self.resized_to else self.backup_workers
+
+    @property
     def chief_share(self) -> float | None:
         """The fraction of the training time in which workers waited for the chief; None without a chief."""
         if not self.chief_seconds or not self.iteration_seconds or not self.iteration_seconds.mean:
@@ -205,7 +227,9 @@ class Report(Struct, frozen=True, kw_only=True):
 
     @property
     def counts_examples(self) -> bool:
-        """False if a chief's script draws its own data, so that each gradient counts as one example."""
+        """False if the sizes of the mini-batches are unknown, as when a chief's script draws its own data."""
+        if self.ddp:
+            return self.examples > 0
         accepted = self.batches.get("accepted")
         return not (self.chief_seconds and accepted and accepted.examples_mean == 1)
 

@@ -18,6 +18,10 @@ _MIN_GRADIENTS: Final = 50
 """Gradients needed to warn about a pattern (all clipped, never accepted) after the run."""
 _MIN_GRADIENTS_RUNNING: Final = 1000
 """The same during the run. It is higher because the first gradients are often atypical."""
+_MIN_DDP_ITERATIONS: Final = 20
+"""Iterations needed to warn about skipped backward passes after the run."""
+_MIN_DDP_ITERATIONS_RUNNING: Final = 100
+_MOST: Final = 0.5
 _NEARLY_ALL: Final = 0.95
 _COMPLETE_EPOCH: Final = 0.99
 """Fraction of its mini-batches at which an epoch counts as complete."""
@@ -68,6 +72,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
     saves_every: int = 0
     """Iterations between checkpoints; 0 if unknown."""
     synchronous: bool = True
+    ddp: bool = False
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **known: Any) -> Self:
@@ -85,6 +90,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
             steps=aggregation.get("localSteps") or 1,
             saves_every=spec.get("checkpoint", {}).get("everyIterations", 0),
             synchronous=aggregation.get("mode") != Mode.ASYNC,
+            ddp=bool(spec.get("program", {}).get("ddp")),
             **known,
         )
 
@@ -214,19 +220,39 @@ def never_accepted(counters: RunCounters, context: RunContext) -> Iterator[Remar
         )
 
 
-def dropped_batches_differ(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
+def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
+    """Warn about the workers of a DDP job whose part of the data is mostly not trained on."""
+    enough = _MIN_DDP_ITERATIONS if context.over else _MIN_DDP_ITERATIONS_RUNNING
+    slow = {r: o for r, o in sorted(counters.ranks.items()) if o.made >= enough and o.skipped_ratio > _MOST}
+    if not slow:
+        return
+    share = sum(o.skipped for o in slow.values()) / sum(o.passes for o in slow.values())
+    yield Remark(
+        reasons.MOST_PASSES_SKIPPED,
+        f"{_list_workers(list(slow))} skipped {share:.0%} of {'its' if len(slow) == 1 else 'their'} backward "
+        "passes, so the model did not learn from those mini-batches",
+        "if a worker reads the same part of the data in every epoch, most of that part is never used: "
+        "reshuffle across workers with DistributedSampler.set_epoch(), replace the slow machine, or run "
+        "without backup workers",
+    )
+
+
+def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     """Warn if dropped mini-batches differ in loss from applied ones, which biases training."""
     seen, loss = counters.dropped_losses, abs(counters.loss or 0.0)
     if seen.count < _MIN_GRADIENTS or abs(seen.mean) < max(
         _MIN_STANDARD_ERRORS * seen.error, _MIN_LOSS_FRACTION * loss
     ):
         return
+    remedy = "set aggregation.droppedBatches: Requeue to retry them, or backupWorkers: 0 to drop none"
+    if context.ddp:
+        remedy = "give the workers similar mini-batches, or run without backup workers"
     yield Remark(
         reasons.SLOW_BATCHES_DIFFER,
         f"the loss of mini-batches that were dropped for being late was {abs(seen.mean):.3g} "
         f"{'above' if seen.mean > 0 else 'below'} that of the others in the same iterations, so slow "
         "examples are underrepresented in training",
-        "set aggregation.droppedBatches: Requeue to retry them, or backupWorkers: 0 to drop none",
+        remedy,
     )
 
 
@@ -293,8 +319,10 @@ _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]
     missing_evaluations,
     missing_checkpoints,
 )
+_DDP_CHECKS: Final = (mostly_skipped, dropped_batches_differ, reported_elsewhere)
 
 
 def warnings_for(account: RunCounters, standing: RunContext) -> tuple[Remark, ...]:
     """Return the warnings that apply to a run, the most serious first."""
-    return tuple(remark for check in _CHECKS for remark in check(account, standing))
+    checks = _DDP_CHECKS if standing.ddp else _CHECKS
+    return tuple(remark for check in checks for remark in check(account, standing))

@@ -32,6 +32,14 @@ class RankOutcomes(Struct, omit_defaults=True):
     not_finite: int = 0
     refused: int = 0
     """Refused for any other reason."""
+    passes: int = 0
+    """In a DDP job, its backward passes, including the skipped ones."""
+    skipped: int = 0
+
+    @property
+    def skipped_ratio(self) -> float:
+        """The fraction of its backward passes that it skipped."""
+        return self.skipped / self.passes if self.passes else 0.0
 
     @property
     def made(self) -> int:
@@ -94,6 +102,22 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     recent: dict[int, tuple[float, int]] = {}
     """Sum and count of the accepted losses in recent iterations."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
+    ddp_seconds: float = 0.0
+    """In a DDP job, the sum of the iteration times."""
+    saved_seconds: float = 0.0
+    """The time that skipping saved."""
+    possible_seconds: float = 0.0
+    """The time that one backup worker would have saved in the iterations that had none."""
+
+    def saving(self, backups: int) -> float:
+        """Return the estimate that applies to a DDP job that now has this many backup workers."""
+        return self.saved_seconds if backups else self.possible_seconds
+
+    @property
+    def skipped_ratio(self) -> float:
+        """The fraction of all workers' backward passes that were skipped."""
+        passes = sum(outcomes.passes for outcomes in self.ranks.values())
+        return sum(outcomes.skipped for outcomes in self.ranks.values()) / passes if passes else 0.0
 
     @property
     def accepted(self) -> int:
@@ -140,6 +164,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if line.reason in _NOT_COMPUTED:
             return
         outcomes = self.ranks.setdefault(line.rank, RankOutcomes())
+        outcomes.passes += line.passes or 0
+        outcomes.skipped += line.skipped or 0
         if line.outcome == "accepted":
             outcomes.accepted += 1
             self.timing.accepted(line)
@@ -162,6 +188,12 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     def _iteration(self, line: Iteration) -> None:
         self.updates += 1
         self.timing.updated(line)
+        if line.saved_seconds is not msgspec.UNSET:
+            self.ddp_seconds += line.seconds
+            if line.live > line.required:
+                self.saved_seconds += line.saved_seconds
+            else:
+                self.possible_seconds += line.saved_seconds
         self.shrunk += line.note == "Shrunk"
         self.loss = line.loss if line.loss is not None else self.loss
         if isinstance(line.scale, float) and line.scale < 1.0:

@@ -12,6 +12,9 @@ Version 2 added logged metrics, loss weights, clipping of the mean, the schedule
 `left-out`, `unsaved` and `noticed`. Version 3 added the line `summary`; a trace without one is still version
 2. All versions can be read, and an aggregator that resumes an older job appends to its trace. Older traces
 have no line `traffic`.
+
+In a DDP job, an iteration is one gradient all-reduce, and its number keeps rising when the workers restart.
+Iterations that ran without an aggregator have no lines. `plan` and `replay` do not accept such a trace.
 """
 
 from backupsync.trace.files import (

@@ -14,10 +14,20 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
+from backupsync.ddp.totals import percent
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.report.comparison import disambiguate
 from backupsync.status_fields import Member
-from backupsync_client.formatting import chief_wait, clock, count, fraction_done, number, seconds, size
+from backupsync_client.formatting import (
+    chief_wait,
+    clock,
+    count,
+    fraction_done,
+    number,
+    seconds,
+    size,
+    skipping_fields,
+)
 
 _STATES: Final = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
 _SHARD_STATES: Final = {"Live": "green", "Waiting": "cyan", "Leaving": "yellow", "Lost": "red"}
@@ -52,6 +62,8 @@ class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
     accepted: int = 0
     dropped: int = 0
     refused: int = 0
+    skipped_ratio: float | None = None
+    """None unless it is a DDP job."""
     busy_p50_seconds: float | None = None
     crashes_total: int = 0
     losses: int = 0
@@ -115,12 +127,19 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         _Column("rank", lambda row: str(row.rank)),
         _Column("attempt", _attempt, lambda row: row.attempt > 1, rare=True),
         _Column("state", lambda row: _word(row.state, _STATES), is_active, "left", min_width=68),
-        _Column("activity", lambda row: Text(row.phase), is_active, "left", min_width=57),
+        _Column(
+            "activity",
+            lambda row: Text(row.phase),
+            lambda row: is_active(row) and row.phase,
+            "left",
+            min_width=57,
+        ),
         _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not _is_process(row), "left"),
         _Column("node", _node, lambda row: row.node, "left", shrinks=True),
-        _Column("accepted", lambda row: count(row.accepted), _is_process),
+        _Column("accepted", lambda row: count(row.accepted), _sends_gradients),
         _Column("", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", min_width=78),
-        _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _is_process),
+        _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _sends_gradients),
+        _Column("skipped", _skipped, lambda row: row.skipped_ratio is not None),
         _counter_column("refused", lambda row: row.refused, "red"),
         _Column("step p50", lambda row: seconds(row.busy_p50_seconds), _is_process),
         *_failure_columns(),
@@ -216,6 +235,15 @@ def _is_process(row: WorkerRow) -> bool:
     return row.state is not None
 
 
+def _sends_gradients(row: WorkerRow) -> bool:
+    return _is_process(row) and row.skipped_ratio is None
+
+
+def _skipped(row: WorkerRow) -> Text:
+    ratio = row.skipped_ratio
+    return Text("–" if ratio is None else percent(ratio), style="yellow" if ratio else "dim")
+
+
 def _counter_column(heading: str, number: Callable[[Any], int], style: str = "yellow") -> _Column[Any]:
     return _Column(heading, lambda row: _counted(number(row), style), number, rare=True)
 
@@ -245,7 +273,7 @@ def _share(row: WorkerRow, length: int) -> Text:
     total = row.accepted + row.dropped
     if not total:
         return Text("╶" * length, style="bright_black")
-    taken = round(length * row.accepted / total)
+    taken = round(length * (row.accepted / total if row.skipped_ratio is None else 1 - row.skipped_ratio))
     return Text.assemble(("━" * taken, "green"), ("━" * (length - taken), "yellow"))
 
 
@@ -310,8 +338,10 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
     flow = WrappedFields()
     known = {"loss": status.loss, "lr": status.learning_rate, "gradient norm": status.gradient_norm}
     pairs = {name: number(value) for name, value in known.items() if value is not None}
+    if skipping := skipping_fields(status, status.backups):
+        pairs |= skipping
     # If a chief's script draws its own data, each gradient counts as one example.
-    if status.chief is None or status.examples > status.iteration * status.required:
+    elif status.chief is None or status.examples > status.iteration * status.required:
         pairs["examples"] = count(status.examples)
     if status.virtual is not None:
         pairs["virtual time"] = clock(status.virtual.seconds)

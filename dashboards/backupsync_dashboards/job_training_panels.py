@@ -66,7 +66,8 @@ OVERVIEW: Final = PanelRow(
         number("Live workers", "Workers that are sending heartbeats to the aggregator.", "none", LIVE),
         number(
             "Spare workers",
-            "Live workers beyond N. Below 0, training waits; at 0, any slow worker delays the iteration.",
+            "Live workers beyond N. Below 0, training waits; at 0, any slow worker delays the iteration. "
+            "A DDP job needs all its workers.",
             "none",
             f"{LIVE} - {NEEDED}",
             steps=(Threshold(value=0, colour=ORANGE), Threshold(value=1, colour=GREEN)),
@@ -87,7 +88,8 @@ ITERATIONS: Final = PanelRow(
         Panel(
             title="Iteration time",
             description="Quantiles of the time from the start of an iteration to its update, in the latest "
-            "window. An iteration ends with its N-th gradient, so up to b slow workers do not delay it.",
+            "window. An iteration ends with its N-th gradient, so up to b slow workers do not delay it. "
+            "A DDP job still waits for their forward passes.",
             unit="s",
             queries=(
                 Query(
@@ -181,7 +183,8 @@ MEMBERS: Final = PanelRow(
         Panel(
             title="Workers by state, with the current N and N + b",
             description="Live: sending heartbeats. Candidate: a replacement that runs next to a slow "
-            "worker. Lost: not responding. Fenced: replaced and no longer accepted. Training stops below N.",
+            "worker. Lost: not responding. Fenced: replaced and no longer accepted. Training stops below N, "
+            "or below N + b in a DDP job.",
             unit="none",
             queries=(
                 Query(expr=largest("state", "backupsync_workers"), legend="{{state}}"),
@@ -196,7 +199,8 @@ MEMBERS: Final = PanelRow(
             title="Aggregator network traffic",
             description="The aggregator receives gradients and sends parameters. A flat line at the "
             "network card's limit means that the network is the bottleneck: set aggregation.shards. "
-            "With shards, this is only the workers' control messages and buffers: see the row Shards.",
+            "With shards, this is only the workers' control messages and buffers: see the row Shards. "
+            "A DDP job sends no tensors to the aggregator.",
             unit="Bps",
             queries=(
                 Query(expr=rate("backupsync_received_bytes_total"), legend="received"),

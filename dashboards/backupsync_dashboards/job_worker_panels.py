@@ -21,6 +21,7 @@ from backupsync_dashboards.query_helpers import (
 P50: Final = 'quantile="0.5"'
 BUSY: Final = per_worker("backupsync_worker_busy_seconds", P50)
 EXPECTED: Final = f"({BACKUPS} + 1) / ({NEEDED} + {BACKUPS})"
+IS_DDP: Final = one("backupsync_ddp_saved_seconds")
 WAITED: Final = "backupsync_worker_parameter_wait_seconds"
 
 
@@ -67,7 +68,7 @@ SLOW: Final = PanelRow(
         ),
         Panel(
             title="Share of iterations in which a worker was late",
-            description="A worker is late if its gradient was the N-th, was dropped or never arrived. "
+            description="A worker is late if its gradient was the N-th or later, or never arrived. "
             "Equally fast workers are late in (b + 1) / (N + b) of the iterations. A straggler must exceed "
             "the threshold, shown for the default settings.",
             unit="percentunit",
@@ -83,11 +84,11 @@ SLOW: Final = PanelRow(
         Panel(
             title="Share of iterations that accepted a worker's gradient",
             description="In the latest window. Equally fast workers are accepted in N / (N + b) of the "
-            "iterations.",
+            "iterations, or in nearly all in a DDP job.",
             unit="percentunit",
             queries=(
                 Query(expr=per_worker("backupsync_worker_accepted_ratio"), legend=MEMBER),
-                Query(expr=f"{NEEDED} / ({NEEDED} + {BACKUPS})", legend="expected"),
+                Query(expr=f"{NEEDED} / ({NEEDED} + {BACKUPS}) unless {IS_DDP}", legend="expected"),
             ),
             high=1,
             dashed=("expected",),
@@ -154,14 +155,14 @@ TIME: Final = PanelRow(
             "Waiting for data",
             "backupsync_worker_data_seconds",
             "Median by worker in the latest window. High values point to the dataset, its storage or too "
-            "few loader workers.",
+            "few loader workers. In a DDP job, it is all time outside the forward and backward passes.",
         ),
         _each(
             "Network transfer",
             "backupsync_worker_push_seconds",
             "Median time by worker, in the latest window, for receiving parameters and sending the "
             "gradient, excluding overlap with compute. High values for some workers point to their nodes' "
-            "network. With shards, it includes the wait for their step.",
+            "network. With shards, it includes the wait for their step. A DDP job does not measure it.",
         ),
         Panel(
             title="Waiting for parameters",

@@ -42,6 +42,11 @@ latest window that it took part in:
   belong to.
 - Arrivals after the N-th are late gradients that were not abandoned. Once a gradient is abandoned, its place
   in the order is unknown, so further arrivals in that iteration are omitted.
+
+In a DDP job, an iteration is one gradient all-reduce, and a gradient is dropped if the worker skipped all its
+backward passes in that iteration. Busy, compute and arrival times include an estimate for skipped passes, and
+exclude the wait for other workers. Data time is all time outside the forward and backward passes. Push time,
+the learning rate, the gradient norm, evaluations and checkpoints are not measured.
 """
 
 REGISTRIES = {

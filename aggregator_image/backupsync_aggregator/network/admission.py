@@ -193,9 +193,13 @@ class RefusalHandler:
 
     def refuse(self, route: bytes, peer: Peer | None, error: Rejected | FrameError) -> None:
         """Refuse a message that arrived on `route`, from `peer` if it is known."""
+        self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
+        self.record(peer, error)
+
+    def record(self, peer: Peer | None, error: Rejected | FrameError) -> None:
+        """Count and log a refusal that has been sent."""
         name = getattr(error, "peer", None) or (peer.name if peer else "unknown peer")
         self._metrics.refused_messages.labels(error.code.value).inc()
-        self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
         detail = printable(error.detail)  # it may quote the peer, which must not be able to forge log lines
         if error.code not in _QUIET and self._refusals.add(name, error.code.value, detail):
             self._log_refusal(name, f"{error.code}: {detail}")

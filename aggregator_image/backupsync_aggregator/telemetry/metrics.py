@@ -1,5 +1,6 @@
 """The aggregator's Prometheus metrics, including the gauges of the latest closed window."""
 
+import collections
 import math
 from collections.abc import Container, Iterator
 from functools import partial
@@ -13,6 +14,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.gradient_noise import NoiseScale
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.chief_metrics import ChiefCollector
+from backupsync_aggregator.telemetry.ddp_metrics import DdpCollector
 from backupsync_aggregator.telemetry.shard_metrics import ShardCollector
 from backupsync_aggregator.telemetry.window_stats import (
     ITERATION_QUANTILES,
@@ -210,6 +212,8 @@ class Metrics:
         self.chief = ChiefCollector()
         self.registry.register(self.chief)
         self._chief_checkpoint: int | None = None
+        self.ddp = DdpCollector()
+        self.registry.register(self.ddp)
 
         self.received_bytes = counter(
             "backupsync_received_bytes", "Bytes received from workers, excluding those that go to shards."
@@ -233,6 +237,16 @@ class Metrics:
         self.checkpoint_failures = counter(
             "backupsync_checkpoint_failures", "Checkpoints that could not be written."
         )
+
+    def set_status(self, status: AggregatorStatus) -> None:
+        """Set the gauges that every job's status provides."""
+        self.iteration.set(status.iteration)
+        self.required.set(status.required)
+        self.backups.set(status.backups)
+        self.set_phase(status.phase)
+        self.set_training_metrics(status)
+        self.set_noise(status.noise_scale)
+        self.set_workers(collections.Counter(member.state for member in status.members))
 
     def set_phase(self, current: str) -> None:
         """Set the phase gauge: 1 for the current one, 0 for the others."""

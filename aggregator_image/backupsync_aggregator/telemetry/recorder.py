@@ -93,6 +93,12 @@ class Recorder:
         return self._trace.problem if self._trace is not None else ""
 
     @property
+    def warnings(self) -> tuple[Remark, ...]:
+        """The warning that the trace ended early, if it did."""
+        remedy = "the rest of the run will be missing from reports, plots and replays; free some disk space"
+        return (Remark(reasons.TRACE_INCOMPLETE, self.problem, remedy),) if self.problem else ()
+
+    @property
     def exists(self) -> bool:
         """Whether an earlier aggregator left a trace to append to."""
         return self._trace is not None and self._trace.exists

@@ -111,11 +111,12 @@ class WindowBuilder:
     def _iteration(self, line: Iteration) -> Window | None:
         if self._began is None:
             self._begin(line.at - line.seconds)
+        needed = min(line.accepted, line.required)  # a DDP job also accepts gradients after the N-th
         for place, member in enumerate(self._accepted):
             tally = self._tallies.get(member)
             if tally is not None and tally.first is not None and tally.first <= self._done:
                 tally.accepted += 1
-                tally.early += place < line.accepted - 1
+                tally.early += place < needed - 1
         self._accepted.clear()
         self._arrived[line.iteration] = line.accepted
         self._arrived.pop(line.iteration - LOOK_BACK, None)

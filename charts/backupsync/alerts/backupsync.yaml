@@ -9,13 +9,14 @@ groups:
       - alert: BackupSyncJobStalled
         # No update for ten minutes, or for ten times the p99 iteration time if that is longer. A younger pod has no
         # sample from ten minutes ago and does not fire. Missing workers have their own alert, and so does a chief
-        # that is lost or is busy with an evaluation.
+        # that is lost or is busy with an evaluation. A DDP job gets two hours, because its script may be evaluating.
         expr: |
           (
             (
               min_over_time(backupsync_aggregator_phase{phase="Training"}[10m]) == 1
               and on (namespace, job_name, pod) (backupsync_iteration == backupsync_iteration offset 10m)
               unless on (namespace, job_name, pod) backupsync_window_iteration_seconds{quantile="0.99"} > 60
+              unless on (namespace, job_name, pod) backupsync_ddp_saved_seconds
             )
             or
             (
@@ -58,7 +59,7 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} has no aggregator that Prometheus can scrape"
           description: >-
             The job should be running and is not waiting for a node, but Prometheus has not reached its aggregator pod
-            for ten minutes. The job cannot train without an aggregator.
+            for ten minutes. Without an aggregator a DDP job skips nothing, and any other job cannot train.
 
       - alert: BackupSyncWorkersMissing
         # More than b of the N + b workers are missing, so fewer than N are live. Workers that wait for cluster capacity
@@ -69,6 +70,8 @@ groups:
           max by (namespace, job_name, pod) (backupsync_required_gradients)
           and on (namespace, job_name, pod)
           backupsync_aggregator_phase{phase=~"Joining|Training|Evaluating"} == 1
+          unless on (namespace, job_name, pod)
+          backupsync_ddp_saved_seconds
           unless on (namespace, job_name, pod)
           backupsync_shard_state{state=~"Missing|Lost"} > 0
           unless on (namespace, job_name, pod)
@@ -88,6 +91,24 @@ groups:
           description: >-
             More workers are missing than the b backup workers can cover, and have been for ten minutes. Training stops
             below N workers, unless belowQuorum lowers N.
+
+      - alert: BackupSyncDdpWorkersMissing
+        # A DDP job needs all N + b workers to start. Later, a worker leaves when its script ends, which is no fault.
+        expr: |
+          max by (namespace, job_name) (
+            backupsync_aggregator_phase{phase="Joining"} == 1
+            and on (namespace, job_name, pod)
+            backupsync_ddp_saved_seconds
+          )
+          unless on (namespace, job_name)
+          backupsync_job_pending_pods{role="worker", waits_for="room"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.job_name }} is waiting for some of its workers"
+          description: >-
+            For 15 minutes some workers of this DDP job have not connected, and none is waiting for cluster capacity.
+            The job needs all N + b workers.
 
       - alert: BackupSyncShardMissing
         # A lost shard is normally replaced within seconds, and its aggregator with it, so the pod label is dropped.
@@ -247,7 +268,7 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} has {{ $value }} stragglers, more than it has backup workers"
           description: >-
             Every iteration waits for a slow worker. In Enforce mode the operator replaces stragglers one at a time; in
-            Observe and DryRun mode it only reports them.
+            Observe and DryRun mode, and in a DDP job without program.resumes, it only reports them.
 
       - alert: BackupSyncShardSlow
         expr: |

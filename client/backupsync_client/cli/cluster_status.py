@@ -19,7 +19,16 @@ from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, Trainin
 from backupsync_client.cluster import Client, ClusterError, Forbidden
 from backupsync_client.cluster.connection import RetryPolicy
 from backupsync_client.cluster.types import Event, Job
-from backupsync_client.formatting import chief_wait, clock, count, evaluation_text, number, plural, seconds
+from backupsync_client.formatting import (
+    chief_wait,
+    clock,
+    count,
+    evaluation_text,
+    number,
+    plural,
+    seconds,
+    skipping_text,
+)
 from backupsync_client.status_view import (
     PHASE_STYLES,
     ConditionLines,
@@ -110,6 +119,7 @@ def job_line(job: Job) -> str:
             disambiguate(progress.evaluation, {}), progress.evaluation_iteration, progress.iteration
         ),
         f"{job.workers.live} of {job.workers.desired} workers live" if not job.finished else "",
+        skipping_text(progress, job.aggregation.backup_workers),
         f"eta {clock(progress.eta_seconds)}"
         if progress.eta_seconds is not None and job.state == "Running"
         else "",
@@ -145,7 +155,7 @@ def _title(job: Job, now: datetime) -> Text:
     aggregation = job.aggregation
     text.append(
         aggregation_text(
-            aggregation.mode,
+            "DDP" if job.ddp else aggregation.mode,
             aggregation.workers,
             aggregation.backup_workers,
             aggregation.local_steps or 1,
@@ -179,6 +189,7 @@ def _as_aggregator_status(job: Job) -> AggregatorStatus:
         uid=job.uid,
         epoch=job.aggregator.epoch,
         phase=phase,
+        backups=job.aggregation.backup_workers,
         iterations_total=progress.iterations,
         rate=progress.iterations_per_second if job.state == "Running" else 0.0,
     )

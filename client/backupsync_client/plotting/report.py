@@ -103,7 +103,7 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
         for index, report in enumerate(reports)
     ]
     drawn: list[report_panels.Panel] = [
-        *report_panels.PANELS,
+        *(report_panels.DDP_PANELS if all(report.ddp for report in reports) else report_panels.PANELS),
         *(partial(metric_panel, name=name) for name in names),
     ]
     for index, panel in enumerate(drawn):

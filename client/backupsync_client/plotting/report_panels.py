@@ -10,7 +10,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from backupsync.report import EvaluationPoint, LoggedPoint, Report
+from backupsync.ddp.totals import percent
+from backupsync.report import EvaluationPoint, LoggedPoint, Report, WorkerReport
 from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
@@ -19,6 +20,7 @@ _FAR: Final = 3
 SUMMARY_ROWS: Final = (
     "iteration p50", "iteration p99", "slowdown by overhead", "waiting for the chief", "wall time",
     "examples / s", "dropped", "refused", "mini-batches applied", "recent loss",
+    "backward passes skipped", "time saved (estimate)", "b=1 would save (estimate)",
 )  # fmt: skip
 MAX_MARKED_POINTS: Final = 60
 """Curves with at most this many points get markers."""
@@ -53,8 +55,8 @@ def axis_limit(quantiles: Sequence[float]) -> float:
 
 def outlier_label(quantiles: Sequence[float], end: float) -> str:
     """Return a legend label for the iterations longer than `end`; empty if there are none."""
-    percent = sum(seconds > end for seconds in quantiles)
-    return f"off the axis: slowest {percent}%, up to {formatting.seconds(quantiles[-1])}" if percent else ""
+    slowest = sum(seconds > end for seconds in quantiles)
+    return f"off the axis: slowest {slowest}%, up to {formatting.seconds(quantiles[-1])}" if slowest else ""
 
 
 class PlottedRun(NamedTuple):
@@ -65,7 +67,9 @@ class PlottedRun(NamedTuple):
 
     @property
     def most_required(self) -> int:
-        """The larger of the initial and the final N."""
+        """The larger of the initial and the final N; N + b in a DDP job, which may use every gradient."""
+        if self.report.ddp:
+            return self.report.required + self.report.backup_workers
         return max(self.report.required, (self.report.resized_to or (0, 0))[0])
 
     @property
@@ -80,7 +84,8 @@ class PlottedRun(NamedTuple):
         if r.resized_to is not None:
             size += " → N={}, b={}".format(*r.resized_to)
         failed = f"  failed: {r.reason}" if r.outcome == "Failed" else ""
-        return f"{r.name}  ({r.mode}, {size}{', virtual time' if r.virtual else ''}){failed}"
+        mode = "DDP" if r.ddp else r.mode
+        return f"{r.name}  ({mode}, {size}{', virtual time' if r.virtual else ''}){failed}"
 
 
 def use_log_scale_if_needed(axes: Axes) -> bool:
@@ -226,7 +231,7 @@ def outcomes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         shift = (index - (len(runs) - 1) / 2) * width
         for worker in run.report.workers:
             bottom = 0
-            parts = ((worker.accepted, 1.0, ""), (worker.dropped, 0.35, "//"), (worker.refused, 0.12, "xx"))
+            parts = zip(_outcome_counts(worker), (1.0, 0.35, 0.12), ("", "//", "xx"), strict=True)
             for count, alpha, hatch in parts:
                 axes.bar(
                     worker.rank + shift, count, width * 0.92, bottom=bottom,
@@ -237,14 +242,36 @@ def outcomes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     axes.set_ylim(0, highest * 1.14)  # room for the legend
     ranks = sorted({worker.rank for run in runs for worker in run.report.workers})
     axes.set_xticks(ranks if len(ranks) <= 24 else ranks[:: -(-len(ranks) // 13)])
-    axes.set(title="Gradients per worker", xlabel="rank", ylabel="gradients")
+    what, used, unused = "gradients", "accepted", "dropped"
+    if all(run.report.ddp for run in runs):
+        what, used, unused = "backward passes", "computed", "skipped"
+    axes.set(title=f"{what.capitalize()} per worker", xlabel="rank", ylabel=what)
     kinds = [
-        Patch(color="0.3", label="accepted"),
-        Patch(facecolor="0.3", alpha=0.35, hatch="//", edgecolor="white", label="dropped"),
+        Patch(color="0.3", label=used),
+        Patch(facecolor="0.3", alpha=0.35, hatch="//", edgecolor="white", label=unused),
     ]
     if any(worker.refused for run in runs for worker in run.report.workers):
         kinds.append(Patch(facecolor="0.3", alpha=0.12, hatch="xx", edgecolor="white", label="refused"))
     axes.legend(handles=kinds, loc="upper right", frameon=False, ncols=len(kinds))
+
+
+def _outcome_counts(worker: WorkerReport) -> tuple[int, int, int]:
+    if worker.passes:
+        skipped = worker.skipped or 0
+        return worker.passes - skipped, skipped, 0
+    return worker.accepted, worker.dropped, worker.refused
+
+
+def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
+    """Plot each rank's median compute time."""
+    width = 0.8 / len(runs)
+    unit = time_unit(max((w.compute_seconds_p50 or 0 for run in runs for w in run.report.workers), default=0))
+    for index, run in enumerate(runs):
+        workers, shift = run.report.workers, (index - (len(runs) - 1) / 2) * width
+        times = unit.of([worker.compute_seconds_p50 or 0.0 for worker in workers])
+        axes.bar([worker.rank + shift for worker in workers], times, width * 0.92, color=run.colour)
+    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
+    axes.set(title="Median compute time per worker, had it skipped nothing", xlabel="rank", ylabel=unit.name)
 
 
 def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
@@ -279,15 +306,27 @@ def _summary_cells(r: Report) -> tuple[str, ...]:
         "-" if r.chief_share is None else f"{r.chief_share:.0%}",
         f"{r.wall_seconds:.1f} s",
         f"{r.examples_per_second:,.0f}" if r.counts_examples else "-",
-        f"{r.dropped_ratio:.0%}",
-        f"{sum(worker.refused for worker in r.workers):,}",
+        "-" if r.ddp else f"{r.dropped_ratio:.0%}",
+        "-" if r.ddp else f"{sum(worker.refused for worker in r.workers):,}",
         f"{r.coverage:.0%}",
         "-" if r.recent_loss is None else f"{r.recent_loss:.3g}",
+        percent(r.ddp.skipped_ratio) if r.ddp else "-",
+        f"{r.ddp.saved_seconds:.1f} s" if r.ddp and r.final_backups else "-",
+        f"{r.ddp.saved_seconds:.1f} s" if r.ddp and not r.final_backups else "-",
     )
 
 
 Panel = Callable[[Axes, Sequence[PlottedRun]], None]
 PANELS: Final[tuple[Panel, ...]] = (iteration_times, arrivals, outcomes, losses, evaluations, summary_table)
+DDP_PANELS: Final[tuple[Panel, ...]] = (
+    iteration_times,
+    arrivals,
+    outcomes,
+    losses,
+    compute_times,
+    summary_table,
+)
+"""For DDP jobs, whose scripts keep their evaluations to themselves."""
 
 
 def _running_mean(values: Sequence[float]) -> list[float]:

@@ -99,3 +99,15 @@
     'backupsync_iteration{@aggregator}': 50x60
     'backupsync_chief_state{@aggregator,state="Lost"}': 1x60
   at: {17m: []}
+- when: the script of a DDP job may evaluate for an hour, but not for two
+  interval: 5m
+  series:
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
+    'backupsync_iteration{@aggregator}': 50x60
+    'backupsync_ddp_saved_seconds{@aggregator}': 0x60
+  at:
+    1h: []
+    2h10m:
+      - of: '@aggregator'
+        labels: {phase: Training}
+        summary: team/digits is not making progress

@@ -53,3 +53,10 @@
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
     'backupsync_chief_state{@aggregator,state="Missing"}': 1x60
   at: {20m: []}
+- when: only rank 0 of a DDP job still runs the end of its script
+  series:
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
+    'backupsync_workers{@aggregator,state="Live"}': 1x60
+    'backupsync_required_gradients{@aggregator}': 3x60
+    'backupsync_ddp_saved_seconds{@aggregator}': 0x60
+  at: {20m: []}

@@ -6,12 +6,13 @@ from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import typer
-from msgspec import structs
+from msgspec import UNSET, structs
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from backupsync.best_and_mean_metrics import Best
+from backupsync.ddp.totals import percent
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
@@ -100,6 +101,7 @@ def _result_from_status(status: JobStatus) -> Result:
         metrics={**loss, **seen.metrics, **evaluated} if seen else {},
         measured_at={} if at is None else dict.fromkeys(evaluated, at),
         missing=missing,
+        skipped_ratio=UNSET if seen is None or seen.skipped_ratio is None else seen.skipped_ratio,
         best=seen.best if seen else None,
         reason=next(
             (c.reason for c in status.conditions if (c.type, c.status) == (status.phase, "True")), ""
@@ -114,7 +116,9 @@ def _table(runs: list[ComparedRun]) -> Table:
     metrics |= {name: name for run in runs for name in run.missing}
     bests = [run.best for run in runs if run.best]
     settings = list(runs[0].settings)
-    headings = ("JOB", *settings, "STATE", "ITERATIONS", "WALL", *metrics, *(["BEST"] if bests else []))
+    skips = any(run.skipped_ratio is not UNSET for run in runs)
+    numbers = ("ITERATIONS", "WALL", *(["SKIPPED"] if skips else []), *metrics)
+    headings = ("JOB", *settings, "STATE", *numbers, *(["BEST"] if bests else []))
     highest = {name: best(runs, name) for name in metrics.values()}
     rows = [
         [
@@ -123,6 +127,7 @@ def _table(runs: list[ComparedRun]) -> Table:
             Text(f"Failed: {run.reason}" if run.outcome == "Failed" else run.outcome or "running"),
             Text(f"{run.iterations:,}"),
             Text(clock(run.wall_seconds)),
+            *([Text("–" if run.skipped_ratio is UNSET else percent(run.skipped_ratio))] if skips else []),
             *(_metric(run, name, highest[name]) for name in metrics.values()),
             *([_best(run.best, bests)] if bests else []),
         ]
@@ -134,7 +139,7 @@ def _table(runs: list[ComparedRun]) -> Table:
             table.add_column(name, overflow="fold")
     else:
         for heading in headings:
-            right = heading in metrics or heading in ("ITERATIONS", "WALL")
+            right = heading in numbers
             table.add_column(Text(heading), justify="right" if right else "left", no_wrap=True)
     for row in rows:
         table.add_row(*row)

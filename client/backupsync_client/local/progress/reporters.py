@@ -17,7 +17,15 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.report.comparison import disambiguate
-from backupsync_client.formatting import chief_wait, clock, count, evaluation_text, metrics_text, number
+from backupsync_client.formatting import (
+    chief_wait,
+    clock,
+    count,
+    evaluation_text,
+    metrics_text,
+    number,
+    skipping_text,
+)
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.progress.status import phase_of, render
 from backupsync_client.local.state_directory import JobDirectory
@@ -85,7 +93,7 @@ class PlainProgress:
 
 
 class ChiefProgress(PlainProgress):
-    """An observer for a job whose chief writes to the same terminal, often with its own progress bar."""
+    """An observer for a job whose chief or rank 0 writes to the same terminal, often a progress bar."""
 
     def __init__(self, directory: JobDirectory, stream: IO[str] | None = None) -> None:
         super().__init__(stream)
@@ -97,6 +105,8 @@ class ChiefProgress(PlainProgress):
         """Print progress only while the script prints nothing, and when the job is stopped or suspended."""
         if snapshot.status.chief is not None:
             self._log = self._directory.chief_log(snapshot.status.chief.attempt)
+        elif snapshot.job.spec.is_ddp and snapshot.status.members:
+            self._log = self._directory.worker_log(0, snapshot.status.members[0].attempt, 0)
         if self._is_quiet() or (phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED):
             super().show(snapshot)
 
@@ -154,7 +164,8 @@ def progress_line(snapshot: Snapshot) -> str:
         f"N={status.required} b={status.backups}" if snapshot.job.spec.aggregation.chooses else "",
         f"{live} of {sum(snapshot.job.spec.aggregation.in_force(status.required, status.backups))} workers "
         "live",
-        f"{count(sum(member.dropped for member in status.members))} gradients dropped",
+        skipping_text(status, status.backups)
+        or f"{count(sum(member.dropped for member in status.members))} gradients dropped",
         f"{count(refused)} refused" if refused else "",
         chief_wait(status.chief),
         "the chief is lost" if status.chief is not None and status.chief.state == "Lost" else "",

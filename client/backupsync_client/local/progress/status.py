@@ -140,7 +140,8 @@ def _title(snapshot: Snapshot) -> Text:
         live = sum(member.state == "Live" for member in status.members)
         if status.epoch > 1:
             title.append(f"  aggregator attempt {status.epoch}", "dim")
-    title.append(aggregation_text(aggregation.mode, n, b, aggregation.steps, aggregation.shards), "dim")
+    mode = "DDP" if snapshot.job.spec.is_ddp else aggregation.mode
+    title.append(aggregation_text(mode, n, b, aggregation.steps, aggregation.shards), "dim")
     if live is not None and snapshot.status.active:
         title.append(f"  {plural(live, 'worker')} live", "red" if live < n else "dim")
     return title

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -11,9 +11,10 @@ from rich.text import Text
 from backupsync import reasons
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.checkpoints.object_store import is_store_url
+from backupsync.ddp.totals import describe_saving, percent
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.lifecycle.types import JobStatus
-from backupsync.report import Report
+from backupsync.report import Report, WorkerReport
 from backupsync.report.comparison import Result
 from backupsync.run_warnings import Remark
 from backupsync.spec import BackupSyncJob
@@ -48,10 +49,13 @@ def render_summary(ending: RunSummary) -> RenderableType:
     if ending.report is not None and ending.report.iterations:
         parts += [_metrics(ending.report), _workers(ending.report)]
         parts += _idle_workers(ending.report, ending.job.spec.aggregation.total)
+        if ddp := ending.report.ddp:
+            parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, ending.report.final_backups)))
     parts += device_line(ending.status.progress.members if ending.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(ending)]
     spec = ending.job.spec
-    if spec.program.script and not spec.has_chief and ending.status.phase not in ("Succeeded", "Failed"):
+    joins = spec.program.script and not spec.script_owns_state
+    if joins and ending.status.phase not in ("Succeeded", "Failed"):
         parts.append(_labelled("note", _STOPPED_SCRIPT))
     parts += [_labelled(name, place) for name, place in _output_paths(ending)]
     return Group(*parts)
@@ -105,8 +109,8 @@ def _metrics(report: Report) -> RenderableType:
         clock(report.wall_seconds)
     )
     rate = report.examples_per_second
-    if report.resumes and rate and not report.virtual:
-        text.append(f" ({clock(report.examples / rate)} without pauses)")
+    if report.resumes and not report.virtual:
+        text.append(f" ({clock(result.wall_seconds)} without pauses)")
     if report.counts_examples:
         text.append("   examples/s ", "dim").append(f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}")
     if report.chief_seconds and (share := report.chief_share) is not None:
@@ -118,14 +122,24 @@ def _metrics(report: Report) -> RenderableType:
 def _workers(report: Report) -> RenderableType:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     refused = any(worker.refused for worker in report.workers)
-    for title in ("rank", "accepted", "dropped", *(["refused"] if refused else []), "compute p50"):
+    rows = [_worker_cells(worker, refused=refused) for worker in report.workers[:_ROWS]]
+    for title in rows[0] if rows else ():
         table.add_column(title, justify="right", no_wrap=True)
-    for worker in report.workers[:_ROWS]:
-        counts = (worker.accepted, worker.dropped, *([worker.refused] if refused else []))
-        table.add_row(str(worker.rank), *map(count, counts), seconds(worker.compute_seconds_p50))
+    for row in rows:
+        table.add_row(*row.values())
     if len(report.workers) <= _ROWS:
         return table
     return Group(table, Text(f"… and {len(report.workers) - _ROWS} more; see the report", style="dim"))
+
+
+def _worker_cells(worker: WorkerReport, *, refused: bool) -> dict[str, str]:
+    if worker.passes is UNSET or worker.skipped is UNSET:
+        counts = {"accepted": count(worker.accepted), "dropped": count(worker.dropped)}
+        counts |= {"refused": count(worker.refused)} if refused else {}
+    else:
+        share = percent(worker.skipped / max(1, worker.passes))
+        counts = {"backward passes": count(worker.passes), "skipped": count(worker.skipped), "share": share}
+    return {"rank": str(worker.rank), **counts, "compute p50": seconds(worker.compute_seconds_p50)}
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
@@ -141,7 +155,7 @@ def _labelled(name: str, message: str, style: str = "") -> Text:
 
 def _output_paths(ending: RunSummary) -> Iterator[tuple[str, str]]:
     progress = ending.status.progress
-    if not ending.job.spec.has_chief:
+    if not ending.job.spec.script_owns_state:
         yield from _model_paths(ending)
     elif ending.status.phase != "Succeeded" and progress and progress.checkpoint_iteration is not None:
         yield "checkpoint", f"the script last saved at step {count(progress.checkpoint_iteration)}"

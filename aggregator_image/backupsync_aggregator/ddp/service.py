@@ -1,0 +1,223 @@
+"""The event loop of a DDP job's aggregator. It never ends the job itself: the backend sends the outcome."""
+
+import logging
+import math
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+import zmq
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.ddp.server import RankServer
+from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.process import require_open_files
+from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
+from backupsync.spec import JobSpec
+from backupsync.trace import Ended, Line, Resized, Resumed
+from backupsync.wire.frames import Buffer, FrameError
+from backupsync_aggregator.control_server import ControlServer, Mailbox
+from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
+from backupsync_aggregator.ddp.status import DdpStatus
+from backupsync_aggregator.event_loop import LINGER_SECONDS, STOP_SECONDS
+from backupsync_aggregator.launch_settings import desired_of, header_of, trace_of, windows_of
+from backupsync_aggregator.network.admission import RefusalHandler
+from backupsync_aggregator.network.transport import Link, PeerUnreachable, Sender
+from backupsync_aggregator.round.effects import Finish
+from backupsync_aggregator.signals import StopSignal, Waker
+from backupsync_aggregator.telemetry.clocks import Clock
+from backupsync_aggregator.telemetry.metrics import Metrics
+from backupsync_aggregator.telemetry.recorder import Recorder
+
+_TICK_SECONDS: Final = 0.05
+_PUBLISH_SECONDS: Final = 0.2
+_BURST: Final = 64
+"""Messages handled in a row before deadlines are checked."""
+_LAST_BURST: Final = 100_000
+"""The most messages that are read before the trace ends."""
+
+_log = logging.getLogger(__name__)
+
+
+def serve_ddp_job(launch: AggregatorLaunch, spec: JobSpec) -> int:
+    """Serve a DDP job until the backend ends it; return the exit code. Raises BackupSyncError."""
+    require_open_files(spec.aggregation.total, each=spec.worker.process_count)
+    with ExitStack() as opened:
+        return DdpService(launch, spec, opened).run()
+
+
+class DdpService:
+    """Connects a `RankServer` to its socket, the backend and the trace. `opened` closes them."""
+
+    def __init__(self, launch: AggregatorLaunch, spec: JobSpec, opened: ExitStack) -> None:
+        self._launch, self._desired = launch, desired_of(launch)
+        self._wake = opened.enter_context(closing(Waker()))
+        self._signal = opened.enter_context(StopSignal(self._wake))
+        key, wire, metrics, earlier = (
+            launch.key(),
+            spec.aggregation.wire,
+            Metrics(),
+            read_earlier_trace(launch),
+        )
+        self._clock = Clock(earlier.started)
+        self._began = self._clock.now()
+        self._recorder = Recorder(trace_of(launch), metrics, windows_of(spec), earlier.counters)
+        opened.callback(self._recorder.close)
+        self._status = DdpStatus(launch, self._recorder, metrics)
+        self._link = Link(launch.endpoint, wire, None)
+        opened.callback(self._link.close, linger_ms=0)
+        sender = Sender(self._link, launch.epoch, wire.chunk_bytes)
+        self._refuser = RefusalHandler(sender, metrics, self._status.refusals)
+        self._mailbox = Mailbox(self._desired, self._wake.wake)
+        self._http = ControlServer(
+            launch.http_host, launch.http_port, control_token(key), self._mailbox, metrics.render
+        )
+        opened.callback(self._http.close)
+        processes = spec.worker.process_count
+        self._server = RankServer(
+            launch.uid, key, launch.epoch, processes=processes, send=self._send, record=self._record
+        )
+        traced = earlier.iteration, earlier.examples
+        self._server.iteration, self._server.examples = max(traced, self._desired.continues_from)
+        self._poller = zmq.Poller()
+        self._poller.register(self._link.socket, zmq.POLLIN)
+        self._poller.register(self._wake.fileno(), zmq.POLLIN)
+        self._ticked = self._published = -math.inf
+
+    def run(self) -> int:
+        """Serve the ranks, and then the final status; return the exit code."""
+        self._open_trace()
+        self._apply(self._desired)
+        self._publish()
+        if self._launch.http_file is not None:
+            self._http.announce(Path(self._launch.http_file), self._launch.epoch)
+        while (finish := self._finish()) is None:
+            self._serve_once()
+        self._receive(_LAST_BURST)
+        self._end(finish)
+        if finish.reason == reasons.TERMINATED:
+            return int(Exit.RESTART)
+        self._linger(finish)
+        return 0
+
+    def _open_trace(self) -> None:
+        epoch, iteration = self._launch.epoch, self._server.iteration
+        appends = epoch > 1 and self._recorder.exists
+        self._recorder.open(None if appends else header_of(self._launch, self._clock.started))
+        if epoch > 1:
+            self._record(Resumed(at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=0))
+            self._record_size(self._desired)  # the manifest may have changed
+        _log.info("aggregator attempt %d serves a DDP job from iteration %d", epoch, iteration)
+
+    def _serve_once(self) -> None:
+        due = self._server.due
+        self._wait(_TICK_SECONDS if due is None else min(_TICK_SECONDS, due - self._clock.now()))
+        if (desired := self._mailbox.take()) is not None:
+            self._apply(desired)
+        self._receive(_BURST)
+        self._server.tick(now := self._clock.now())
+        if now - self._ticked >= _TICK_SECONDS:
+            self._ticked = now
+            self._link.limiter.enforce_limit()
+            self._recorder.flush(now)
+        if desired is not None or now - self._published >= _PUBLISH_SECONDS:
+            self._publish()
+
+    def _wait(self, seconds: float) -> None:
+        if self._wake.fileno() in dict(self._poller.poll(max(0, math.ceil(seconds * 1000)))):
+            self._wake.clear()
+
+    def _apply(self, desired: Desired) -> None:
+        if desired.backup_workers != self._desired.backup_workers:
+            self._record_size(desired)
+        self._desired = desired
+        if self._finish() is None:  # else the last reports of the present members are still needed
+            attempts = {member.rank: member.attempt for member in desired.members}
+            self._server.set_members(attempts, desired.backup_workers, self._clock.now())
+
+    def _receive(self, most: int) -> None:
+        for _ in range(most):
+            if (received := self._link.receive()) is None:
+                return
+            route, frames = received
+            known = self._server.admits(route)
+            try:
+                self._server.receive(route, [frame.buffer for frame in frames], self._clock.now())
+            except FrameError as error:
+                self._refuser.record(None, error)
+            if not known:
+                self._link.limiter.count_message(frames[0], joined=self._server.admits(route))
+
+    def _send(self, route: bytes, frames: Sequence[Buffer]) -> bool:
+        try:
+            self._link.send(route, frames)
+        except PeerUnreachable:
+            return False
+        return True
+
+    def _record(self, line: Line) -> None:
+        self._recorder.write(line)
+        self._status.take(line, self._server)
+
+    def _record_size(self, desired: Desired) -> None:
+        at, iteration = self._clock.now(), self._server.iteration
+        self._record(
+            Resized(at=at, iteration=iteration, required=desired.workers, backups=desired.backup_workers)
+        )
+
+    def _publish(self, finish: Finish | None = None) -> AggregatorStatus:
+        self._published = now = self._clock.now()
+        over = finish is not None and finish.outcome != "Suspended"
+        status = self._status.build(self._server, self._desired, now, over=over)
+        if finish is not None:
+            status = structs.replace(
+                status, phase=finish.outcome, reason=finish.reason, message=finish.message
+            )
+        self._status.export(status, self._link)
+        self._mailbox.publish(status)
+        return status
+
+    def _finish(self) -> Finish | None:
+        """Return why this aggregator stops serving the ranks, or None."""
+        if (outcome := self._desired.outcome) is not None:
+            return Finish(outcome.phase, outcome.reason, outcome.message)
+        if self._desired.stop:
+            return Finish("Suspended", reasons.STOPPED, "the job was stopped")
+        if self._desired.suspend:
+            return Finish("Suspended", reasons.SUSPENDED, "the job was suspended")
+        if self._signal.count:
+            message = "the aggregator received SIGTERM; the workers skip nothing until there is a new one"
+            return Finish("Suspended", reasons.TERMINATED, message)
+        return None
+
+    def _end(self, finish: Finish) -> None:
+        now = self._clock.now()
+        self._record(
+            Ended(
+                at=now,
+                iteration=self._server.iteration,
+                outcome=finish.outcome,
+                reason=finish.reason,
+                message=finish.message,
+                wall_seconds=now - self._began,
+            )
+        )
+        self._recorder.flush()
+        _log.info("%s: %s %s", finish.outcome, finish.reason, finish.message)
+        write_termination_message(encode_final_status(self._publish(finish)), limit=MAX_BYTES)
+
+    def _linger(self, finish: Finish) -> None:
+        """Serve the final status until the backend has read it and stops this process, or is gone."""
+        self._poller.unregister(self._link.socket)
+        ended = self._clock.now()
+        while min(waited := self._clock.now() - ended, self._mailbox.unread_seconds) < LINGER_SECONDS:
+            stopping = self._desired.stop or self._signal.count
+            if stopping and (self._mailbox.end_seen or waited > STOP_SECONDS):
+                return
+            self._wait(_TICK_SECONDS)
+            self._desired = self._mailbox.take() or self._desired
+            self._publish(finish)

@@ -1,0 +1,109 @@
+"""Builds the status and the metrics of a DDP job from its trace lines."""
+
+import logging
+import math
+from collections import Counter
+from typing import Final, Literal
+
+from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, MemberStatus
+from backupsync.ddp.server import RankServer
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.run_warnings import RankOutcomes, Remark, RunContext, warnings_for
+from backupsync.trace import Gradient, Line, Membership
+from backupsync_aggregator.network.admission import RefusalLog
+from backupsync_aggregator.network.transport import Link
+from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.telemetry.metrics import Metrics
+from backupsync_aggregator.telemetry.recorder import Recorder
+
+_State = Literal["Live", "Lost", "Fenced"]
+_STATES: Final[dict[str, _State]] = {"joined": "Live", "lost": "Lost", "released": "Fenced"}
+
+_log = logging.getLogger(__name__)
+
+
+class DdpStatus:
+    """Follows the latest attempt of each worker."""
+
+    def __init__(self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics) -> None:
+        self.refusals = RefusalLog()
+        self._launch, self._recorder, self._metrics = launch, recorder, metrics
+        self._latest: dict[int, Membership] = {}
+        self._devices: dict[int, str] = {}
+        self._gradients: Counter[MemberId] = Counter()
+        self._logged: set[str] = set()
+        self._bytes = (0, 0)
+        metrics.learning_rate.set(math.nan)  # only the script knows it
+
+    def take(self, line: Line, server: RankServer) -> None:
+        """Note what a line of `server` says about a worker."""
+        if isinstance(line, Membership):
+            self._latest[line.rank] = line
+            _log.info("worker %d (attempt %d): %s", line.rank, line.attempt, line.event)
+        elif isinstance(line, Gradient):
+            self._gradients[MemberId(line.rank, line.attempt)] += 1
+            if device := server.live.get(line.rank):
+                self._devices[line.rank] = device
+
+    def build(self, server: RankServer, desired: Desired, now: float, *, over: bool) -> AggregatorStatus:
+        """Return the status, without the job's outcome; `over` means that the counts are final."""
+        recorder, counters = self._recorder, self._recorder.account
+        joined = {(line.rank, line.attempt) for line in self._latest.values()}
+        complete = desired.members and all((m.rank, m.attempt) in joined for m in desired.members)
+        return AggregatorStatus(
+            job=self._launch.job,
+            uid=self._launch.uid,
+            epoch=self._launch.epoch,
+            phase="Training" if complete else "Joining",
+            message=recorder.problem,
+            speaks=CONTROL_VERSION,
+            applied=desired.order,
+            required=desired.workers,
+            backups=desired.backup_workers,
+            iteration=server.iteration,
+            examples=server.examples,
+            rate=recorder.rate(now),
+            loss=recorder.loss,
+            skipped_ratio=round(counters.skipped_ratio, 4),
+            saved_seconds=round(counters.saving(desired.backup_workers), 1),
+            members=tuple(self._member(self._latest[rank]) for rank in sorted(self._latest)),
+            refusals=self.refusals.all(),
+            remarks=self._warnings(over=over),
+        )
+
+    def export(self, status: AggregatorStatus, link: Link) -> None:
+        """Update the metrics."""
+        metrics, (received, sent) = self._metrics, self._bytes
+        self._recorder.keep_only({MemberId(member.rank, member.attempt) for member in status.members})
+        metrics.set_status(status)
+        metrics.ddp.publish(self._recorder.account, status.backups)
+        metrics.received_bytes.inc(link.received_bytes - received)
+        metrics.sent_bytes.inc(link.sent_bytes - sent)
+        self._bytes = link.received_bytes, link.sent_bytes
+
+    def _member(self, line: Membership) -> MemberStatus:
+        member = MemberId(line.rank, line.attempt)
+        totals = self._recorder.account.ranks.get(line.rank, RankOutcomes())
+        return MemberStatus(
+            rank=line.rank,
+            attempt=line.attempt,
+            start=0,
+            state=_STATES[line.event],
+            phase="",
+            device=self._devices.get(line.rank, ""),
+            accepted=totals.accepted,
+            dropped=totals.dropped,
+            skipped_ratio=round(totals.skipped_ratio, 4),
+            commits=self._gradients[member],
+            busy_p50_seconds=self._recorder.busy_p50(member),
+        )
+
+    def _warnings(self, *, over: bool) -> tuple[Remark, ...]:
+        found = (
+            warnings_for(self._recorder.account, RunContext(ddp=True, over=over)) + self._recorder.warnings
+        )
+        for warning in found:
+            if warning.reason not in self._logged:
+                self._logged.add(warning.reason)
+                _log.warning("%s", warning.message)
+        return found

@@ -1,0 +1,60 @@
+"""Builds what every aggregator takes from its launch configuration: trace, windows and desired state."""
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from backupsync.control_api import Desired
+from backupsync.errors import BackupSyncError
+from backupsync.launch_config import AggregatorLaunch, pod_storage
+from backupsync.runtime.library_versions import versions
+from backupsync.spec import JobSpec, Mode
+from backupsync.trace import Header
+from backupsync_aggregator.telemetry.trace_file import TraceFile
+from backupsync_aggregator.telemetry.window_builder import WindowBuilder
+
+
+def header_of(launch: AggregatorLaunch, started: float) -> Header:
+    """Return the trace's header, without the fields that depend on the model and the data."""
+    return Header(
+        job=launch.job,
+        uid=launch.uid,
+        manifest=_with_limit(launch),
+        started=started,
+        initial_digest="",
+        versions=versions(),
+        threads=launch.worker_threads,
+        aggregator_threads=launch.threads,
+        injection=launch.injection,
+        virtual=launch.virtual or msgspec.UNSET,
+    )
+
+
+def trace_of(launch: AggregatorLaunch) -> TraceFile | None:
+    """Return the trace file, or None if tracing is off."""
+    if launch.trace_file is None or not launch.trace_limit:
+        return None
+    return TraceFile(Path(launch.trace_file), launch.trace_limit, pod_storage())
+
+
+def _with_limit(launch: AggregatorLaunch) -> dict[str, Any]:
+    """Return the effective manifest: the operator omits `trace`, which older aggregators would reject."""
+    limit = {"limitMebibytes": launch.trace_limit >> 20}
+    return {**launch.manifest, "spec": {"trace": limit, **launch.manifest["spec"]}}
+
+
+def windows_of(spec: JobSpec) -> WindowBuilder:
+    """Return the builder of the job's metrics windows."""
+    window = spec.stragglers.window
+    return WindowBuilder(window.iterations, window.seconds, is_async=spec.aggregation.mode is Mode.ASYNC)
+
+
+def desired_of(launch: AggregatorLaunch) -> Desired:
+    """Return the initial desired state. Raises BackupSyncError."""
+    try:
+        return msgspec.convert(launch.desired, Desired)
+    except msgspec.ValidationError as error:
+        raise BackupSyncError(
+            f"the aggregator received an invalid list of desired workers and settings: {error}"
+        ) from error

@@ -1,0 +1,61 @@
+"""Summarizes a DDP job: the backward passes that each worker skipped, and the time that this saved."""
+
+from datetime import timedelta
+from typing import Final
+
+from backupsync.run_warnings import Remark, RunContext, RunCounters, warnings_for
+from backupsync.run_warnings.checks import format_count
+from backupsync.trace import Line
+
+_MIN_SAVING: Final = 0.01
+"""A smaller fraction of the training time is within the error of the estimate."""
+
+
+class SkipTotals:
+    """Counts the trace lines of a DDP job, for the summary under the user's own launcher."""
+
+    def __init__(self) -> None:
+        self._counters = RunCounters()
+
+    def take(self, line: Line) -> None:
+        """Count one line."""
+        self._counters.take(line)
+
+    def summary(self, backups: int) -> list[str]:
+        """Return the lines of the summary of a job with this many backup workers."""
+        counters = self._counters
+        if not counters.updates:
+            return ["no iteration was recorded"]
+        workers = [
+            f"worker {rank} skipped {its.skipped:,} of "
+            f"{format_count(its.passes, 'backward pass', 'backward passes')} ({percent(its.skipped_ratio)})"
+            for rank, its in sorted(counters.ranks.items())
+        ]
+        return [
+            f"{format_count(counters.updates, 'iteration')} in {_duration(counters.ddp_seconds)}",
+            *(workers if backups else ()),
+            describe_saving(counters.saving(backups), counters.ddp_seconds, backups),
+        ]
+
+    def warnings(self) -> list[Remark]:
+        """Return the warnings about the finished job, including those of its `Noticed` lines."""
+        return list(warnings_for(self._counters, RunContext(ddp=True, over=True)))
+
+
+def describe_saving(saved: float, seconds: float, backups: int) -> str:
+    """Describe the time saved in `seconds` of training; with b = 0, what one backup worker would save."""
+    plain = seconds + saved if backups else seconds
+    subject = "skipping saved" if backups else "one backup worker would have saved"
+    if plain <= 0 or saved < _MIN_SAVING * plain:
+        return f"{subject} less than {_MIN_SAVING:.0%} of plain DDP's training time"
+    return f"{subject} an estimated {_duration(saved)}, {saved / plain:.0%} of plain DDP's training time"
+
+
+def percent(ratio: float) -> str:
+    """Format a fraction without rounding it to none or to all: 0%, <1%, 37%, >99%."""
+    text = f"{ratio:.0%}"
+    return {"0%": "<1%", "100%": ">99%"}.get(text, text) if 0 < ratio < 1 else text
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.2g} s" if seconds < 60 else str(timedelta(seconds=round(seconds)))

@@ -1,0 +1,45 @@
+"""The job dashboard's row about DDP mode: skipped backward passes and the time that they saved."""
+
+from typing import Final
+
+from backupsync_dashboards.job_training_panels import BACKUPS
+from backupsync_dashboards.model import Panel, PanelRow, Query
+from backupsync_dashboards.query_helpers import one, rate
+
+NOT_DDP: Final = "it is not a DDP job"
+PASSES: Final = "backupsync_ddp_backward_passes_total"
+SKIPPED: Final = rate(PASSES, 'outcome="skipped"', by="rank")
+
+DDP: Final = PanelRow(
+    title="DDP mode (with program.ddp)",
+    panels=(
+        Panel(
+            title="Share of backward passes skipped, by rank",
+            description="The model does not learn from a skipped mini-batch. If a rank stays above one half, "
+            "reshuffle the data across workers in every epoch, or replace its machine.",
+            unit="percentunit",
+            queries=(
+                Query(
+                    expr=f"{SKIPPED} / ({rate(PASSES, by='rank')} > 0)",
+                    legend="rank {{rank}}",
+                    optional=NOT_DDP,
+                ),
+            ),
+            high=1,
+        ),
+        Panel(
+            title="Estimated time saved over plain DDP",
+            description="The total so far. A job without backup workers saves nothing, and shows what one "
+            "would have saved.",
+            unit="s",
+            queries=tuple(
+                Query(
+                    expr=f"{one('backupsync_ddp_saved_seconds')} and {BACKUPS} {test}",
+                    legend=legend,
+                    optional=NOT_DDP,
+                )
+                for test, legend in (("> 0", "saved"), ("== 0", "one backup worker would have saved"))
+            ),
+        ),
+    ),
+)
