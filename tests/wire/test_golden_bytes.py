@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from backupsync.wire import ddp_messages as ddp
 from backupsync.wire.auth import aggregator_proof, attach_proof, derive_key, worker_proof
 from backupsync.wire.frames import decode, decode_from_aggregator, decode_from_worker, encode
 from backupsync.wire.schema import Schema
@@ -20,6 +21,17 @@ from .wire_examples import CHALLENGE, EVERY, FROM_WORKER, HELLO, TENSORS
 
 GOLDEN = Path(__file__).with_name("golden.json")
 KEY = bytes(range(32))
+DDP_MESSAGES = (
+    ddp.RankHello("uid", 3, 2, 1, NONCE),
+    ddp.RankProof(KEY),
+    ddp.RankWelcome(KEY),
+    ddp.Ready(7, 1, 0.25, waits=True),
+    ddp.Done(iteration=7, skipped=True, forward=0.25, examples=32, loss=1.5),
+    ddp.RankNotice("SkippingUnsafe", "fact", "remedy"),
+    ddp.Goodbye(),
+    ddp.Decision(7, 1, skip=True),
+    ddp.Pace(slow=True),
+)
 
 
 def now() -> dict[str, str]:
@@ -34,6 +46,7 @@ def now() -> dict[str, str]:
         "attach proof": attach_proof(KEY, "worker", NONCE, 5, KEY[::-1]).hex(),
         "attached proof": attach_proof(KEY, "shard", NONCE, 5, KEY[::-1]).hex(),
         **{name: bytes(encode(message)[0]).hex() for name, message in CHIEF_MESSAGES.items()},
+        **{f"ddp {one.__struct_config__.tag}": bytes(encode(one)[0]).hex() for one in DDP_MESSAGES},
     }
 
 

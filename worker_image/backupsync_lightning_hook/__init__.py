@@ -54,7 +54,9 @@ def _register(module: "ModuleType") -> None:
 def after_import(name: str, callback: "Callable[[ModuleType], None]") -> None:
     """Call `callback` with a module now if it has been imported, and otherwise when it is."""
     if not _callbacks:
-        sys.meta_path.insert(0, _CallingFinder())
+        sys.meta_path.append(_CallingFinder())
+    # A finder that was put first since the last call might not ask the others.
+    sys.meta_path.sort(key=lambda finder: not isinstance(finder, _CallingFinder))
     _callbacks[name] = callback
     if name in sys.modules:
         callback(sys.modules[name])

@@ -1,4 +1,4 @@
-// NCCL between the processes of one machine, through a shared file. It only sums float32 and float64 values,
+// NCCL between the processes of one machine, through a shared file. It only sums, gathers and broadcasts,
 // and unlike the real one it blocks the host until every rank has called it.
 #include <fcntl.h>
 #include <sys/mman.h>
@@ -15,7 +15,8 @@ namespace mock {
 
 // The values of nccl.h.
 enum Result { SUCCESS = 0, SYSTEM_ERROR = 2, INVALID_ARGUMENT = 4, INVALID_USAGE = 5 };
-enum DataType { FLOAT32 = 7, FLOAT64 = 8 };
+enum DataType { INT32 = 2, INT64 = 4, FLOAT32 = 7, FLOAT64 = 8 };
+constexpr size_t BYTES_OF[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
 enum Reduction { SUM = 0 };
 
 constexpr size_t HEADER_BYTES = 4096;
@@ -44,6 +45,25 @@ struct Communicator {
     header().arrivals++;
     barriers++;
     while (header().arrivals < barriers * size) usleep(500);
+  }
+
+  // Publishes this rank's `source`, and lets `combine` fill `target` once all ranks have done so.
+  template <typename Combine>
+  Result exchange(const char* name, cudaStream_t handle, const void* source, size_t source_bytes, void* target,
+                  size_t target_bytes, Combine combine) {
+    if (source_bytes > BYTES_PER_RANK) return INVALID_ARGUMENT;
+    {
+      Lock lock;
+      Stream* stream = stream_of(handle);
+      start_kernel(stream, 0);
+      check_access(stream, source, source_bytes, false, name);
+      check_access(stream, target, target_bytes, true, name);
+    }
+    memcpy(values_of(rank), host_address(source), source_bytes);
+    barrier();
+    combine(host_address(target));
+    barrier();
+    return SUCCESS;
   }
 
   template <typename Value>
@@ -84,25 +104,37 @@ Result ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id
 
 Result ncclAllReduce(const void* source, void* target, size_t count, DataType type, Reduction reduction,
                      Communicator* communicator, cudaStream_t handle) {
-  size_t bytes = count * (type == FLOAT32 ? sizeof(float) : sizeof(double));
-  if (reduction != SUM || (type != FLOAT32 && type != FLOAT64) || bytes > BYTES_PER_RANK) return INVALID_ARGUMENT;
+  if (reduction != SUM || (type != INT32 && type != INT64 && type != FLOAT32 && type != FLOAT64)) return INVALID_ARGUMENT;
   {
     Lock lock;
     counters[ALL_REDUCES]++;
-    Stream* stream = stream_of(handle);
-    start_kernel(stream, 0);
-    check_access(stream, source, bytes, false, "all_reduce");
-    check_access(stream, target, bytes, true, "all_reduce");
   }
-  memcpy(communicator->values_of(communicator->rank), host_address(source), bytes);
-  communicator->barrier();
-  if (type == FLOAT32) {
-    communicator->sum<float>(host_address(target), count);
-  } else {
-    communicator->sum<double>(host_address(target), count);
-  }
-  communicator->barrier();
-  return SUCCESS;
+  size_t bytes = count * BYTES_OF[type];
+  return communicator->exchange("all_reduce", handle, source, bytes, target, bytes, [&](char* result) {
+    if (type == INT32) communicator->sum<int32_t>(result, count);
+    if (type == INT64) communicator->sum<int64_t>(result, count);
+    if (type == FLOAT32) communicator->sum<float>(result, count);
+    if (type == FLOAT64) communicator->sum<double>(result, count);
+  });
+}
+
+Result ncclAllGather(const void* source, void* target, size_t count, DataType type, Communicator* communicator,
+                     cudaStream_t handle) {
+  size_t bytes = count * BYTES_OF[type], size = communicator->size;
+  return communicator->exchange("all_gather", handle, source, bytes, target, size * bytes, [&](char* result) {
+    for (size_t other = 0; other < size; other++) memcpy(result + other * bytes, communicator->values_of(other), bytes);
+  });
+}
+
+Result ncclBroadcast(const void* source, void* target, size_t count, DataType type, int root,
+                     Communicator* communicator, cudaStream_t handle) {
+  size_t bytes = count * BYTES_OF[type];
+  return communicator->exchange("broadcast", handle, source, bytes, target, bytes,
+                                [&](char* result) { memcpy(result, communicator->values_of(root), bytes); });
+}
+
+Result ncclBcast(void* values, size_t count, DataType type, int root, Communicator* communicator, cudaStream_t handle) {
+  return ncclBroadcast(values, values, count, type, root, communicator, handle);
 }
 
 Result ncclCommGetAsyncError(Communicator*, Result* error) { return *error = SUCCESS; }

@@ -33,7 +33,7 @@ class Graph:
             elif (leaf := getattr(node, "variable", None)) is not None:
                 self.leaves.append(leaf)
                 for hook in (leaf._backward_hooks or {}).values():
-                    self.custom[getattr(hook, "__code__", type(hook))] = "a parameter hook"
+                    self.custom[id(getattr(hook, "__code__", type(hook)))] = "a parameter hook"
 
     def release(self) -> None:
         """Free the saved activations, as backward would. The script still holds the graph."""
@@ -98,7 +98,7 @@ def count_collectives() -> int | None:
     """Return how many collectives this rank has started in all process groups; None if that is unknown."""
     groups: Any = dist.distributed_c10d._world.pg_map
     try:
-        return sum(group._get_sequence_number_for_group() for group in groups)
+        return sum(int(group._get_sequence_number_for_group()) for group in groups)
     except RuntimeError:
         return None
 

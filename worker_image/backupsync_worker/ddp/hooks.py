@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from backupsync import reasons
@@ -186,7 +187,7 @@ def _wrap(owner: Any, name: str, hook: Original) -> None:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return hook(original, *args, **kwargs)
 
-    setattr(owner, name, wraps(original)(torch._disable_dynamo(wrapper)))
+    setattr(owner, name, wraps(original)(_disable_dynamo(wrapper)))
 
 
 def _tensors(value: Any, depth: int = 4) -> list[Tensor]:

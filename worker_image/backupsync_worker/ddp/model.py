@@ -13,18 +13,16 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
 from backupsync.ddp.decisions import WARM_UP
 from backupsync_worker.ddp.graph import Graph, NoContribution
 
-_AVERAGING_HOOKS: Final = (
-    default_hooks.allreduce_hook,
-    default_hooks.fp16_compress_hook,
-    default_hooks.bf16_compress_hook,
-)
+_AVERAGING_HOOKS: Final = {  # by name, because importing their package prints warnings in some versions
+    ("torch.distributed.algorithms.ddp_comm_hooks.default_hooks", name)
+    for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
+}
 _OUTSIDE: Final = "the loss depends on a trainable tensor outside the DDP model, or on several DDP models"
 READS_ACTIVATIONS: Final = "the script reads the gradients of activations, with a hook or retain_grad()"
 
@@ -43,7 +41,7 @@ class Model:
         """How many graphs were inspected, by `synchronizes`."""
         self._observed: dict[bool, set[Hashable]] = {}
         """The custom nodes of the observed passes, by `synchronizes`."""
-        self._observed_leaves = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._observed_leaves = WeakIdKeyDictionary()
         self._observed_problem = ""
         self._reentrant = self._inputs_need_gradients = False
         self._passes = self._computed = 0
@@ -73,11 +71,11 @@ class Model:
             self.pending, self.synchronizes, self._inputs_need_gradients = True, False, False
         self.synchronizes |= self.ddp.require_backward_grad_sync
         self._inputs_need_gradients |= any(one.requires_grad for one in inputs)
-        self._nodes = range(torch.autograd._get_sequence_nr(), 0)
+        self._nodes = range(torch._C._autograd._get_sequence_nr(), 0)
 
     def after_forward(self) -> None:
         """Note the end of that forward pass."""
-        self._nodes = range(self._nodes.start, torch.autograd._get_sequence_nr())
+        self._nodes = range(self._nodes.start, torch._C._autograd._get_sequence_nr())
 
     def before_backward(self) -> str:
         """Note the state of the gradients. Returns why passes cannot be skipped, if that shows here."""
@@ -115,7 +113,7 @@ class Model:
         if self._delays_all_reduce:
             return ""
         self._observed.setdefault(self.synchronizes, set()).update(graph.custom)
-        self._observed_leaves.update(dict.fromkeys(graph.leaves))  # type: ignore[no-untyped-call]
+        self._observed_leaves.update(dict.fromkeys(graph.leaves))
         self._reentrant |= nested is not None
         if communicated:
             self._observed_problem = "the backward pass communicates with other ranks, as SyncBatchNorm does"
@@ -156,8 +154,9 @@ class Model:
         ):
             return "an optimizer or a hook uses the gradients inside the backward pass"
         for hook, group in ddp._comm_hooks:
-            if hook not in _AVERAGING_HOOKS or (group is not None and group.size() != dist.get_world_size()):
-                return f"the communication hook {getattr(hook, '__name__', hook)} may not be a plain average"
+            averages = (hook.__module__, hook.__name__) in _AVERAGING_HOOKS
+            if not averages or (group is not None and group.size() != dist.get_world_size()):
+                return f"the communication hook {hook.__name__} may not be a plain average"
         if any(isinstance(one, nn.Embedding | nn.EmbeddingBag) and one.sparse for one in ddp.modules()):
             return "the model has sparse gradients"
         return ""

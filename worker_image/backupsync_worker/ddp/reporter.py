@@ -1,7 +1,9 @@
 """Tells the aggregator how far this rank is, and learns from it whether a pass may be skipped."""
 
+import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import torch
 from msgspec import structs
@@ -14,6 +16,9 @@ from backupsync_worker.ddp.graph import count_collectives
 from backupsync_worker.ddp.timing import Phase, PhaseTimer
 from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
+
+_USAGE_SECONDS: Final = 0.2
+"""The least time between two readings of the kernel's counters. Straggler detection only uses their sums."""
 
 
 class Reporter:
@@ -28,7 +33,7 @@ class Reporter:
         self.connection, self._inject, self._on_done = connection, inject, on_done
         self.iteration = self.index = 0
         self.timer, self._device = PhaseTimer(torch.device("cpu")), "cpu"
-        self._usage = Usage.now()
+        self._usage, self._usage_at = Usage.now(), 0.0
         self._examples, self._passes = 0, 1
         self._step: InjectedStep | None = None
         self._began = self._in_forward = False
@@ -111,7 +116,9 @@ class Reporter:
         return lambda: self.connection.send(Ready(iteration, index, self.timer.seconds["forward"]))
 
     def _send_done(self, done: Done, loss: Tensor | None) -> None:
-        seconds, before, self._usage = self.timer.seconds, self._usage, Usage.now()
+        seconds, before = self.timer.seconds, self._usage
+        if (now := time.monotonic()) - self._usage_at >= _USAGE_SECONDS:
+            self._usage, self._usage_at = Usage.now(), now
         done = structs.replace(
             done,
             other=seconds["other"],

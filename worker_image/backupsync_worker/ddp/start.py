@@ -44,15 +44,16 @@ class Rank:
         on_done: Callable[[Done], None] = lambda _: None,
         on_all_reduce: Callable[[Any], None] = lambda _: None,
     ) -> None:
+        Rank.enabled = True
+        self.connection = Connection()
+        self._hooks: Hooks | None = None
+
         def install(*_: object) -> None:
             from backupsync_worker.ddp import hooks, reporter  # noqa: PLC0415 -- they import torch
 
             self._hooks = hooks.Hooks(reporter.Reporter(self.connection, inject, on_done), on_all_reduce)
             self._hooks.install()
 
-        Rank.enabled = True
-        self.connection = Connection()
-        self._hooks: Hooks | None = None
         after_import("torch", install)
 
     def close(self, *, finished: bool) -> None:
