@@ -50,6 +50,11 @@ def main() -> None:
     if not sys.flags.safe_path:
         del sys.path[0]  # the working directory, which `python SCRIPT` does not search
     start = import_module("backupsync_worker.ddp.start")
+    if start.launcher_rank() is None:  # ranks that the script starts itself would not be in DDP mode
+        parser.error(
+            "RANK is not set; start this with torchrun or srun. If the script starts its own ranks, call "
+            "backupsync.ddp.enable() in it instead"
+        )
     try:
         enable(
             options.backup_workers,

@@ -80,7 +80,7 @@ def test_a_script_starts_as_under_python_and_is_told_that_it_never_used_ddp(tmp_
         "import sys; print(sys.argv, sys.path, __name__, __file__, __package__, 'torch' in sys.modules)"
     )
     arguments = [*target, "--port", "1", "-m", "--", "a b"]
-    ours = run(tmp_path, sys.executable, "-m", "backupsync.ddp", *arguments)
+    ours = run(tmp_path, sys.executable, "-m", "backupsync.ddp", *arguments, RANK="0")
     assert (ours.returncode, ours.stdout) == (0, run(tmp_path, sys.executable, *arguments).stdout)
     assert "independent copies" in ours.stderr
 
@@ -99,6 +99,36 @@ def test_a_script_starts_as_under_python_and_is_told_that_it_never_used_ddp(tmp_
 )
 def test_bad_options_are_refused_before_the_script_starts(tmp_path, arguments, error):
     nodes = {"TORCHELASTIC_RUN_ID": "a", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "GROUP_WORLD_SIZE": "2"}
-    result = run(tmp_path, sys.executable, "-m", "backupsync.ddp", *arguments, **nodes)
+    result = run(tmp_path, sys.executable, "-m", "backupsync.ddp", *arguments, RANK="0", **nodes)
     assert result.returncode == 2
     assert error in result.stderr
+
+
+def test_the_module_needs_a_launcher(tmp_path):
+    result = run(tmp_path, sys.executable, "-m", "backupsync.ddp", EXAMPLE)
+    assert result.returncode == 2
+    assert "RANK is not set" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+def test_a_script_that_starts_its_own_ranks_gets_one_summary(tmp_path, method):
+    (tmp_path / "train.py").write_text(f"""
+import backupsync.ddp, torch
+backupsync.ddp.enable()
+
+def train(rank):
+    torch.distributed.init_process_group("gloo", "file://{tmp_path}/store", rank=rank, world_size=2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    for _ in range(2):
+        model(torch.ones(1, 1)).sum().backward()
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(train, nprocs=2, start_method="{method}")
+""")
+    result = run(tmp_path, sys.executable, "train.py", MASTER_ADDR="localhost")
+    assert result.returncode == 0, result.stderr
+    assert result.stderr.count("2 iterations") == 1
+    assert "independent copies" not in result.stderr

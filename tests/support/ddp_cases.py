@@ -224,7 +224,8 @@ class AutogradGrad(Plain):
 
 class ParameterHook(Plain):
     def optimizer(self):
-        self.last.weight.register_hook(lambda gradient: 2 * gradient)
+        # It doubles a gradient, but turns zeros into NaN.
+        self.last.weight.register_hook(lambda gradient: 2 * gradient * gradient.norm() / gradient.norm())
         return super().optimizer()
 
 

@@ -26,9 +26,11 @@ class Hooks:
 
     def __init__(self, reporter: Reporter, on_all_reduce: Callable[[Any], None] = lambda _: None) -> None:
         self.reporter, self._on_all_reduce = reporter, on_all_reduce
+        self.used = False
+        """Whether the script has run a DDP model."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self._thread: int | None = None
-        """The thread of the last DDP forward pass."""
+        """The thread of the last DDP forward pass with gradients."""
         self._in_backward = self._observing = self._reads_activations = False
         self._nested: list[Tensor] | None = None
         self._skippable = True
@@ -43,17 +45,11 @@ class Hooks:
         _wrap(Tensor, "register_hook", self._read_gradient)
         _wrap(Tensor, "retain_grad", self._read_gradient)
 
-    @property
-    def used(self) -> bool:
-        """Whether the script has run a DDP model."""
-        return self._thread is not None
-
     def _pre_forward(self, original: Original, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if self._in_backward:
+        self.used = True
+        if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
         self._thread = threading.get_native_id()
-        if not torch.is_grad_enabled() or not self._supports(ddp):
-            return original(ddp, *args, **kwargs)
         self.reporter.before_forward(ddp.device)
         result = original(ddp, *args, **kwargs)
         inputs = _tensors((args, kwargs))
@@ -75,8 +71,8 @@ class Hooks:
         return False
 
     def _post_forward(self, original: Original, ddp: Any, output: Any) -> Any:
-        self.reporter.end_forward()
         if torch.is_grad_enabled() and (model := self._models.get(ddp)):
+            self.reporter.end_forward()
             model.after_forward()
         return original(ddp, output)
 

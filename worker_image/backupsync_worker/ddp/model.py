@@ -8,6 +8,7 @@ never depends on a message from the aggregator.
 import weakref
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import ExitStack
 from typing import Any, Final
 
 import torch
@@ -169,10 +170,13 @@ class Model:
             # restores it exactly, and no copy is needed.
             torch._foreach_zero_([one.detach() for one in gradients])
         reached = set(graph.leaves)
-        used = [one for one in self.parameters if self._reentrant or one in reached]
+        used = [one for one in self.parameters if one in reached or (self._reentrant and one.requires_grad)]
         # An undefined gradient does not mark its parameter as used, which would expose it to weight decay.
         undefined = self.ddp.find_unused_parameters and not self.ddp.static_graph
-        with torch.enable_grad():
+        with torch.enable_grad(), ExitStack() as hooks:
+            for one in used:
+                if one._backward_hooks:  # they could add to the zeros, or divide by their norm
+                    hooks.enter_context(one.register_hook(torch.zeros_like))  # type: ignore[no-untyped-call]
             backward(NoContribution.apply(undefined, *used))  # type: ignore[no-untyped-call]
 
     def after_backward(self, *, skipped: bool) -> bool:

@@ -36,7 +36,6 @@ def enable(backups: int, processes: int | None, port: int, trace: str | os.PathL
         _processes_per_worker(int(os.environ["WORLD_SIZE"]), backups, processes)
     rank = _OwnRank(backups, processes, port, None if trace is None else str(Path(trace).absolute()))
     atexit.register(rank.close)
-    multiprocessing.util.Finalize(None, rank.close, exitpriority=0)  # its forked children skip atexit
 
 
 def _processes_per_worker(world: int, backups: int, given: int | None) -> int:
@@ -68,6 +67,8 @@ class _OwnRank:
             return
         import torch  # noqa: PLC0415 -- the script imports it first
 
+        self._pid = os.getpid()
+        multiprocessing.util.Finalize(None, self.close, exitpriority=0)  # its forked children skip atexit
         self._started, rank, world = True, torch.distributed.get_rank(), torch.distributed.get_world_size()
         processes = _processes_per_worker(world, self._backups, self._processes)
         text = self._start_aggregator(world, processes) if rank == 0 else ""

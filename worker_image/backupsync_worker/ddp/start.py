@@ -3,6 +3,7 @@
 torch is patched only once the script has imported it, because a script may first set variables for it.
 """
 
+import multiprocessing
 import os
 import runpy
 import sys
@@ -33,6 +34,12 @@ if TYPE_CHECKING:
     from backupsync_worker.ddp.hooks import Hooks
 
 
+def launcher_rank() -> str | None:
+    """Return the rank that torchrun, Slurm or MPI gave this process; None in a child of multiprocessing."""
+    ranks = map(os.environ.get, ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK"))
+    return None if multiprocessing.parent_process() else next(filter(None, ranks), None)
+
+
 class Rank:
     """DDP mode in this process. The callbacks are those of `Reporter` and `Hooks`."""
 
@@ -58,16 +65,17 @@ class Rank:
 
     def close(self, *, finished: bool) -> None:
         """Send the last reports. `finished` says that the script has ended without an error."""
+        rank = launcher_rank()
         if finished and self._hooks is not None and self._hooks.used:
             self._hooks.reporter.timer.synchronize()
-        elif finished:
+        elif finished and rank is not None:
             fact = (
                 "the script never ran a DistributedDataParallel model, so its ranks ran as independent "
                 "copies, unless it exchanges gradients in another way"
             )
             remedy = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
             self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
-        self.connection.close(finished=finished, prints=os.environ.get("RANK", "0") == "0")
+        self.connection.close(finished=finished, prints=rank in ("0", None))
 
 
 @contextmanager
