@@ -1,6 +1,5 @@
 """Summarizes a DDP job: the backward passes that each worker skipped, and the time that this saved."""
 
-from datetime import timedelta
 from typing import Final
 
 from backupsync.run_warnings import Remark, RunContext, RunCounters, warnings_for
@@ -58,4 +57,7 @@ def percent(ratio: float) -> str:
 
 
 def _duration(seconds: float) -> str:
-    return f"{seconds:.2g} s" if seconds < 60 else str(timedelta(seconds=round(seconds)))
+    if seconds < 60:
+        return f"{seconds:.2g} s"
+    minutes, rest = divmod(int(seconds), 60)
+    return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"

@@ -55,6 +55,9 @@ at once.
 _PROFILE: Final = """# The injection profile
 
 `backupsync run --inject` reads this file; see [Test with stragglers](../how-to/test-with-stragglers.md).
+
+In a DDP job, a step is a whole iteration. Its forward passes take one third of `stepSeconds`, and its
+backward passes two thirds, which a worker saves by skipping them.
 """
 _REPORT: Final = "# The report\n\n"
 _TRACE: Final = "# The trace\n\n"

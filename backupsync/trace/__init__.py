@@ -14,7 +14,7 @@ Version 2 added logged metrics, loss weights, clipping of the mean, the schedule
 have no line `traffic`.
 
 In a DDP job, an iteration is one gradient all-reduce, and its number keeps rising when the workers restart.
-Iterations that ran without an aggregator have no lines. `plan` and `replay` do not accept such a trace.
+Iterations that ran without an aggregator have no lines. `plan` does not accept such a trace.
 """
 
 from backupsync.trace.files import (

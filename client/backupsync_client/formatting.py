@@ -120,7 +120,7 @@ def fraction_done(status: AggregatorStatus) -> float | None:
         return min(1.0, status.examples / status.examples_total)
     if status.iterations_total:
         return min(1.0, status.iteration / status.iterations_total)
-    return None
+    return 1.0 if status.phase == "Succeeded" else None
 
 
 def with_option(arguments: str, option: str) -> str:

@@ -184,7 +184,7 @@ MEMBERS: Final = PanelRow(
             title="Workers by state, with the current N and N + b",
             description="Live: sending heartbeats. Candidate: a replacement that runs next to a slow "
             "worker. Lost: not responding. Fenced: replaced and no longer accepted. Training stops below N, "
-            "or below N + b in a DDP job.",
+            "or below N + b in a DDP job, whose workers are Fenced once their script has ended.",
             unit="none",
             queries=(
                 Query(expr=largest("state", "backupsync_workers"), legend="{{state}}"),

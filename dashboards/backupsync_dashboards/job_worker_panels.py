@@ -167,7 +167,7 @@ TIME: Final = PanelRow(
         Panel(
             title="Waiting for parameters",
             description="Mean time from requesting work to receiving parameters, as reported by the "
-            "workers. This is time spent waiting for the other workers.",
+            "workers. This is time spent waiting for the other workers. A DDP job does not measure it.",
             unit="s",
             width=8,
             queries=(

@@ -188,6 +188,7 @@ class TraceFile:
         """Open the trace for appending, truncating it if `anew`. Raises BackupSyncError."""
         try:
             if truncate:
+                self.path.parent.mkdir(parents=True, exist_ok=True)
                 self.path.write_bytes(b"")  # truncate in place: the user may have linked the file
             self._writer = TraceWriter(self.path)
             self._earlier = earlier_epochs(self.path)

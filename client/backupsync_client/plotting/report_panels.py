@@ -67,9 +67,7 @@ class PlottedRun(NamedTuple):
 
     @property
     def most_required(self) -> int:
-        """The larger of the initial and the final N; N + b in a DDP job, which may use every gradient."""
-        if self.report.ddp:
-            return self.report.required + self.report.backup_workers
+        """The larger of the initial and the final N."""
         return max(self.report.required, (self.report.resized_to or (0, 0))[0])
 
     @property
@@ -169,7 +167,9 @@ def arrivals(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     grey: dict[str, Any] = {"color": "0.3", "marker": "o", "linestyle": ""}
     marks = [Line2D([], [], **grey, label="median (bar: 10th to 90th percentile)")]
     if any(arrival.k > run.most_required for run in shown for arrival in run.report.arrivals):
-        marks.append(Line2D([], [], **grey, markerfacecolor="white", label="arrived too late to be used"))
+        ddp = any(run.report.ddp for run in shown)
+        label = "after the N-th (estimated if skipped)" if ddp else "arrived too late to be used"
+        marks.append(Line2D([], [], **grey, markerfacecolor="white", label=label))
     if any(arrival.ideal_mean is not None for run in shown for arrival in run.report.arrivals):
         ideal: dict[str, Any] = {"color": "0.15", "marker": "_", "linestyle": "", "markersize": 11}
         marks.append(Line2D([], [], **ideal, label="expected mean without overhead"))
@@ -271,7 +271,7 @@ def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         times = unit.of([worker.compute_seconds_p50 or 0.0 for worker in workers])
         axes.bar([worker.rank + shift for worker in workers], times, width * 0.92, color=run.colour)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.set(title="Median compute time per worker, had it skipped nothing", xlabel="rank", ylabel=unit.name)
+    axes.set(title="Median compute time without skipping", xlabel="rank", ylabel=unit.name)
 
 
 def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:

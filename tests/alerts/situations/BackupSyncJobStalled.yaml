@@ -104,7 +104,7 @@
   series:
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
     'backupsync_iteration{@aggregator}': 50x60
-    'backupsync_ddp_saved_seconds{@aggregator}': 0x60
+    'backupsync_ddp_saved_seconds{@aggregator}': '0x60'
   at:
     1h: []
     2h10m:

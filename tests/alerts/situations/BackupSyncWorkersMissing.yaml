@@ -58,5 +58,5 @@
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
     'backupsync_workers{@aggregator,state="Live"}': 1x60
     'backupsync_required_gradients{@aggregator}': 3x60
-    'backupsync_ddp_saved_seconds{@aggregator}': 0x60
+    'backupsync_ddp_saved_seconds{@aggregator}': '0x60'
   at: {20m: []}

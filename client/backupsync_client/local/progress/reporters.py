@@ -148,6 +148,8 @@ def progress_line(snapshot: Snapshot) -> str:
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
+    if snapshot.job.spec.is_ddp and not status.iteration:
+        return f"{head}  the script has not completed a step with DistributedDataParallel"
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     refused = sum(member.refused for member in status.members)

@@ -126,8 +126,13 @@ def phase_of(snapshot: Snapshot) -> str:
     if snapshot.status.scripts is not None:
         return "Finishing"
     if snapshot.aggregator is not None and snapshot.status.phase == "Running":
-        return snapshot.aggregator.phase
+        scripts_ended = snapshot.job.spec.is_ddp and _all_left(snapshot.aggregator)
+        return "Finishing" if scripts_ended else snapshot.aggregator.phase
     return snapshot.status.phase
+
+
+def _all_left(status: AggregatorStatus) -> bool:
+    return status.phase == "Training" and {member.state for member in status.members} == {"Fenced"}
 
 
 def _title(snapshot: Snapshot) -> Text:
@@ -156,7 +161,10 @@ def _workers(status: AggregatorStatus, ratio: float) -> list[WorkerRow]:
     """Return the workers by rank. Replaced workers are shown only if there are no others."""
     slow = slowness(status.members, ratio)
     members = sorted(status.members, key=lambda member: (member.rank, member.attempt))
-    return [
+    rows = [
         structs.replace(WorkerRow.of(m), restarts=m.start, slow=m.rank in slow, busy_ratio=slow.get(m.rank))
-        for m in [m for m in members if m.state != "Fenced"] or members
+        for m in members
     ]
+    if status.skipped_ratio is not None:  # a DDP worker is fenced when its script ends
+        return [structs.replace(row, state="Finished") if row.state == "Fenced" else row for row in rows]
+    return [row for row in rows if row.state != "Fenced"] or rows

@@ -1,0 +1,175 @@
+"""The aggregator of a DDP job, with scripted ranks on real sockets."""
+
+import pytest
+import zmq
+from ddp_traces import ddp_job
+
+from backupsync import reasons
+from backupsync.control_api import JobOutcome
+from backupsync.report import from_trace
+from backupsync.trace import Summary, read_trace
+from backupsync.wire import ddp_messages as wire
+from backupsync.wire.auth import worker_proof
+from backupsync.wire.frames import decode, encode
+from backupsync.wire.messages import Challenge, Refused
+
+from .running_aggregator import DEADLINE, KEY, UID, desired
+
+SUCCEEDED = JobOutcome("Succeeded", reasons.COMPLETED)
+
+
+class Rank:
+    def __init__(self, context, aggregator, rank, attempt, key):
+        self.socket = context.socket(zmq.DEALER)
+        self.socket.rcvtimeo = int(DEADLINE * 1000)
+        self.socket.connect(aggregator.launch.endpoint)
+        self.send(hello := wire.RankHello(UID, rank, attempt, wire.DDP_PROTOCOL, bytes(32)))
+        self.send(wire.RankProof(worker_proof(key, hello, self.expect(Challenge))))
+        self.answer = self.expect(wire.RankWelcome | Refused)
+
+    def send(self, message):
+        self.socket.send_multipart(encode(message))
+
+    def expect(self, kind):
+        while not isinstance(message := decode(self.socket.recv_multipart(), 0, wire.TO_RANK)[0], kind):
+            pass
+        return message
+
+
+@pytest.fixture
+def connect():
+    context, made = zmq.Context(), []
+
+    def ranks(aggregator, numbers=(0, 1, 2), attempt=1, key=KEY):
+        made.extend(Rank(context, aggregator, rank, attempt, key) for rank in numbers)
+        return made[-len(numbers) :]
+
+    yield ranks
+    context.destroy(linger=0)
+
+
+@pytest.fixture
+def serve(start):
+    def begin(backups=1, state=None, **launch):
+        manifest = ddp_job(backups).model_dump(by_alias=True, mode="json")
+        return start(
+            state=state or desired(workers=3 - backups, backups=backups), manifest=manifest, **launch
+        )
+
+    return begin
+
+
+def train(aggregator, ranks, iterations):
+    """Rank 2 is three times slower, and skips from the third iteration on."""
+    before = aggregator.status().iteration
+    for iteration in range(iterations):
+        for number, rank in enumerate(ranks):
+            forward, skipped = (0.3, iteration >= 2) if number == 2 else (0.1, False)
+            backward = 0.0 if skipped else 2 * forward
+            rank.send(
+                wire.Done(
+                    iteration=iteration, skipped=skipped, forward=forward, backward=backward, examples=4
+                )
+            )
+    return aggregator.until_status(lambda status: status.iteration == before + iterations, "the iterations")
+
+
+def test_a_job_is_shown_and_traced_until_the_backend_sends_its_outcome(serve, connect, tmp_path):
+    aggregator = serve()
+    ranks = connect(aggregator, (0, 1))
+    assert aggregator.until_status(lambda status: len(status.members) == 2, "two workers").phase == "Joining"
+    ranks += connect(aggregator, (2,))
+    status = train(aggregator, ranks, 20)
+    assert (status.phase, status.skipped_ratio) == ("Training", 0.3)
+    assert [member.skipped_ratio for member in status.members] == [0, 0, 0.9]
+    assert aggregator.metric('backupsync_ddp_backward_passes_total{outcome="skipped",rank="2"}') == 18
+    assert aggregator.metric("backupsync_ddp_saved_seconds") == pytest.approx(18 * 0.6)
+
+    ranks[0].send(wire.Goodbye())
+    ranks[1].socket.close(linger=0)
+    left = ["Fenced", "Lost", "Live"]
+    status = aggregator.until_status(lambda s: [m.state for m in s.members] == left, "two workers to leave")
+    assert status.phase == "Training"
+
+    aggregator.post_desired(desired(generation=2, outcome=SUCCEEDED))
+    status = aggregator.until_status(lambda status: status.phase == "Succeeded", "the end")
+    report = from_trace(read_trace(tmp_path / "trace.jsonl"))
+    assert (report.outcome, report.iterations) == ("Succeeded", 20)
+    assert [remark.reason for remark in status.remarks] == [reasons.MOST_PASSES_SKIPPED]
+    assert report.remarks == list(status.remarks)
+    assert aggregator.stop() == 0
+
+
+def test_the_aggregator_may_be_the_first_to_use_the_volume(serve, tmp_path):
+    trace = tmp_path / "job" / ".backupsync" / "trace-epoch-1.jsonl"
+    assert serve(trace_file=str(trace)).status().phase == "Joining"
+    assert trace.exists()
+
+
+def test_a_late_rank_is_permitted_to_skip_without_asking(serve, connect):
+    aggregator = serve()
+    ranks = connect(aggregator)
+    train(aggregator, ranks, 3)
+    for rank in ranks[:2]:
+        rank.send(wire.Ready(3, 0, 0.1))
+    assert ranks[2].expect(wire.Decision) == wire.Decision(3, 0, skip=True)
+
+
+def test_a_rank_with_another_key_is_refused_and_reported(serve, connect):
+    aggregator = serve()
+    (rank,) = connect(aggregator, (0,), key=bytes(32))
+    status = aggregator.until_status(lambda status: status.refusals, "the refusal")
+    assert rank.answer.code == status.refusals[0].code == "wrong-key"
+    assert not status.members
+
+
+def test_restarted_workers_join_again_and_continue_the_counts(serve, connect):
+    aggregator = serve()
+    train(aggregator, connect(aggregator), 4)
+    aggregator.post_desired(desired((0, 2), (1, 2), (2, 2), generation=2))
+    aggregator.until_status(lambda status: status.phase == "Joining", "the restart")
+    status = train(aggregator, connect(aggregator, attempt=2), 6)
+    slow = status.members[2]
+    assert (status.phase, slow.attempt, slow.commits, slow.skipped_ratio) == ("Training", 2, 6, 0.6)
+
+
+@pytest.mark.parametrize("name", ["trace.jsonl", "trace-epoch-{}.jsonl"], ids=["local", "cluster"])
+def test_a_replacement_continues_a_compacted_trace(serve, connect, tmp_path, name):
+    paths = [tmp_path / name.format(epoch) for epoch in (1, 2)]
+    first = serve(trace_file=str(paths[0]), trace_limit=100_000)
+    before = train(first, connect(first), 60)
+    first.until_status(lambda status: status.remarks, "the compaction")
+    first.stop()
+    assert any(isinstance(line, Summary) for line in read_trace(paths[0]))
+
+    second = serve(epoch=2, trace_file=str(paths[1]))
+    for field in ("iteration", "examples", "skipped_ratio", "saved_seconds"):
+        assert getattr(second.status(), field) == getattr(before, field)
+    train(second, connect(second), 10)
+    second.stop()
+    report = from_trace([line for path in dict.fromkeys(paths) for line in read_trace(path)])
+    assert (report.iterations, report.resumes, report.resized_to) == (70, 1, None)
+    assert [(worker.passes, worker.skipped) for worker in report.workers] == [(70, 0), (70, 0), (70, 66)]
+    assert report.ddp.saved_seconds == pytest.approx(66 * 0.6)
+
+
+@pytest.mark.parametrize("earlier", [None, "not a trace\n"])
+def test_without_a_readable_trace_a_replacement_continues_where_the_backend_says(serve, tmp_path, earlier):
+    if earlier:
+        (tmp_path / "trace-epoch-1.jsonl").write_text(earlier)
+    state = desired(continues_from=(50, 600))
+    status = serve(
+        epoch=2, begun=True, state=state, trace_file=str(tmp_path / "trace-epoch-2.jsonl")
+    ).status()
+    assert (status.iteration, status.examples) == (50, 600)
+
+
+@pytest.mark.parametrize(
+    ("state", "phase"),
+    [({"suspend": True}, "Suspended"), ({"outcome": JobOutcome("Failed", reasons.SCRIPT_FAILED)}, "Failed")],
+)
+def test_a_job_can_end_before_any_rank_connects(serve, tmp_path, state, phase):
+    aggregator = serve(state=desired(**state))
+    aggregator.until_status(lambda status: status.phase == phase, "the end")
+    assert aggregator.stop() == 0
+    assert from_trace(read_trace(tmp_path / "trace.jsonl")).outcome == phase

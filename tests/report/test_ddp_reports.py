@@ -1,0 +1,129 @@
+"""What the totals, the report, the windows and the screens say about a DDP job."""
+
+import io
+from pathlib import Path
+
+import pytest
+from ddp_traces import ddp_iteration, ddp_job, ddp_trace
+from rich.console import Console
+
+from backupsync import reasons
+from backupsync.control_api import AggregatorStatus, MemberStatus
+from backupsync.ddp.totals import SkipTotals, describe_saving, percent
+from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.types import JobStatus
+from backupsync.report import from_trace, read_report
+from backupsync.report.advisor_inputs import read_trace_stats
+from backupsync.report.comparison import Result
+from backupsync.trace import Resized
+from backupsync_aggregator.telemetry.window_builder import WindowBuilder
+from backupsync_client.local.events import Snapshot
+from backupsync_client.local.progress.reporters import progress_line
+from backupsync_client.local.progress.status import render
+from backupsync_client.local.progress.summary import RunSummary, render_summary
+from backupsync_client.plotting.report import draw
+
+
+def totals_of(lines):
+    totals = SkipTotals()
+    for line in lines:
+        totals.take(line)
+    return totals
+
+
+def shown(renderable):
+    Console(file=(file := io.StringIO()), width=100).print(renderable)
+    return " ".join(file.getvalue().split())
+
+
+def test_the_totals_give_each_workers_share_and_the_saving():
+    *_, slow, saving = totals_of(ddp_trace()).summary(1)
+    assert all(part in slow for part in ("worker 2", "180 of 240", "75%"))
+    assert "15 s, 20%" in saving  # plain DDP takes 75 s
+
+
+def test_without_backup_workers_the_saving_is_a_part_of_the_time_taken():
+    saving = totals_of(ddp_trace(backups=0, skipped=0)).summary(0)[-1]
+    assert "would have" in saving
+    assert "15 s, 25%" in saving
+
+
+def test_small_values_are_not_overstated():
+    assert [percent(ratio) for ratio in (0, 0.001, 0.999, 1)] == ["0%", "<1%", ">99%", "100%"]
+    assert all("less than 1%" in describe_saving(*times, 1) for times in ((0, 0), (0.1, 100)))
+
+
+@pytest.mark.parametrize(("skipped", "iterations", "warns"), [(4, 60, 1), (3, 60, 1), (2, 60, 0), (4, 5, 0)])
+def test_the_only_warning_is_for_a_worker_that_skips_most_passes(skipped, iterations, warns):
+    trace = ddp_trace(skipped=skipped, iterations=iterations)
+    found = totals_of(trace).warnings()
+    assert [warning.reason for warning in found] == [reasons.MOST_PASSES_SKIPPED] * warns
+    assert from_trace(trace).remarks == found
+
+
+def test_the_report_counts_skipped_passes_of_accepted_gradients(tmp_path):
+    from_trace(ddp_trace()).write(tmp_path / "report.json")
+    report = read_report(tmp_path / "report.json")
+    assert (report.dropped_ratio, report.coverage, Result.of_report(report).skipped_ratio) == (0, 0.75, 0.25)
+
+
+def test_time_that_could_have_been_saved_does_not_count_once_there_is_a_backup_worker():
+    resized = Resized(at=60, iteration=60, required=2, backups=1)
+    report = from_trace([*ddp_trace(backups=0, skipped=0)[:-1], resized, *ddp_iteration(60, 1, 4)])
+    assert report.ddp.saved_seconds == 0.25
+
+
+def test_iterations_without_an_aggregator_count():
+    assert from_trace([*ddp_trace()[:-1], *ddp_iteration(99, 1, 4)]).iterations == 100
+
+
+def test_plan_refuses_the_trace():
+    with pytest.raises(BackupSyncError, match=r"spec\.program\.ddp"):
+        read_trace_stats(ddp_trace(), "script")
+
+
+@pytest.mark.parametrize(
+    ("backups", "skipped", "late"), [(1, 4, [0, 1, 1]), (1, 0, [0, 1, 1]), (0, 0, [0, 0, 1])]
+)
+def test_the_nth_and_later_workers_are_late_even_if_accepted(backups, skipped, late):
+    window = next(filter(None, map(WindowBuilder(10, 1, is_async=False).on, ddp_trace(backups, skipped))))
+    workers = list(window.members.values())
+    assert [worker.late_ratio for worker in workers] == late
+    assert workers[2].times["busy"][0] == 1.25
+
+
+@pytest.mark.parametrize("phase", ["Succeeded", "Suspended"])
+def test_the_summary_shows_skips_and_nothing_of_a_parameter_server(phase):
+    ending = RunSummary(
+        job=ddp_job(), status=JobStatus(phase=phase), report=from_trace(ddp_trace()), checkpoints="unused",
+        trace="trace", report_path=Path("report"), logs="logs", go_on="",
+    )  # fmt: skip
+    text = shown(render_summary(ending))
+    assert all(part in text for part in ("2 240 180 75%", "15 s, 20%", "set_epoch"))
+    assert not any(word in text for word in ("dropped", "session", "checkpoint"))
+
+
+@pytest.mark.parametrize(("backups", "expected"), [(1, "skipped 25%"), (0, "would have saved about 0:15")])
+def test_the_progress_shows_skips_in_place_of_dropped_gradients(backups, expected):
+    members = tuple(
+        MemberStatus(rank=rank, attempt=1, start=0, state=state, phase="", skipped_ratio=ratio)
+        for rank, (state, ratio) in enumerate([("Live", 0.0), ("Fenced", 0.75)])
+    )
+    status = AggregatorStatus(
+        job="script", uid="uid", epoch=1, phase="Training", required=3 - backups, backups=backups,
+        members=members, skipped_ratio=0.25, saved_seconds=15.0, iteration=60,
+    )  # fmt: skip
+    snapshot = Snapshot(
+        job=ddp_job(backups), status=JobStatus(phase="Running"), replicas=(), aggregator=status
+    )
+    for text in (progress_line(snapshot), shown(render(snapshot))):
+        assert expected in text
+        assert "dropped" not in text
+    assert "75%" in text  # of the worker whose script has ended
+    assert "fenced" not in text
+
+
+def test_the_plot_shows_the_skipped_passes():
+    panels = {axes.get_title(): axes for axes in draw([from_trace(ddp_trace())]).axes}
+    assert [bar.get_height() for bar in panels["Backward passes per worker"].patches[-3:]] == [60, 180, 0]
+    assert not any("Evaluation" in title for title in panels)
