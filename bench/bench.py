@@ -11,12 +11,16 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import aggregator_cpus
 import aggregator_throughput
 import chief_cost
+import ddp_machines
+import ddp_overhead
+import ddp_time_to_loss
 import gpu_host_work
 import iteration_time
 import local_steps
@@ -55,7 +59,11 @@ BENCHMARKS: Final = {
     "memory": Benchmark(peak_memory.measure, 6),
     "traffic": Benchmark(aggregator_throughput.measure, 4.5),
     "tail": Benchmark(straggler_speedup.measure, 5.5),
-    "shards": Benchmark(shard_links.measure, 21, root=True),
+    "shards": Benchmark(shard_links.measure, 26, root=True),
+    **{name: Benchmark(partial(ddp_machines.measure, name), 2, root=True) for name in ddp_machines.SCENARIOS},
+    "ddp-loss": Benchmark(ddp_time_to_loss.measure, 4, root=True),
+    "ddp-cpu": Benchmark(ddp_overhead.measure_cpu, 1.5),
+    "ddp-memory": Benchmark(ddp_overhead.measure_memory, 1.5),
     "chief": Benchmark(chief_cost.measure, 4),
     "trainer-steps": Benchmark(trainer_steps.measure, 8),
     "trainer": Benchmark(trainer_speedup.measure, 8),
@@ -74,6 +82,7 @@ BENCHMARKS: Final = {
     "gpu": Benchmark(gpu_host_work.measure, 3, always=False),
     "planner": Benchmark(planner_throughput.measure, 1, always=False),
 }
+GROUPS: Final = {"ddp": [name for name in BENCHMARKS if name.startswith("ddp-")]}
 
 
 def run(chosen: Sequence[str], config: Config) -> tuple[list[Row], bool]:
@@ -98,7 +107,7 @@ def default_benchmarks(*, full: bool) -> list[str]:
     if full or network_namespaces.available():
         return chosen
     skipped = [name for name in chosen if BENCHMARKS[name].root]
-    print(f"skipped, because network namespaces need root and iproute2: {', '.join(skipped)}")
+    print(f"skipped, because they need root and iproute2: {', '.join(skipped)}")
     return [name for name in chosen if name not in skipped]
 
 
@@ -139,8 +148,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("bench/results"))
     parser.add_argument("--full", action="store_true", help="run all benchmarks")
-    parser.add_argument("--figures", nargs="+", choices=BENCHMARKS, help="run only these benchmarks")
-    parser.add_argument("--minutes", type=float, help="total time budget (default: 65, or 165 with --full)")
+    parser.add_argument(
+        "--figures", nargs="+", choices=[*BENCHMARKS, *GROUPS], help="run only these benchmarks"
+    )
+    parser.add_argument("--minutes", type=float, help="total time budget (default: 85, or 185 with --full)")
     parser.add_argument("--repeats", type=int, default=Config._field_defaults["repeats"])
     parser.add_argument("--million", type=int, default=25, help="model size in millions of parameters")
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 4, 8])
@@ -156,11 +167,11 @@ def main() -> int:
     args = parser.parse_args()
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    minutes = args.minutes or (165.0 if args.full else 65.0)
+    minutes = args.minutes or (185.0 if args.full else 85.0)
     config = Config(out, args.repeats, minutes * 60, args.million, tuple(args.workers))
     config = config._replace(rows=tuple(args.rows), against=args.against, congestion=args.congestion)
     chosen = args.figures or (["shards"] if args.rows else default_benchmarks(full=args.full))
-    rows, succeeded = run(chosen, config)
+    rows, succeeded = run([each for name in chosen for each in GROUPS.get(name, [name])], config)
     show(rows)
     (out / "summary.md").write_text(markdown(rows))
     images = plots.draw(out, out)

@@ -9,7 +9,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from operator import sub
@@ -69,7 +69,7 @@ class Side:
 
     def warm_up(self, iterations: int = WARM_UP_ITERATIONS) -> None:
         """Wait for the warm-up, then pause. Raises RuntimeError if it does not train."""
-        self._wait(iterations, self.timings)
+        self.wait(iterations, self.timings)
         self.pause()
 
     def run_trial(self, iterations: int) -> Span:
@@ -77,12 +77,12 @@ class Side:
         started_at = time.time()
         self.resume()
         time.sleep(MIN_SECONDS)
-        self._wait(iterations, lambda: within(self.timings(), (started_at, time.time())))
+        self.wait(iterations, lambda: within(self.timings(), (started_at, time.time())))
         ended = time.time()
         self.pause()
         return started_at, ended
 
-    def _wait(self, iterations: int, completed: Callable[[], list[Timing]]) -> None:
+    def wait(self, iterations: int, completed: Callable[[], Sized]) -> None:
         """Wait for this many iterations. Raises RuntimeError on a timeout or if a process exits."""
         until = time.monotonic() + TIMEOUT_SECONDS
         while len(completed()) < iterations:

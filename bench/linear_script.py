@@ -9,12 +9,12 @@ from local_runs import LEARNING_RATE, MOMENTUM
 from torch.utils.data import DataLoader
 
 import backupsync
+from backupsync_worker import Program
 
 
-def main() -> None:
+def train(program: Program) -> None:
     """Train with the optimizer that the aggregator builds from the benchmarks' manifest."""
     torch.manual_seed(0)
-    program = linear_model.LinearStack(int(sys.argv[1]))
     model = program.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM, fused=True)
     model, loader = backupsync.prepare(model, DataLoader(program.dataset(), shuffle=True))
@@ -26,4 +26,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    train(linear_model.LinearStack(int(sys.argv[1])))

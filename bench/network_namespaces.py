@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 from interleaving import Side, Start, Timing, endless, process_group, traced_timings
+from msgspec.structs import replace
 from paced_model import SLOWDOWN_VARIABLE
 from side_processes import Call
 
@@ -35,6 +36,8 @@ KEY: Final = "key"
 TRACE: Final = "trace.jsonl"
 SHARD_PORT_OFFSET: Final = 1000
 """The aggregator listens for its shards this far above its port for workers."""
+RENDEZVOUS_PORT_OFFSET: Final = 2000
+"""The same for the rendezvous of a DDP job, on the first machine."""
 IDLE_BYTES: Final = 10_000
 """Links that carry less than this in `IDLE_SECONDS` are idle."""
 IDLE_SECONDS: Final = 0.05
@@ -171,7 +174,8 @@ def start_job(
 ) -> Start:
     """Start an endless job with each worker on its own machine, and the shards beside the workers.
 
-    The aggregator has one more machine by default. The side's processes are workers, shards and aggregator.
+    The aggregator has one more machine by default. A chief runs beside it. The side's processes are
+    workers, shards, chief and aggregator.
     """
     model = BackupSyncJob.model_validate(endless(program, aggregation))
     sizes = model.spec.aggregation
@@ -193,6 +197,13 @@ def start_job(
         shards=tuple(DesiredShard(index, 1) for index in range(sizes.shard_replicas)),
     )
     workers = [WorkerLaunch(rank=rank, attempt=1, injection=profile, **common) for rank in range(sizes.total)]
+    chiefs = []
+    if model.spec.has_chief:
+        desired = replace(desired, chief=1)
+        chiefs = [WorkerLaunch(rank=0, attempt=1, chief=True, **common)]
+    if model.spec.is_ddp:
+        rendezvous = f"{address(0)}:{port + RENDEZVOUS_PORT_OFFSET}"
+        workers = [replace(worker, rendezvous=rendezvous) for worker in workers]
     shards = [
         ShardLaunch(index=index, attempt=1, listen="tcp://*:0", **common | {"endpoint": for_shards})
         for index in range(sizes.shard_replicas)
@@ -208,7 +219,7 @@ def start_job(
     placed: list[tuple[int, Launch]] = [
         *enumerate(workers),
         *((shard.index % sizes.total, shard) for shard in shards),
-        (home, server),
+        *((home, launch) for launch in (*chiefs, server)),
     ]
     calls = [on_machine(machine, _run, (launch,), slowdowns) for machine, launch in placed]
     return machine_group(calls, lambda directory: traced_timings(name, directory / TRACE))
@@ -216,4 +227,7 @@ def start_job(
 
 def _run(launch: Launch) -> int:
     os.environ.update(to_environment(launch))
-    return int(import_module(_MODULES[type(launch)]).main(launch))
+    is_ddp = isinstance(launch, WorkerLaunch) and launch.rendezvous
+    return int(
+        import_module("backupsync_worker.ddp.launcher" if is_ddp else _MODULES[type(launch)]).main(launch)
+    )

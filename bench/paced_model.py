@@ -42,6 +42,12 @@ class _Layer(nn.Module):
         return output
 
 
+def set_step_seconds(model: nn.Module, seconds: float) -> None:
+    """Change the step time of a model that `Paced` has built."""
+    for layer in model.children():
+        layer.seconds = seconds / LAYERS
+
+
 class Paced(Program):
     """`LAYERS` equal layers that together have `parameters` parameters and take `seconds` per step."""
 

@@ -2,7 +2,8 @@
 
 The aggregator shares the first machine. Both sides train `Paced` and send four buckets during its backward
 pass. What matters is the time of an all-reduce relative to a step, so the links are slow and the steps long
-enough that this machine's CPUs are not the limit; the result file has their load.
+enough that this machine's CPUs are not the limit; the result file has their load. A chief and its aggregator
+get a ninth machine.
 """
 
 import os
@@ -13,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 import network_namespaces as network
 import slow_networks
 from interleaving import Recording, Start, record_trials, within
+from local_runs import HERE, chief_program
 from measurement import Config, Row, Trial, ratio, split_budget, write
 from straggler_speedup import MACHINES
 
@@ -52,11 +54,14 @@ class Variant(NamedTuple):
     compression: Literal["None", "BFloat16", "Int8"] = "None"
     slow: bool = False
     """Whether one machine is slow. BackupSync then has one backup worker."""
+    chief: bool = False
+    """Whether a chief runs the optimizer. Its job always has one backup worker."""
 
     def __str__(self) -> str:
         who = {0: "DDP", 1: "one aggregator"}.get(self.shards, f"{self.shards} shards")
         bits = [] if self.compression == "None" else [self.compression]
-        return ", ".join([who, *bits, *(["one slow machine"] if self.slow else [])])
+        chief = ["a chief"] if self.chief else []
+        return ", ".join([who, *chief, *bits, *(["one slow machine"] if self.slow else [])])
 
     @property
     def baseline(self) -> "Variant":
@@ -64,12 +69,12 @@ class Variant(NamedTuple):
         return Variant(0, "BFloat16" if self.compression == "BFloat16" else "None", self.slow)
 
 
-FAST: Final = Scale(0.4, 896 * 1024, 0.0625, 2, 5.5)
+FAST: Final = Scale(0.4, 896 * 1024, 0.0625, 2, 9)
 SLOW: Final = Scale(3, 2560 * 1024, 0.125, 2, 1.5)
 # Compression needs more CPU time per byte sent, so it gets slower links.
 COMPRESSED: Final = SLOW._replace(gigabits=0.0625, minutes=6)
 # One aggregator takes several times as long and leaves the CPUs idle, so it gets faster links.
-FAST_ONE: Final = FAST._replace(gigabits=0.25, iterations=1, minutes=2)
+FAST_ONE: Final = FAST._replace(gigabits=0.25, iterations=1, minutes=3)
 SLOW_ONE: Final = SLOW._replace(gigabits=0.5, iterations=1, minutes=1)
 ROWS: Final = {
     "fast": (FAST, Variant(), "<= 1.15"),
@@ -81,6 +86,10 @@ ROWS: Final = {
     "fast-one": (FAST_ONE, Variant(1), ""),
     "fast-one-straggler": (FAST_ONE, Variant(1, slow=True), ""),
     "slow-one": (SLOW_ONE, Variant(1), ""),
+    "chief": (FAST, Variant(chief=True), ""),
+    "chief-straggler": (FAST, Variant(slow=True, chief=True), ""),
+    "chief-one": (FAST_ONE, Variant(1, chief=True), ""),
+    "chief-one-straggler": (FAST_ONE, Variant(1, slow=True, chief=True), ""),
 }
 """The scale, our side and the goal, by the name that `--rows` takes. Fast and slow refer to the links."""
 
@@ -103,10 +112,13 @@ def side(scale: Scale, variant: Variant, number: int) -> Start:
             port=slow_networks.PORT + number,
             always_steps=True,
         )
+    if variant.chief:
+        program = chief_program(HERE / "paced_script.py", scale.parameters, scale.step_seconds)
+    backups = int(variant.slow or variant.chief)
     aggregation = {
         "mode": "BackupSync",
-        "workers": MACHINES - variant.slow,
-        "backupWorkers": int(variant.slow),
+        "workers": MACHINES - backups,
+        "backupWorkers": backups,
         "shards": variant.shards,
         "wire": {
             "transport": "Tcp",
@@ -119,7 +131,7 @@ def side(scale: Scale, variant: Variant, number: int) -> Start:
         program,
         aggregation,
         port=network.PORT + number,
-        aggregator_machine=0,
+        aggregator_machine=MACHINES if variant.chief else 0,
         slowdowns=slowdowns,
     )
 
@@ -147,7 +159,7 @@ def measure(config: Config) -> list[Row]:
     for (scale, goals), seconds in zip(scales.items(), times, strict=True):
         variants = list(dict.fromkeys(each for ours in goals for each in (ours.baseline, ours)))
         starts = [side(scale, variant, number) for number, variant in enumerate(variants)]
-        with network.machines(MACHINES, scale.gigabits, MTU, config.congestion):
+        with network.machines(MACHINES + 1, scale.gigabits, MTU, config.congestion):
             trials = summarise(record_trials(starts, config, seconds, scale.iterations, WARM_UP), variants)
         for ours, goal in goals.items():
             name = f"iteration / DDP, all-reduce takes {scale.all_reduce:g} steps, {ours}"

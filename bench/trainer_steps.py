@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from typing import Final
@@ -46,7 +47,7 @@ def lowest(curve: Curve) -> float:
     return min(loss for _, loss in curve)
 
 
-def steps_to(curve: Curve, target: float) -> float:
+def steps_to(curve: Sequence[tuple[float, float]], target: float) -> float:
     """Return when the loss first fell to `target`, between two evaluations. Raises RuntimeError for never."""
     for (before, above), (after, below) in pairwise(curve):
         if above > target >= below:

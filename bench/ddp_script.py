@@ -1,0 +1,141 @@
+"""The script of the benchmarks `ddp-*`: an ordinary DDP loop, which both sides run until they are killed.
+
+`ddp_script.py DIRECTORY WORKLOAD` takes a Workload as JSON. Each rank logs its steps in the directory.
+"""
+
+import itertools
+import json
+import os
+import resource
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import torch
+import torch.distributed as dist
+from local_runs import LEARNING_RATE, MOMENTUM
+from paced_model import Paced, set_step_seconds
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+from backupsync_worker import Program
+
+ADAMW_LEARNING_RATE: Final = 3e-3
+
+
+class Workload(NamedTuple):
+    """What the script trains: `Paced` if it has `parameters`, and otherwise the transformer."""
+
+    parameters: int = 0
+    step_seconds: float = 0.0
+    bucket_megabytes: float | None = None
+    micro_batches: int = 1
+    slowdown: float = 1.0
+    """The factor by which one rank's pauses are longer."""
+    change_every: int = 0
+    """Steps after which another rank is the slow one; 0 for never."""
+    batch: int = 1
+    seed: int = 0
+    late: bool = False
+    """Whether the last rank waits after each forward pass, for as long as that took."""
+    save_every: int = 0
+    cgroups: tuple[str, ...] = ()
+    """The cgroup in which each rank trains."""
+
+    def slow_rank(self, step: int, ranks: int) -> int:
+        """Return the rank that is slow in a step."""
+        return (-1 - (step // self.change_every if self.change_every else 0)) % ranks
+
+
+class Step(NamedTuple):
+    """One optimizer step of one rank."""
+
+    end: float
+    """Unix time."""
+    seconds: float
+    cpu_seconds: float
+    """Of all threads."""
+    peak_bytes: int
+
+
+def language_model() -> Program:
+    """Return a transformer of three layers and 0.35 M parameters, with its text."""
+    from charlm import CharacterModel  # noqa: PLC0415 - the examples are not on the path of simulated machines
+
+    return CharacterModel(width=96, layers=3)
+
+
+def paced_steps(work: Workload) -> Iterator[nn.Module]:
+    """Yield the model before each step."""
+    paced = Paced(work.parameters, work.step_seconds).model()
+    model = DistributedDataParallel(paced, bucket_cap_mb=work.bucket_megabytes)
+    optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
+    for step in itertools.count():
+        yield paced
+        slow = dist.get_rank() == work.slow_rank(step, dist.get_world_size())
+        set_step_seconds(paced, work.step_seconds * (work.slowdown if slow else 1))
+        for remaining in reversed(range(work.micro_batches)):
+            with model.no_sync() if remaining else nullcontext():
+                model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def transformer_steps(work: Workload) -> Iterator[nn.Module]:
+    """Yield the model before each step. Like most scripts, it holds output and loss until the next one."""
+    program = language_model()
+    model = DistributedDataParallel(program.model())
+    optimizer = torch.optim.AdamW(model.parameters(), ADAMW_LEARNING_RATE)
+    for characters, following in _batches(program, work):
+        yield model.module
+        start = time.monotonic()
+        output = model(characters)
+        if work.late and dist.get_rank() == dist.get_world_size() - 1:
+            time.sleep(time.monotonic() - start)
+        loss = nn.functional.cross_entropy(output.flatten(0, 1), following.flatten())
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def _batches(program: Program, work: Workload) -> Iterator[list[Tensor]]:
+    sampler = DistributedSampler(program.dataset(), seed=work.seed)
+    for epoch in itertools.count():
+        sampler.set_epoch(epoch)
+        yield from DataLoader(program.dataset(), work.batch, sampler=sampler, drop_last=True)
+
+
+def read_steps(directory: Path, rank: int = 0) -> list[Step]:
+    """Return the steps that a rank has logged so far."""
+    file = directory / f"rank-{rank}.jsonl"
+    lines = file.read_text().splitlines(keepends=True) if file.exists() else []
+    return [Step(*json.loads(line)) for line in lines if line.endswith("\n")]
+
+
+def train(directory: Path, work: Workload) -> None:
+    """Run one rank, in the environment that torchrun provides."""
+    torch.set_num_threads(1)
+    torch.manual_seed(work.seed)
+    dist.init_process_group("gloo")
+    rank, steps = dist.get_rank(), paced_steps(work) if work.parameters else transformer_steps(work)
+    next(steps)
+    if work.cgroups:
+        Path(work.cgroups[rank], "cgroup.procs").write_text(str(os.getpid()))
+    dist.barrier()
+    with (directory / f"rank-{rank}.jsonl").open("w", buffering=1) as log:
+        start, cpu_before = time.time(), time.process_time()
+        for count, model in enumerate(steps, 1):
+            if rank == 0 and work.save_every and count % work.save_every == 0:
+                torch.save(model.state_dict(), directory / f"step-{count}.pt")
+            end, cpu = time.time(), time.process_time()
+            peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+            print(json.dumps(Step(end, end - start, cpu - cpu_before, peak)), file=log)
+            start, cpu_before = end, cpu
+
+
+if __name__ == "__main__":
+    train(Path(sys.argv[1]), Workload(*json.loads(sys.argv[2])))
