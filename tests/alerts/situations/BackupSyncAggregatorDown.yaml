@@ -1,7 +1,7 @@
 - when: the pod answers no more
   series:
     'backupsync_job_condition{@job,type="Accepted",status="True"}': 1x60
-    'backupsync_job_condition{@job,type="Suspended",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Suspended",status="True"}': '0x60'
     'up{@aggregator}': 1x10 0x50
   at:
     9m: []
@@ -46,7 +46,7 @@
         summary: team/digits has no aggregator that Prometheus can scrape
 - when: the manifest was refused, so there never was to be a pod
   series:
-    'backupsync_job_condition{@job,type="Accepted",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Accepted",status="True"}': '0x60'
     'backupsync_job_condition{@job,type="Accepted",status="False"}': 1x60
   at: {20m: []}
 - when: the job waits for a node

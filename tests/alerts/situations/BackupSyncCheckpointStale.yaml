@@ -2,7 +2,7 @@
   interval: 5m
   series:
     'backupsync_checkpoint_last_success_timestamp_seconds{@aggregator}': 1x60
-    'backupsync_checkpoint_failures_total{@aggregator}': 0x60
+    'backupsync_checkpoint_failures_total{@aggregator}': '0x60'
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
   at:
     1h: []
@@ -23,15 +23,15 @@
 - when: the job wrote none yet, and has only begun
   interval: 5m
   series:
-    'backupsync_checkpoint_last_success_timestamp_seconds{@aggregator}': 0x60
-    'backupsync_checkpoint_failures_total{@aggregator}': 0x60
+    'backupsync_checkpoint_last_success_timestamp_seconds{@aggregator}': '0x60'
+    'backupsync_checkpoint_failures_total{@aggregator}': '0x60'
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
   at: {2h20m: []}
 - when: the job ended long ago, and its pod is still there
   interval: 5m
   series:
     'backupsync_checkpoint_last_success_timestamp_seconds{@aggregator}': 1x60
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 0x60
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': '0x60'
     'backupsync_aggregator_phase{@aggregator,phase="Succeeded"}': 1x60
   at: {4h: []}
 - when: one could not be written, and the next one could

@@ -22,5 +22,5 @@
 - when: the chief has left a suspended job
   series:
     'backupsync_chief_state{@aggregator,state="Lost"}': 1x80
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 0x80
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': '0x80'
   at: {35m: []}

@@ -15,7 +15,7 @@
 - when: it has succeeded
   series:
     'backupsync_job_condition{@job,type="Succeeded",status="True"}': 1x60
-    'backupsync_job_condition{@job,type="Failed",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Failed",status="True"}': '0x60'
     'backupsync_job_completion_timestamp_seconds{@job}': 600x60
   at: {11m: [], 20m: []}
 - when: an operator that starts anew finds a job that failed long ago

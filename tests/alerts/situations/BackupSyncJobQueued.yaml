@@ -2,7 +2,7 @@
   series:
     'backupsync_job_pending_pods{@job,role="aggregator",waits_for="room"}': 1x60
     'backupsync_job_pending_pods{@job,role="worker",waits_for="room"}': 6x60
-    'backupsync_job_condition{@job,type="Ready",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Ready",status="True"}': '0x60'
   at:
     10m: []
     16m:
@@ -19,7 +19,7 @@
 - when: an image is pulled
   series:
     'backupsync_job_pending_pods{@job,role="worker",waits_for="other"}': 6x60
-    'backupsync_job_condition{@job,type="Ready",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Ready",status="True"}': '0x60'
   at: {20m: []}
 - when: the autoscaler brings a node within ten minutes
   series:

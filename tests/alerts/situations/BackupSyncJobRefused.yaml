@@ -1,7 +1,7 @@
 - when: the manifest cannot be run
   series:
     'backupsync_job_condition{@job,type="Accepted",status="False"}': 1x60
-    'backupsync_job_condition{@job,type="Accepted",status="True"}': 0x60
+    'backupsync_job_condition{@job,type="Accepted",status="True"}': '0x60'
   at:
     4m: []
     6m:

@@ -29,7 +29,7 @@
         summary: team/digits is not making progress
 - when: it is only suspended
   series:
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 0x60
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': '0x60'
     'backupsync_aggregator_phase{@aggregator,phase="Suspended"}': 1x60
     'backupsync_iteration{@aggregator}': 50x60
   at: {17m: [], 29m: []}

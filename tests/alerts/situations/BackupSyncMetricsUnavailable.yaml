@@ -18,7 +18,7 @@
   at: {30m: []}
 - when: one question in ten fails
   series:
-    'backupsync_job_condition{@job,type="MetricsAvailable",status="Unknown"}': 0x80
+    'backupsync_job_condition{@job,type="MetricsAvailable",status="Unknown"}': '0x80'
     'backupsync_job_condition{@job,type="MetricsAvailable",status="True"}': 1x80
     'backupsync_metrics_query_errors_total{@job,reason="PrometheusTimeout"}': 0+0.1x80
   at: {30m: []}

@@ -16,7 +16,7 @@
         summary: No BackupSync operator is active in system
 - when: it was never seen
   series:
-    'up{@operator}': 0x60
+    'up{@operator}': '0x60'
   at:
     4m: []
     6m:

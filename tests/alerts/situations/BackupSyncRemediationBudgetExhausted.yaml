@@ -12,8 +12,8 @@
           workers does not fix whatever slows them down.
 - when: nothing is left, and nobody needs it
   series:
-    'backupsync_job_stragglers{@job,pod="operator-a"}': 0x60
-    'backupsync_straggler_budget_remaining{@job,pod="operator-a"}': 0x60
+    'backupsync_job_stragglers{@job,pod="operator-a"}': '0x60'
+    'backupsync_straggler_budget_remaining{@job,pod="operator-a"}': '0x60'
   at: {20m: []}
 - when: somebody is slow, and one remedy is left
   series:

@@ -24,5 +24,5 @@
 - when: the job was suspended before the shard connected
   series:
     'backupsync_shard_state{@aggregator,shard="1",state="Missing"}': 1x60
-    'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 0x60
+    'backupsync_aggregator_phase{@aggregator,phase="Joining"}': '0x60'
   at: {20m: []}

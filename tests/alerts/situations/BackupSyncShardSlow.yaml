@@ -1,6 +1,6 @@
 - when: one of two shards stays slow
   series:
-    'backupsync_shard_slow{@aggregator,shard="0"}': 0x60
+    'backupsync_shard_slow{@aggregator,shard="0"}': '0x60'
     'backupsync_shard_slow{@aggregator,shard="1"}': 0x4 1x56
     'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
   at:

@@ -17,10 +17,10 @@
   at: {20m: []}
 - when: the job is being suspended, and its workers go
   series:
-    'backupsync_workers{@aggregator,state="Live"}': 0x60
+    'backupsync_workers{@aggregator,state="Live"}': '0x60'
     'backupsync_required_gradients{@aggregator}': 3x60
     'backupsync_aggregator_phase{@aggregator,phase="Suspended"}': 1x60
-    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 0x60
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': '0x60'
   at: {20m: []}
 - when: an autoscaler makes room for two more
   series:
@@ -41,14 +41,14 @@
         summary: team/digits has 2 live workers, fewer than N
 - when: the workers cannot join because a shard is missing
   series:
-    'backupsync_workers{@aggregator,state="Live"}': 0x60
+    'backupsync_workers{@aggregator,state="Live"}': '0x60'
     'backupsync_required_gradients{@aggregator}': 3x60
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
     'backupsync_shard_state{@aggregator,shard="1",state="Missing"}': 1x60
   at: {20m: []}
 - when: the workers are not members yet, because the chief has not begun its first step
   series:
-    'backupsync_workers{@aggregator,state="Live"}': 0x60
+    'backupsync_workers{@aggregator,state="Live"}': '0x60'
     'backupsync_required_gradients{@aggregator}': 3x60
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
     'backupsync_chief_state{@aggregator,state="Missing"}': 1x60
