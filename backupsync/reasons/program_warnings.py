@@ -246,6 +246,6 @@ DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
 GRAPH_CHANGED = groups.PROGRAM_WARNINGS.declare(
     "GraphChanged",
     "In a DDP job, a late rank computed its backward pass, because the graph had a custom autograd function "
-    "or a parameter hook that the rank had not observed yet. Later passes with it can be skipped.",
+    "or a hook that the rank had not observed yet. Later passes with it can be skipped.",
     remedy="No action is needed, unless the script defines or compiles a function in every step.",
 )

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -347,6 +348,33 @@ class ActivationGradient(Plain):
         self.output.retain_grad()
         loss.backward()
         assert self.output.grad is not None
+
+
+class ActivationHook(Plain):
+    skips, warning = False, "with a hook"
+
+    def backward(self, loss):
+        gradients = []
+        self.output.register_hook(gradients.append)
+        loss.backward()
+        assert gradients
+
+
+class HookThatIgnoresItsGradient(Plain):
+    """Fabric puts such a hook on every output."""
+
+    def backward(self, loss):
+        self.output.register_hook(partial(lambda flag, *_: None, True))
+        loss.backward()
+
+
+class CollectiveInHookBeginsLater(Plain):
+    warning = "communicates"
+
+    def backward(self, loss):
+        if self.step >= 4:
+            self.output.register_hook(lambda _: dist.barrier())
+        loss.backward()
 
 
 class TwoBackwardPasses(Plain):

@@ -33,7 +33,7 @@ class Graph:
             elif (leaf := getattr(node, "variable", None)) is not None:
                 self.leaves.append(leaf)
                 for hook in (leaf._backward_hooks or {}).values():
-                    self.custom[id(getattr(hook, "__code__", type(hook)))] = "a parameter hook"
+                    self.custom[kind_of(hook)] = "a hook"
 
     def release(self) -> None:
         """Free the saved activations, as backward would. The script still holds the graph."""
@@ -46,6 +46,12 @@ class Graph:
         for node in self.nodes:
             if type(node).__name__ == "CopySlices":
                 _release_in_place(node)
+
+
+def kind_of(hook: Any) -> int:
+    """Identify a hook by its code, as a script may create it anew in every step."""
+    function = getattr(hook, "func", hook)  # of a partial
+    return id(getattr(function, "__code__", type(function)))
 
 
 @cache

@@ -1,7 +1,8 @@
 """Wraps DDP's forward pass and `torch.autograd.backward`, and computes or skips each backward pass."""
 
+import inspect
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -14,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
 from backupsync.run_warnings import Remark
-from backupsync_worker.ddp.graph import CommunicationCounter, Graph
+from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model
 from backupsync_worker.ddp.reporter import Reporter
 
@@ -33,6 +34,8 @@ class Hooks:
         """The thread of the last DDP forward pass with gradients."""
         self._in_backward = self._observing = self._reads_activations = False
         self._nested: list[Tensor] | None = None
+        self._activation_hooks: dict[Hashable, str] = {}
+        """Those registered since the last backward pass, which its graph does not show."""
         self._skippable = True
         self._unscaled: Tensor | None = None
 
@@ -42,8 +45,8 @@ class Hooks:
         _wrap(DistributedDataParallel, "_post_forward", self._post_forward)
         _wrap(torch.autograd, "backward", self._backward)
         _wrap(torch.amp.grad_scaler.GradScaler, "scale", self._scale_loss)
-        _wrap(Tensor, "register_hook", self._read_gradient)
-        _wrap(Tensor, "retain_grad", self._read_gradient)
+        _wrap(Tensor, "register_hook", self._register_hook)
+        _wrap(Tensor, "retain_grad", self._retain_grad)
 
     def _pre_forward(self, original: Original, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
@@ -80,9 +83,15 @@ class Hooks:
         self._unscaled = outputs.detach() if isinstance(outputs, Tensor) else None
         return original(scaler, outputs)
 
-    def _read_gradient(self, original: Original, tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+    def _register_hook(self, original: Original, tensor: Tensor, hook: Original) -> Any:
+        if not tensor.is_leaf:
+            self._reads_activations |= _reads_argument(hook)
+            self._activation_hooks[kind_of(hook)] = "a hook"
+        return original(tensor, hook)
+
+    def _retain_grad(self, original: Original, tensor: Tensor) -> None:
         self._reads_activations |= not tensor.is_leaf
-        return original(tensor, *args, **kwargs)
+        original(tensor)
 
     def _backward(self, original: Original, tensors: Any, *args: Any, **kwargs: Any) -> None:
         roots, compute = _tensors(tensors), partial(original, tensors, *args, **kwargs)
@@ -102,6 +111,7 @@ class Hooks:
         finally:
             self._in_backward = self._observing = self._reads_activations = False
             self._unscaled = self._nested = None
+            self._activation_hooks.clear()
 
     def _compute_or_skip(
         self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Original | None
@@ -115,6 +125,7 @@ class Hooks:
             self._run(roots, compute)
             return None
         graph = Graph(roots)
+        graph.custom |= self._activation_hooks
         for model in models:
             model.inspections[model.synchronizes] += 1
         reached = next((model for model in models if model.is_in(graph)), None)
@@ -184,6 +195,14 @@ def _wrap(owner: Any, name: str, hook: Original) -> None:
         return hook(original, *args, **kwargs)
 
     setattr(owner, name, wraps(original)(_disable_dynamo(wrapper)))
+
+
+def _reads_argument(hook: Original) -> bool:
+    """Whether a hook may use its gradient. By convention, an unused parameter begins with an underscore."""
+    try:
+        return not next(iter(inspect.signature(hook).parameters), "").startswith("_")
+    except (TypeError, ValueError):
+        return True
 
 
 def _tensors(value: Any, depth: int = 4) -> list[Tensor]:
