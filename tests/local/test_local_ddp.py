@@ -15,6 +15,7 @@ import yaml
 from documents import job_document
 from tools import ROOT
 
+from backupsync_client.cli import local_backend
 from backupsync_client.local.sockets import reserved_free_port
 
 DESCRIBES_ITSELF = """
@@ -127,6 +128,8 @@ def test_a_failure_names_the_rank_that_caused_it(job):
     assert "hello from rank 0" in job.output
     assert "hello from rank 1" not in job.output
     assert "hello from rank 1" in job.home.worker_log(1, 1, 0).read_text()
+    assert local_backend.delete(job.home, checkpoints=False) is None
+    assert not job.home.path.exists()
 
 
 def start_until_ready(job, processes):

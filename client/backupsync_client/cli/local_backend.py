@@ -298,7 +298,9 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
     with directory.lock.held(name):
         facts = directory.read_facts()
         path = Path(facts.checkpoint_directory)
-        remove = checkpoints or directory.read_job().spec.checkpoint.retention == "Delete"
+        spec = directory.read_job().spec
+        unused = spec.is_ddp and spec.checkpoint.path is None  # it holds only the files that claim it
+        remove = checkpoints or spec.checkpoint.retention == "Delete" or unused
         if directory.original() is not None and path != directory.checkpoints:
             remove = False  # this state is a copy, and the checkpoints belong to the original
         if is_store_url(address := facts.checkpoint_directory):
