@@ -47,7 +47,9 @@ MANAGED_BY = groups.ACCEPTED.declare(
     remedy="Unless this is intended, delete the job and create it without `managedBy`.",
 )
 
-TRAINING = groups.READY.declare("Training", "The job is running iterations, or all workers of a DDP job have started.")
+TRAINING = groups.READY.declare(
+    "Training", "The job is running iterations, or all workers of a DDP job have started."
+)
 EVALUATING = groups.READY.declare(
     "Evaluating", "Training has finished, and the job is waiting for the final evaluation."
 )

@@ -231,9 +231,8 @@ def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remar
         reasons.MOST_PASSES_SKIPPED,
         f"{_list_workers(list(slow))} skipped {share:.0%} of {'its' if len(slow) == 1 else 'their'} backward "
         "passes, so the model did not learn from those mini-batches",
-        "if a worker reads the same part of the data in every epoch, most of that part is never used: "
-        "reshuffle across workers with DistributedSampler.set_epoch(), replace the slow machine, or run "
-        "without backup workers",
+        "unless the script reshuffles across workers in every epoch, as DistributedSampler.set_epoch() does, "
+        "most of that part of the data is never used; reshuffle, or replace the slow machine",
     )
 
 

@@ -149,6 +149,7 @@ def test_a_program_that_expects_torchrun_is_told_its_options(spawn, tmp_path, li
     assert worker.wait() == Exit.BAD_INPUT
     assert "remove init_process_group()" in worker.output
     assert "--ddp" in worker.output
+    assert "group.py, line 2" in worker.output
 
 
 @pytest.mark.parametrize(("frozen", "warnings"), [(lambda step: step >= 1, 1), (lambda step: step % 6, 0)])

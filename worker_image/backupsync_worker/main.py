@@ -233,14 +233,21 @@ def _exit_code_for_error(error: BaseException) -> int:
         case BackupSyncError():
             return _fail(Exit.CONFIGURATION, str(error))
     if _NO_GROUP.search(str(error)):
-        error.add_note(_NO_GROUP_MESSAGE)  # the status shows the last line
-        return _fail(Exit.BAD_INPUT, "the program expects to be started by torchrun", error)
+        return _fail(Exit.BAD_INPUT, f"{_program_line(error)}: {_NO_GROUP_MESSAGE}")
     if _is_out_of_memory(error):
         return _fail(Exit.OUT_OF_MEMORY, "out of memory", error)
     session = current()
     works = session is not None and (session.computed or (session.succeeded and session.checks.has_pushed))
     code = Exit.CRASHED if works or not may_recur(error) else Exit.BROKEN
     return _fail(code, f"the program raised {type(error).__name__}", error)
+
+
+def _program_line(error: BaseException) -> str:
+    """Name the innermost line outside Python and its packages. A traceback would bury the remedy."""
+    frames = traceback.extract_tb(trim_traceback(error).__traceback__)
+    own = [frame for frame in frames if not re.search(r"^<|/lib/python|-packages/", frame.filename)]
+    frame = own[-1] if own else frames[0]
+    return f"{Path(frame.filename).name}, line {frame.lineno}"
 
 
 def _exit_code_for_system_exit(error: SystemExit) -> int:

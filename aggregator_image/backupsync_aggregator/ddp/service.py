@@ -112,6 +112,7 @@ class DdpService:
             self._record(Resumed(at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=0))
             self._record_size(self._desired)  # the manifest may have changed
         _log.info("aggregator attempt %d serves a DDP job from iteration %d", epoch, iteration)
+        _log.info("the script's output is in the workers' logs: pass --rank 0 or --all to `backupsync logs`")
 
     def _serve_once(self) -> None:
         due = self._server.due

@@ -133,8 +133,8 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
             mark: dict[str, Any] = {"color": run.colour, "marker": ">", "linestyle": ""}
             axes.plot(unit.of([end]), [bisect(quantiles, end) / 100], **mark, clip_on=False, zorder=3)
             styles.append(Line2D([], [], **mark, label=found))
-    # Below the axes, because the curves can be anywhere inside them.
-    axes.legend(handles=styles, loc="upper center", bbox_to_anchor=(0.5, -0.12), ncols=2, frameon=False)
+    if len(styles) > 1:  # below the axes, because the curves can be anywhere inside them
+        axes.legend(handles=styles, loc="upper center", bbox_to_anchor=(0.5, -0.12), ncols=2, frameon=False)
 
 
 def arrivals(axes: Axes, runs: Sequence[PlottedRun]) -> None:
@@ -271,7 +271,7 @@ def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         times = unit.of([worker.compute_seconds_p50 or 0.0 for worker in workers])
         axes.bar([worker.rank + shift for worker in workers], times, width * 0.92, color=run.colour)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.set(title="Median compute time without skipping", xlabel="rank", ylabel=unit.name)
+    axes.set(title="Median compute time (estimated if skipped)", xlabel="rank", ylabel=unit.name)
 
 
 def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:

@@ -68,12 +68,14 @@ class Reporter:
         """Call when the backward pass begins. Only a rank that is known to be slow waits here."""
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
         self._communicates = count_collectives() != self._collectives
-        phase: Phase = "waiting" if self._communicates else "other"
+        if self._communicates:
+            self.timer.end("waiting")
+        else:
+            self._end("forward")  # the loss function
         permitted = self.connection.may_skip(self.iteration, self.index)
         if permitted or not self.connection.slow:
-            self.timer.end(phase, self._ready())
+            self.timer.end("waiting", self._ready())
             return permitted
-        self.timer.end(phase)
         self.timer.synchronize()
         permitted = self.connection.ask(
             Ready(self.iteration, self.index, self.timer.seconds["forward"], True)

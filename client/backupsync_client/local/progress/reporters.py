@@ -149,7 +149,7 @@ def progress_line(snapshot: Snapshot) -> str:
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
     if snapshot.job.spec.is_ddp and not status.iteration:
-        return f"{head}  the script has not completed a step with DistributedDataParallel"
+        return f"{head}  waiting for the script's first DDP step"
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     refused = sum(member.refused for member in status.members)

@@ -136,10 +136,12 @@ def _worker_cells(worker: WorkerReport, *, refused: bool) -> dict[str, str]:
     if worker.passes is UNSET or worker.skipped is UNSET:
         counts = {"accepted": count(worker.accepted), "dropped": count(worker.dropped)}
         counts |= {"refused": count(worker.refused)} if refused else {}
+        compute = "compute p50"
     else:
+        compute = "estimated compute p50"  # with the passes that were skipped
         share = percent(worker.skipped / max(1, worker.passes))
         counts = {"backward passes": count(worker.passes), "skipped": count(worker.skipped), "share": share}
-    return {"rank": str(worker.rank), **counts, "compute p50": seconds(worker.compute_seconds_p50)}
+    return {"rank": str(worker.rank), **counts, compute: seconds(worker.compute_seconds_p50)}
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
@@ -163,6 +165,8 @@ def _output_paths(ending: RunSummary) -> Iterator[tuple[str, str]]:
         yield "report", str(ending.report_path)
         yield "trace", ending.trace
     yield "logs", ending.logs
+    if ending.job.spec.is_ddp:
+        yield "", f"for the output of all ranks: backupsync logs {ending.job.metadata.name} --local --all"
 
 
 def _model_paths(ending: RunSummary) -> Iterator[tuple[str, str]]:
