@@ -3,6 +3,7 @@
 `run` starts this file once per rank. Each rank trains all cases, and stores what it found.
 """
 
+import gc
 import os
 import subprocess
 import sys
@@ -296,6 +297,63 @@ class LocalGradientIsUsed(Plain):
         return super().batch(step, micro, rank)
 
 
+class LocalGradientIsRead(Plain):
+    """Adversarial training moves the weights along the gradient of its first pass."""
+
+    micro_batches, skips, warning = 2, False, "under no_sync"
+
+    def batch(self, step, micro, rank):
+        if micro and step % 3 == 0:
+            self.first.bias.data += 0.01 * self.first.bias.grad / self.first.bias.grad.norm()
+        return super().batch(step, micro, rank)
+
+
+class BackwardInsideForward(Plain):
+    """Lightning's manual optimization decides inside forward whether to all-reduce."""
+
+    micro_batches, no_sync, models = 3, "inside", ()
+
+    def wrap(self):
+        self.models = [super().wrap()]
+        return self.models[0]
+
+    def batch(self, step, micro, rank):
+        self.synchronizes = micro == 2
+        return super().batch(step, micro, rank)
+
+    def loss(self, model, x):
+        model.require_backward_grad_sync = True
+        return model(x)
+
+    def forward(self, x):
+        loss = super().loss(super().forward, x)
+        for model in self.models:
+            model.require_backward_grad_sync = self.synchronizes
+            if self.synchronizes:
+                model.reducer.prepare_for_backward([])
+            (loss / 3).backward()
+            model.require_backward_grad_sync = False
+        return loss
+
+    def backward(self, loss):
+        if not self.models:
+            loss.backward()
+
+
+class EarlierModelIsCollected(Plain):
+    earlier = None
+
+    def wrap(self):
+        self.earlier = [DistributedDataParallel(nn.Linear(1, 1))]
+        self.earlier[0](torch.ones(1))
+        return super().wrap()
+
+    def backward(self, loss):
+        if self.earlier:
+            loss.register_hook(lambda _: (self.earlier.clear(), gc.collect())[0])
+        loss.backward()
+
+
 class ParameterOutsideDdp(Plain):
     skips, warning = False, "outside the DDP model"
 
@@ -338,7 +396,8 @@ class InputGradient(Plain):
     skips, warning = False, "outside the DDP model"
 
     def loss(self, model, x):
-        return super().loss(model, x.requires_grad_())
+        self.input = x.requires_grad_()
+        return super().loss(model, x)
 
 
 class ActivationGradient(Plain):
@@ -467,7 +526,7 @@ def train(case, reporter, *, permits):
                     permits and (step + micro // 2) % size == rank,
                     False,
                 )
-                local = case.no_sync and micro < case.micro_batches - 1
+                local = case.no_sync is True and micro < case.micro_batches - 1
                 with model.no_sync() if local else nullcontext():
                     case.backward(
                         loss := case.loss(model, case.batch(step, micro, rank)) / case.micro_batches

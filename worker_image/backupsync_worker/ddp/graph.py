@@ -1,5 +1,6 @@
 """Inspects the autograd graph of a loss, and releases it without computing its gradients."""
 
+import sys
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -19,7 +20,8 @@ class Graph:
 
     def __init__(self, roots: Sequence[Tensor]) -> None:
         self.nodes: set[Any] = set()
-        self.leaves: list[Tensor] = []
+        self.leaves: dict[Tensor, int] = {}
+        """With the number of Python references that each had when it was found."""
         self.custom: dict[Hashable, str] = {}
         """The name of each kind of node or parameter hook that runs other code than torch's operators."""
         todo: list[Any] = [get_gradient_edge(root).node for root in roots if root.requires_grad]
@@ -31,9 +33,13 @@ class Graph:
             if type(node) not in _BUILT_IN:
                 self.custom[node.name(), id(type(node))] = node.name()
             elif (leaf := getattr(node, "variable", None)) is not None:
-                self.leaves.append(leaf)
+                self.leaves[leaf] = sys.getrefcount(leaf)
                 for hook in (leaf._backward_hooks or {}).values():
                     self.custom[kind_of(hook)] = "a hook"
+
+    def is_held(self, leaf: Tensor) -> bool:
+        """Whether the script still has the leaf, and so could read its gradient."""
+        return self.leaves[leaf] > _references_of_a_temporary()
 
     def release(self) -> None:
         """Free the saved activations, as backward would. The script still holds the graph."""
@@ -46,6 +52,12 @@ class Graph:
         for node in self.nodes:
             if type(node).__name__ == "CopySlices":
                 _release_in_place(node)
+
+
+@cache
+@torch.enable_grad()
+def _references_of_a_temporary() -> int:
+    return max(Graph([torch.ones(1, device="cpu", requires_grad=True).clone()]).leaves.values())
 
 
 def kind_of(hook: Any) -> int:

@@ -1,6 +1,7 @@
 """Wraps DDP's forward pass and `torch.autograd.backward`, and computes or skips each backward pass."""
 
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial, wraps
@@ -50,6 +51,7 @@ class Hooks:
 
     def _pre_forward(self, original: Original, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
+        self._watch_gradients(watch=False)
         if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
         self._thread = threading.get_native_id()
@@ -58,7 +60,7 @@ class Hooks:
         inputs = _tensors((args, kwargs))
         if (model := self._models.get(ddp)) is None:
             model = self._models[ddp] = Model(ddp)
-        model.on_forward(inputs)
+        model.on_forward()
         self.reporter.begin_forward(next((one.size(0) for one in inputs if one.dim()), 0))
         return result
 
@@ -99,9 +101,12 @@ class Hooks:
             hidden = [leaf for leaf in Graph(roots).leaves if isinstance(leaf, nn.Parameter)]
             self._nested = [*(self._nested or ()), *hidden]
         ours = roots and not self._in_backward and threading.get_native_id() == self._thread
-        if not ours or not (models := [model for model in self._models.values() if model.pending]):
+        # This also keeps a discarded DDP model from being collected during the pass.
+        pending = {ddp: model for ddp, model in self._models.items() if model.pending} if ours else {}
+        if not (models := list(pending.values())):
             compute()
             return
+        self._watch_gradients(watch=False)
         options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
         plain = all(option is None or option is False for option in options)
         self._in_backward = True
@@ -178,6 +183,22 @@ class Hooks:
                 self._on_all_reduce(model.ddp)
         if not all(model.pending for model in models):
             self.reporter.end_pass(loss, last=bool(reduced), skipped=bool(skipped), skippable=self._skippable)
+            self._watch_gradients(watch=not reduced)
+
+    def _watch_gradients(self, *, watch: bool) -> None:
+        """Start or stop noticing reads of `Parameter.grad`, between the micro-batches of an iteration."""
+        grad: Any = Tensor.grad
+
+        def read(parameter: Tensor) -> Any:
+            if sys._getframe(1).f_code.co_name != "zero_grad":
+                for model in self._models.values():
+                    model.on_gradient_read(parameter)
+            return grad.__get__(parameter)
+
+        if watch:
+            nn.Parameter.grad = property(read, grad.__set__, grad.__delete__)  # type: ignore[assignment]
+        elif "grad" in vars(nn.Parameter):
+            del nn.Parameter.grad
 
     def _warn(self, problem: str) -> None:
         if problem:

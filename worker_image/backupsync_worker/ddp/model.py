@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.weak import WeakIdKeyDictionary
 
 from backupsync.ddp.decisions import WARM_UP
 from backupsync_worker.ddp.graph import Graph, NoContribution
@@ -25,6 +24,7 @@ _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints w
     for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
 }
 _OUTSIDE: Final = "the loss depends on a trainable tensor outside the DDP model, or on several DDP models"
+_USES_LOCAL: Final = "the script changes or uses gradients that were computed under no_sync()"
 READS_ACTIVATIONS: Final = "the script reads the gradients of activations, with a hook or retain_grad()"
 
 
@@ -42,9 +42,8 @@ class Model:
         """How many graphs were inspected, by `synchronizes`."""
         self._observed: dict[bool, set[Hashable]] = {}
         """The custom nodes of the observed passes, by `synchronizes`."""
-        self._observed_leaves = WeakIdKeyDictionary()
         self._observed_problem = ""
-        self._reentrant = self._inputs_need_gradients = False
+        self._reentrant = False
         self._passes = self._computed = 0
         """The passes since the last all-reduce."""
         self._regular = 0
@@ -66,26 +65,27 @@ class Model:
         """Whether enough iterations have shown how the script uses the model."""
         return self._regular >= WARM_UP and self.synchronizes in self._observed
 
-    def on_forward(self, inputs: Iterable[Tensor]) -> None:
+    def on_forward(self) -> None:
         """Note a forward pass with gradients enabled."""
         if not self.pending:
-            self.pending, self.synchronizes, self._inputs_need_gradients = True, False, False
-        self.synchronizes |= self.ddp.require_backward_grad_sync
-        self._inputs_need_gradients |= any(one.requires_grad for one in inputs)
+            self.pending, self.synchronizes = True, False
         self._nodes = range(torch._C._autograd._get_sequence_nr(), 0)
 
     def after_forward(self) -> None:
         """Note the end of that forward pass."""
+        self.synchronizes |= self.ddp.require_backward_grad_sync
         self._nodes = range(self._nodes.start, torch._C._autograd._get_sequence_nr())
 
     def before_backward(self) -> str:
         """Note the state of the gradients. Returns why passes cannot be skipped, if that shows here."""
-        self._reductions, problem = self.ddp.reducer.get_backward_stats(), ""
+        if not self._nodes.stop:  # backward is called inside forward
+            self.after_forward()
+        self._reductions, problem = self.ddp.reducer.get_backward_stats(), self._observed_problem
         if len(self.parameters) != len(self._reductions):
             self.parameters = [one for one in self.ddp._module_parameters if one.requires_grad]
         if self._passes and self._gradient_versions() != self._versions:
             if self._regular < WARM_UP:
-                problem = "the script changes or uses gradients that were computed under no_sync()"
+                problem = _USES_LOCAL
             self._regular = 0
             if not any(_norms(self.parameters)):
                 self._passes = self._computed = 0
@@ -94,6 +94,11 @@ class Model:
         if self._passes or not self.synchronizes:
             self._versions = self._gradient_versions()
         return problem
+
+    def on_gradient_read(self, parameter: Tensor) -> None:
+        """Note that the script has read a gradient between two passes. After a skip it would find zeros."""
+        if self._passes and not self._observed_problem and any(parameter is one for one in self.parameters):
+            self._observed_problem = _USES_LOCAL
 
     def is_in(self, graph: Graph) -> bool:
         """Whether the graph reaches the model. Reentrant checkpointing can hide all its parameters."""
@@ -114,12 +119,13 @@ class Model:
         if self._delays_all_reduce:
             return ""
         self._observed.setdefault(self.synchronizes, set()).update(graph.custom)
-        self._observed_leaves.update(dict.fromkeys(graph.leaves))
         self._reentrant |= nested is not None
         if communicated:
             self._observed_problem = "the backward pass communicates with other ranks, as SyncBatchNorm does"
         elif not set(self.parameters).issuperset(nested or ()):
             self._observed_problem = _OUTSIDE
+        elif self.synchronizes and self.ddp.reducer.get_backward_stats() == self._reductions:
+            self._observed_problem = "DDP did not all-reduce the gradients of a pass outside no_sync()"
         elif self._reentrant and (self.ddp.static_graph or self.ddp.find_unused_parameters):
             self._observed_problem = "reentrant checkpointing hides which parameters are used"
         return self._observed_problem
@@ -131,11 +137,9 @@ class Model:
         own, reached = set(self.parameters), set(graph.leaves)
         if self._observed and not self._reentrant and own.isdisjoint(reached):
             return _OUTSIDE
-        for leaf in reached - own:
-            # A new leaf inside the model is only an activation, as with `enable_input_require_grads()`.
-            lasting = isinstance(leaf, nn.Parameter) or leaf in self._observed_leaves or leaf.grad is not None
-            if lasting or self._inputs_need_gradients:
-                return _OUTSIDE
+        # A leaf that nothing holds is only an activation, as with `enable_input_require_grads()`.
+        if any(isinstance(x, nn.Parameter) or graph.is_held(x) or x._backward_hooks for x in reached - own):
+            return _OUTSIDE
         if "BackwardHookFunctionBackward" in graph.custom.values():
             return READS_ACTIVATIONS
         if any(self._leftover):
