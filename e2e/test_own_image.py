@@ -14,6 +14,7 @@ from images.tool import Tool
 from cluster import Cluster
 from support.api import name_of
 from support.cli import Cli
+from support.ddp import EXAMPLE
 from support.manifest import PROGRAMS, endless, worker_template
 from support.namespace import Namespace
 
@@ -138,3 +139,18 @@ def test_the_worker_image_compiles_and_the_aggregator_image_has_no_cuda(ns: Name
     search = "from pathlib import Path; print([*Path('/usr').rglob('libcu*'), *Path('/opt').rglob('libcu*')])"
     found = run("aggregator", "python3", "-c", search)
     assert not any(library in found for library in ("libcudart", "libcublas", "libcudnn"))
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("_base_images")
+def test_a_ddp_script_trains_in_an_image_without_backupsync(ns: Namespace, cli: Cli) -> None:
+    (cli.folder / EXAMPLE.name).write_text(EXAMPLE.read_text())
+    job = ns.job("ddp-digits")
+
+    options = ("--ddp", "--image", bases.TORCH, "--workers", "1", "--backup-workers", "1")
+    submitted = cli("submit", *options, script=("-m", EXAMPLE.stem, "--steps", "50"))
+
+    assert submitted.code == 0, submitted.err
+    job.wait_until_succeeded()
+    assert job.status["images"]["worker"] == bases.TORCH
+    assert job.status["progress"]["iteration"] > 0

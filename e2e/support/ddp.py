@@ -1,0 +1,38 @@
+"""Manifests of DDP jobs, which run the DDP example."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+from support.api import Object
+from support.job import Job
+from support.manifest import LONG, PROGRAMS, job_manifest, merged, spread, worker_template
+from support.namespace import Namespace
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "ddp_digits.py"
+
+
+def ddp_manifest(ns: Namespace, name: str, **sections: Any) -> Object:
+    """Return an endless job of N = 1, b = 1 that saves to a shared volume every five steps, and resumes."""
+    ns.api.patch("configmap", ns.name, PROGRAMS, {"data": {EXAMPLE.name: EXAMPLE.read_text()}})
+    argv = ["--steps", str(LONG), "--save-every", "5"]
+    claim = merged(ns.volumes.template(name), {"spec": {"accessModes": ["ReadWriteMany"]}})
+    manifest = job_manifest(
+        name,
+        program={"entrypoint": None, "module": "paced_ddp", "ddp": True, "resumes": True, "argv": argv},
+        training=None,
+        aggregation={"workers": 1, "backupWorkers": 1, "wire": None},
+        checkpoint={"everyIterations": None, "volumeClaimTemplate": claim},
+        worker={"template": worker_template(spread(name))},
+    )
+    return merged(manifest, {"spec": sections})
+
+
+def resumed_at(job: Job, attempt: int, total: int = 2) -> int:
+    """Wait until all workers of this attempt train, and return the step from which the script resumed."""
+    job.wait(lambda: job.live() == {(rank, attempt) for rank in range(total)}, timeout=300)
+    job.wait_for_more()
+    log = job.api.kubectl("--namespace", job.namespace, "logs", f"{job.name}-worker-0-{attempt}")
+    found = re.search(r"resuming from step (\d+)", log)
+    assert found is not None, log
+    return int(found[1])
