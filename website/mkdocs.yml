@@ -10,7 +10,8 @@ nav:
       - tutorial/first-job.md
       - tutorial/first-job-on-a-cluster.md
       - tutorial/from-a-run-to-a-result.md
-  - Port your training code:
+  - Bring your training code:
+      - how-to/ddp.md
       - how-to/own-optimizer.md
       - how-to/transformers.md
       - how-to/lightning.md
@@ -20,6 +21,7 @@ nav:
   - Run jobs:
       - how-to/run-a-job.md
       - how-to/monitor-a-job.md
+      - how-to/ddp-on-a-cluster.md
       - how-to/chief-on-a-cluster.md
       - how-to/gpus.md
       - how-to/bring-your-own-image.md

@@ -290,6 +290,8 @@ def _flags_as_code(text: str) -> str:
 
 def _program() -> Iterator[str]:
     """Yield the program API's sections. The source is parsed, because importing it needs torch."""
+    yield "## DDP scripts\n\nImport this function from `backupsync.ddp`.\n"
+    yield function_section(_source("backupsync.ddp"), "enable")
     yield "## Scripts with their own optimizer\n"
     loop = _source("backupsync_worker.chief.plain_loop")
     yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))
