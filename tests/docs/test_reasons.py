@@ -18,7 +18,7 @@ DECLARED = [entry.reason for group in groups.ALL for entry in group.entries]
 PASSED_ON = {
     *("ErrImageNeverPull", "InvalidImageName", "CreateContainerConfigError", "CreateContainerError"),
     *("RunContainerError", "Forbidden", "BadRequest", "RequestEntityTooLarge"),  # from Kubernetes
-    *("Joining", "Training", "Evaluating"),  # the aggregator's phase
+    "Evaluating",  # the aggregator's phase
 }
 """Reasons that the code reports without naming them."""
 

@@ -61,14 +61,29 @@ pathlib.Path(f"ready-{os.environ['RANK']}-{os.getpid()}").touch()
 while True:
     time.sleep(0.02)
 """
+PRINTS_ITS_GRADIENTS = """
+import os, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+stop = torch.zeros(1)
+while not stop:
+    model.zero_grad()
+    model(torch.tensor([[float(dist.get_rank())]])).sum().backward()
+    assert abs(model.module.bias.grad.item() - 1) < 1e-6
+    if dist.get_rank() == 0:
+        print(f"mean rank {model.module.weight.grad.item():.2f}")
+    dist.all_reduce(stop.fill_(os.path.exists("stop")))
+dist.destroy_process_group()
+"""
 
 
-def write(job, source, workers=2, processes=1, **program):
+def write(job, source, workers=2, processes=1, backups=0, **program):
     (job.directory / "train.py").write_text(source)
     shutil.copy(ROOT / "examples/ddp_digits.py", job.directory)
     spec = {
         "program": {"script": "train.py", "ddp": True} | program,
-        "aggregation": {"workers": workers},
+        "aggregation": {"workers": workers, "backupWorkers": backups},
         "training": {},
         "worker": {"processes": processes},
     }
@@ -157,3 +172,24 @@ def test_nothing_outlives_a_killed_backend(job):
     job.kill(job.engine.pid, signal.SIGKILL)
     job.finish()
     job.wait_until_nothing_is_left()
+
+
+@pytest.mark.slow
+def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(job, monkeypatch):
+    def wait_for_gradients(mean):
+        before = job.output.count(mean)
+        job.wait(lambda: job.output.count(mean) >= before + 5)
+
+    monkeypatch.setattr("local_job.PATIENCE_SECONDS", 200.0)  # four ranks import torch
+    write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=2)
+    job.start("--inject", str(ROOT / "examples/profiles/persistent.yaml"))
+    wait_for_gradients("mean rank 0.50")  # both processes of worker 1 skip
+
+    job.kill(aggregator := job.aggregator_pid(), signal.SIGSTOP)
+    wait_for_gradients("mean rank 1.50")
+    job.kill(aggregator)
+    wait_for_gradients("mean rank 0.50")
+
+    (job.directory / "stop").touch()
+    assert job.finish() == 0, job.explain()
+    assert job.report["workers"][1]["skipped"] >= 10
