@@ -54,11 +54,13 @@ MEMORY = JobStatus(
         job="digits", uid="u", epoch=1, phase="Training", iteration=7, iterations_total=400, rate=8.9,
         loss=0.5, noise_scale=NoiseScale(9.5, 2.0), eta_seconds=44.0, examples=168, required=N,
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, gradient_norm=1.5,
-        best=Best("accuracy", "Maximize", 0.9, 5),
+        best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
         chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1),
         members=tuple(
-            MemberStatus(rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu")
+            MemberStatus(
+                rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu", skipped_ratio=0.1
+            )
             for rank in range(N)
         ),
     ),

@@ -11,6 +11,7 @@ from prometheus_client.samples import Sample
 from backupsync.control_api import MemberStatus, Phase
 from backupsync.kube import names
 from backupsync.lifecycle.types import JobCondition, Role
+from backupsync.run_warnings.counters import RankOutcomes, RunCounters
 from backupsync.stragglers import remediation
 from backupsync.wire.messages import Outcome
 from backupsync_aggregator.telemetry.metrics import Metrics
@@ -42,6 +43,7 @@ def exported(label: str) -> set[str]:
     metrics.set_workers({})
     metrics.shards.publish(2, (), ShardTimings())
     metrics.chief.publish(None)
+    metrics.ddp.publish(RunCounters(ranks={0: RankOutcomes()}), 1)
     samples: list[Sample] = [s for family in metrics.registry.collect() for s in family.samples]
     return {s.labels[label] for s in samples if label in s.labels}
 
@@ -53,7 +55,7 @@ def guards_in_source() -> set[str]:
 VALUES: dict[str, set[str]] = {
     "phase": set(get_args(Phase)),
     "state": literals(MemberStatus, "state") | exported("state"),
-    "outcome": {str(outcome) for outcome in Outcome},
+    "outcome": {str(outcome) for outcome in Outcome} | exported("outcome"),
     "type": literals(JobCondition, "type"),
     "status": set(STATUSES),
     "guard": guards_in_source(),

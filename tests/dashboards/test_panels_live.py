@@ -12,6 +12,7 @@ from tools import tool
 
 from backupsync.trace import Gradient, Iteration
 from backupsync_dashboards import runner
+from backupsync_dashboards.job_ddp_panels import DDP
 from backupsync_dashboards.picture import draw_dashboard
 from backupsync_dashboards.prometheus_api import Prometheus, PrometheusError
 from backupsync_dashboards.registry import DASHBOARDS
@@ -90,7 +91,8 @@ def test_every_panel_shows_something(live):
     blank = {panel.title for panel in DASHBOARDS["job"].panels} - shown
     of_operator = {f.panel.title for f in live.found if f.of_operator}
     of_chief = {"Current wait for the chief", "State of the chief", "Step time of the chief"}  # it has none
-    assert blank <= of_operator | of_chief | {"Gradients dropped or refused, by rank"}
+    of_ddp = {panel.title for panel in DDP.panels}
+    assert blank <= of_operator | of_chief | of_ddp | {"Gradients dropped or refused, by rank"}
 
 
 def test_series_are_named_by_their_workers(live):
