@@ -299,7 +299,7 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
         facts = directory.read_facts()
         path = Path(facts.checkpoint_directory)
         spec = directory.read_job().spec
-        unused = spec.is_ddp and spec.checkpoint.path is None  # it holds only the files that claim it
+        unused = spec.is_ddp and path == directory.checkpoints  # it holds only the files that claim it
         remove = checkpoints or spec.checkpoint.retention == "Delete" or unused
         if directory.original() is not None and path != directory.checkpoints:
             remove = False  # this state is a copy, and the checkpoints belong to the original
