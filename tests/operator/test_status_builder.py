@@ -27,6 +27,7 @@ from backupsync.lifecycle.types import (
     RestartIntent,
     ScriptWait,
     ShardIntent,
+    WorkerGroup,
 )
 from backupsync.run_warnings import Remark
 from backupsync.stragglers import (
@@ -150,6 +151,7 @@ MEMORIES = some(
     restarts=st.lists(some(RestartIntent), max_size=2).map(tuple),
     moves=st.lists(some(Migration, at=TIME), max_size=2).map(tuple),
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
+    group=some(WorkerGroup, **times_of(WorkerGroup)),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
     pending_told=st.lists(TEXT, max_size=2).map(tuple),
