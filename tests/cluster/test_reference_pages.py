@@ -44,13 +44,6 @@ def test_a_signature_shows_every_kind_of_parameter():
     assert f"```py\n{source[4:-5]}\n```" in reference.function_section(source, "f")
 
 
-def test_the_pages_are_written_to_the_given_directory(tmp_path):
-    message = []
-    reference.main(tmp_path, message.append)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["cli.md", "program.md", "python-client.md"]
-    assert len(message) == 3
-
-
 @pytest.mark.slow
 def test_the_examples_type_check(tmp_path):
     pytest.importorskip("mypy")

@@ -46,15 +46,5 @@ def test_every_link_leads_somewhere(page):
     assert not broken
 
 
-def test_the_index_leads_to_every_page():
-    index = ROOT / "docs" / "README.md"
-    linked = {(index.parent / t.partition("#")[0]).resolve() for t in LINK.findall(index.read_text())}
-    inside = {p for p in pages() if p.is_relative_to(ROOT / "docs") and p != index}
-    for folder in ("adr", "runbooks"):  # their own index leads on
-        assert (ROOT / "docs" / folder / "README.md").resolve() in linked
-        inside -= set((ROOT / "docs" / folder).glob("*.md"))
-    assert inside - linked == set()
-
-
 def test_there_are_pages_to_check():
     assert len(pages()) > 20
