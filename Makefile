@@ -128,6 +128,7 @@ docs: setup ## Regenerate the CRD, reference pages, dashboards and the programs 
 	$(BIN)/python charts/api_page.py
 	$(BIN)/python charts/kubernetes_fields.py
 	cd dashboards && $(abspath $(BIN))/python -m backupsync_dashboards
+	cd dashboards && $(abspath $(BIN))/python -m backupsync_dashboards.metrics_page
 	$(BIN)/python examples/embed.py
 
 site: out/site-env/.ready ## Build the documentation site into out/site; a broken link fails it (needs npm; SITE_URL= is its address)

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import yaml
 
+from backupsync.markdown import markdown_table
+
 ROOT: Final = Path(__file__).parents[1]
 CRD: Final = ROOT / "charts" / "backupsync" / "files" / "crd.yaml"
 PAGE: Final = ROOT / "docs" / "reference" / "api.md"
@@ -17,7 +19,6 @@ _TITLE: Final = """# The BackupSyncJob API
 
 The fields of `spec` are described in [the manifest](manifest.md), and are the same locally and on a cluster;
 `kubectl explain bsj.spec --recursive` shows them, too. This page covers the Kubernetes-specific parts."""
-_HEAD: Final = "| field | type | description |\n|---|---|---|\n"
 _KINDS: Final = {"integer": "whole number", "boolean": "true or false", "string": "text"}
 
 Schema = dict[str, Any]
@@ -29,17 +30,19 @@ def page(crd: Schema) -> str:
     schema = version["schema"]["openAPIV3Schema"]
     sections = [
         "<!-- Made by `python charts/api_page.py` from charts/backupsync/files/crd.yaml; do not edit. -->",
-        _opening(crd, version),
+        _TITLE,
+        _names(crd, version),
+        "## Columns of `kubectl get`",
         _columns(version),
         "## What the API server refuses\n\n"
-        "In addition to checking types, bounds and allowed values, the API server enforces these rules.\n\n"
-        "| field | message |\n|---|---|\n" + "".join(dict.fromkeys(_rules(schema, ""))).rstrip(),
+        "In addition to checking types, bounds and allowed values, the API server enforces these rules.",
+        markdown_table(("field", "message"), dict.fromkeys(_rules(schema, ""))),
         *_sections("status", schema["properties"]["status"]),
     ]
     return "\n\n".join(sections) + "\n"
 
 
-def _opening(crd: Schema, version: Schema) -> str:
+def _names(crd: Schema, version: Schema) -> str:
     names, group = crd["spec"]["names"], crd["spec"]["group"]
     scale = version["subresources"]["scale"]
     rows = {
@@ -51,23 +54,22 @@ def _opening(crd: Schema, version: Schema) -> str:
         "`/status`": "written only by the operator",
         "`/scale`": f"`{scale['specReplicasPath']}` (desired), `{scale['statusReplicasPath']}` (current)",
     }
-    table = "".join(f"| {key} | {value} |\n" for key, value in rows.items())
-    return f"{_TITLE}\n\n| | |\n|---|---|\n{table.rstrip()}"
+    return markdown_table(("", ""), rows.items())
 
 
 def _columns(version: Schema) -> str:
-    rows = ""
+    rows = []
     for column in version["additionalPrinterColumns"]:
         wide = " Only with `-o wide`." if column.get("priority") else ""
-        rows += f"| {column['name']} | `{column['jsonPath']}` | {column['description']}{wide} |\n"
-    return f"## Columns of `kubectl get`\n\n| column | source | description |\n|---|---|---|\n{rows.rstrip()}"
+        rows.append((column["name"], f"`{column['jsonPath']}`", column["description"] + wide))
+    return markdown_table(("column", "source", "description"), rows)
 
 
-def _rules(schema: Schema, path: str) -> Iterator[str]:
+def _rules(schema: Schema, path: str) -> Iterator[tuple[str, str]]:
     """Yield a table row for every validation rule of a schema, recursively."""
     for rule in schema.get("x-kubernetes-validations", []):
         where = (path + rule.get("fieldPath", "")).lstrip(".")
-        yield f"| {f'`{where}`' if where else ''} | {_cell(rule['message'])} |\n"
+        yield f"`{where}`" if where else "", rule["message"]
     for name, inside in schema.get("properties", {}).items():
         yield from _rules(inside, f"{path}.{name}")
     if "items" in schema:
@@ -76,13 +78,14 @@ def _rules(schema: Schema, path: str) -> Iterator[str]:
 
 def _sections(path: str, schema: Schema) -> Iterator[str]:
     """Yield a section for an object and for each nested object."""
-    inner, rows = [], ""
+    inner, rows = [], []
     for name, field in schema["properties"].items():
         items = field.get("items", field)
         if "properties" in items:
             inner.append((f"{path}.{name}" + ("[]" if items is not field else ""), items))
-        rows += f"| `{name}` | {_type(field)} | {_cell(field['description'])} |\n"
-    yield f"## `{path}`\n\n{schema['description']}\n\n{_HEAD}{rows.rstrip()}"
+        rows.append((f"`{name}`", _type(field), field["description"]))
+    yield f"## `{path}`\n\n{schema['description']}"
+    yield markdown_table(("field", "type", "description"), rows)
     for below, field in inner:
         yield from _sections(below, field)
 
@@ -95,10 +98,6 @@ def _type(field: Schema) -> str:
     if field.get("format") == "date-time":
         return "time"
     return _KINDS.get(field["type"], "mapping" if field["type"] == "object" else field["type"])
-
-
-def _cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "\\|")
 
 
 def main(say: Callable[[str], object] = sys.stdout.write) -> None:

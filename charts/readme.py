@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
+from backupsync.markdown import markdown_table
+
 ROOT: Final = Path(__file__).parents[1]
 CHART: Final = ROOT / "charts" / "backupsync"
 PAGES: Final = ("charts/backupsync/README.md", "docs/reference/helm.md")
@@ -58,8 +60,8 @@ def leaves(values: Any, described_paths: set[str], at: str = "") -> Iterator[str
 
 def table(text: str) -> str:
     """Return the table of a values.yaml."""
-    rows = "".join(f"| `{v.path}` | {_default(v.default)} | {_cell(v.what)} |\n" for v in described(text))
-    return f"| value | default | description |\n|---|---|---|\n{rows}"
+    rows = ((f"`{value.path}`", _default(value.default), value.what) for value in described(text))
+    return markdown_table(("value", "default", "description"), rows) + "\n"
 
 
 def pages() -> dict[str, str]:
@@ -78,10 +80,6 @@ def _at(values: Any, path: list[str]) -> Any:
 def _default(value: Any) -> str:
     shown = json.dumps(value)
     return f"`{shown}`" if len(shown) <= _LONGEST else "see values.yaml"
-
-
-def _cell(text: str) -> str:
-    return text.replace("|", "\\|")
 
 
 def main(root: Path, say: Callable[[str], object] = sys.stdout.write) -> None:

@@ -7,6 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from backupsync.markdown import markdown_table
 from backupsync.reasons import groups
 from backupsync.runtime.exit_codes import Exit
 
@@ -24,11 +25,7 @@ without "What to do" needs no action. If you have no reason to look up, start wi
 _EXIT_CODES: Final = "Exit codes of a job's processes"
 _EXIT_HEAD: Final = """\
 A process that is killed by signal S has the code 128 + S. The `backupsync` command has
-[exit codes of its own](cli.md#exit-codes).
-
-| code | meaning |
-|---|---|
-"""
+[exit codes of its own](cli.md#exit-codes)."""
 
 
 def page() -> str:
@@ -37,7 +34,7 @@ def page() -> str:
         f"- {_link(title)}" for title in (*(group.title for group in groups.ALL), _EXIT_CODES)
     )
     blocks = [block for group in groups.ALL for block in _section(group)]
-    blocks += [f"## {_EXIT_CODES}", _EXIT_HEAD + "\n".join(_exit_rows())]
+    blocks += [f"## {_EXIT_CODES}", _EXIT_HEAD, _exit_table()]
     return "\n\n".join(filter(None, (_HEAD.rstrip(), contents, *blocks))) + "\n"
 
 
@@ -53,15 +50,14 @@ def _section(group: groups.Group) -> Iterator[str]:
             yield f"**What to do:** {entry.remedy}"
 
 
-def _exit_rows() -> Iterator[str]:
-    """Yield a row per member of `Exit`, with the docstring that follows it."""
+def _exit_table() -> str:
+    """Return a table of the members of `Exit`, each with the docstring that follows it."""
     meanings = {}
     for statement, after in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(Exit)).body[0])):
         match statement, after:
             case ast.Assign(targets=[ast.Name(id=name)]), ast.Expr(value=ast.Constant(value=str(text))):
-                meanings[name] = " ".join(text.split())
-    for code in sorted(Exit):
-        yield f"| {code} | {meanings[code.name]} |"
+                meanings[name] = text
+    return markdown_table(("code", "meaning"), ((code, meanings[code.name]) for code in sorted(Exit)))
 
 
 def _link(heading: str) -> str:

@@ -15,11 +15,13 @@ from pydantic import BaseModel
 
 from backupsync import trace
 from backupsync.inject.profile import Profile
+from backupsync.markdown import markdown_table
 from backupsync.report import model
 from backupsync.spec.job import BackupSyncJob
 from backupsync.trace import records
 
 Schema = dict[str, Any]
+_Row = tuple[str, str, str, str]
 
 _BOUNDS: Final = {
     "minimum": "≥ {}",
@@ -33,7 +35,7 @@ _BOUNDS: Final = {
     "maxItems": "at most {}",
 }
 _KINDS: Final = {"integer": "whole number", "boolean": "true or false", "object": "mapping", None: "anything"}
-_HEAD: Final = "| field | type | default | description |\n|---|---|---|---|\n"
+_HEADINGS: Final = ("field", "type", "default", "description")
 _COMMON_FIELDS: Final = {
     "`spec.stragglers`": (
         "mode",
@@ -92,9 +94,9 @@ def struct_sections(module: ModuleType) -> Iterator[str]:
             continue
         tags = [keyword.value for keyword in node.keywords if keyword.arg == "tag"]
         title = ast.literal_eval(tags[0]) if tags else node.name
-        rows = "".join(row for part in (*bases[node], node) for row in _struct_rows(part))
+        rows = [row for part in (*bases[node], node) for row in _struct_rows(part)]
         if rows:
-            yield f"## `{title}`\n\n{ast.get_docstring(node)}\n\n{_HEAD}{rows}"
+            yield f"## `{title}`\n\n{ast.get_docstring(node)}\n\n{markdown_table(_HEADINGS, rows)}\n"
 
 
 def _page(head: str, sections: Iterator[str]) -> str:
@@ -113,22 +115,22 @@ def _section(path: str, schema: Schema, definitions: dict[str, Schema]) -> Itera
         if name not in common:
             rows.append(_row(name, field, definitions, required=name in required))
     if schema.get("additionalProperties") is True:
-        rows.append("| any other | anything | | Passed to the class as a keyword argument. |\n")
+        rows.append(("any other", "anything", "", "Passed to the class as a keyword argument."))
     text = schema.get("description", "")
     if common:
         first = (_row(name, _below(schema, name, definitions), definitions) for name in common)
-        text += f"\n\n{_HEAD}{''.join(first)}\nRarely needed:"
-    yield f"## {path}\n\n{text}\n\n{_HEAD}" + "".join(rows)
+        text += f"\n\n{markdown_table(_HEADINGS, first)}\n\nRarely needed:"
+    yield f"## {path}\n\n{text}\n\n{markdown_table(_HEADINGS, rows)}\n"
     for name, child in inner:
         below = name if path == "The document" else f"{path.strip('`')}.{name}"
         title = f"`{below}`" + (f", `kind: {_kind(child)}`" if _kind(child) else "")
         yield from _section(title, child, definitions)
 
 
-def _row(name: str, field: Schema, definitions: dict[str, Schema], *, required: bool = False) -> str:
+def _row(name: str, field: Schema, definitions: dict[str, Schema], *, required: bool = False) -> _Row:
     default = "required" if required else _default(field)
     doc = field.get("description") or _resolve(field, definitions).get("description", "")
-    return f"| `{name}` | {_type(field, definitions)} | {default} | {_cell(' '.join(doc.split()))} |\n"
+    return f"`{name}`", _type(field, definitions), default, doc
 
 
 def _below(schema: Schema, path: str, definitions: dict[str, Schema]) -> Schema:
@@ -170,7 +172,7 @@ def _type(field: Schema, definitions: dict[str, Schema]) -> str:
     bounds = ", ".join(text.format(_number(field[key])) for key, text in _BOUNDS.items() if key in field)
     kind = field.get("type")
     name = _list(field["items"], definitions) if kind == "array" else _KINDS.get(kind, str(kind))
-    return _cell(f"{name}, {bounds}" if bounds else name)
+    return f"{name}, {bounds}" if bounds else name
 
 
 def _list(items: Schema, definitions: dict[str, Schema]) -> str:
@@ -193,20 +195,15 @@ def _number(value: object) -> str:
     return "2^63" if value == 2**63 else str(value)
 
 
-def _struct_rows(node: ast.ClassDef) -> Iterator[str]:
+def _struct_rows(node: ast.ClassDef) -> Iterator[_Row]:
     for statement, after in zip(node.body, [*node.body[1:], None], strict=True):
         if not isinstance(statement, ast.AnnAssign):
             continue
         doc = after.value if isinstance(after, ast.Expr) else None
         what = str(doc.value) if isinstance(doc, ast.Constant) else ""
         default = f"`{ast.unparse(statement.value)}`" if statement.value else "always"
-        name, kind = ast.unparse(statement.target), _cell(ast.unparse(statement.annotation))
-        kind = kind.replace("reasons.Reason", "str")
-        yield f"| `{name}` | {kind} | {default} | {_cell(' '.join(what.split()))} |\n"
-
-
-def _cell(text: str) -> str:
-    return text.replace("|", "\\|")
+        kind = ast.unparse(statement.annotation).replace("reasons.Reason", "str")
+        yield f"`{ast.unparse(statement.target)}`", kind, default, what
 
 
 def main(directory: Path, write: Callable[[str], object] = sys.stdout.write) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final
 import typer.main
 
 from backupsync import status_fields
+from backupsync.markdown import markdown_table
 from backupsync.spec.reference import struct_sections
 from backupsync_client.cli.app import app
 from backupsync_client.cli.help import default_of, spelling
@@ -140,7 +141,7 @@ _CALLED: Final = (
     "device", "exit_code", "succeeded",
 )  # fmt: skip
 _SIGNATURE_WIDTH: Final = 80
-_HEAD: Final = "| argument or option | default | description |\n|---|---|---|\n"
+_HEADINGS: Final = ("argument or option", "default", "description")
 
 
 def markdown(docstring: str) -> str:
@@ -178,12 +179,12 @@ def function_section(source: str, name: str) -> str:
 
 def field_table(source: str, kind: str) -> Iterator[str]:
     """Yield a table of the fields of class `kind`, each with its docstring."""
-    yield "| field | type | description |\n|---|---|---|\n"
-    for field, doc in pairwise(_class(source, kind).body):
-        if isinstance(field, ast.AnnAssign) and isinstance(doc, ast.Expr):
-            assert isinstance(doc.value, ast.Constant)
-            text = " ".join(str(doc.value.value).split())
-            yield f"| `{ast.unparse(field.target)}` | {ast.unparse(field.annotation)} | {text} |\n"
+    rows = (
+        (f"`{ast.unparse(field.target)}`", ast.unparse(field.annotation), ast.literal_eval(doc.value))
+        for field, doc in pairwise(_class(source, kind).body)
+        if isinstance(field, ast.AnnAssign) and isinstance(doc, ast.Expr)
+    )
+    yield markdown_table(("field", "type", "description"), rows) + "\n"
 
 
 def class_docstring(source: str, kind: str) -> str:
@@ -267,18 +268,17 @@ def _commands() -> Iterator[str]:
         usage = " ".join(["backupsync", name, "[OPTIONS]", *map(spelling, arguments)])
         options = [p for p in command.params if p.param_type_name == "option"]
         where = [p for p in options if p.rich_help_panel == PANEL]
-        rows = "".join(_row(p) for p in [*arguments, *options] if p not in where)
-        table = f"\n{_HEAD}{rows}" if rows else ""
+        rows = [_row(p) for p in [*arguments, *options] if p not in where]
+        table = f"\n{markdown_table(_HEADINGS, rows)}\n" if rows else ""
         named = ", ".join(f"`{spelling(p)}`" for p in where)
         place = f"\nBackend options: {named}.\n" if where else ""
         text = _flags_as_code(inspect.cleandoc(command.help))
         yield f"## `backupsync {name}`\n\n```text\n{usage}\n```\n\n{text}\n{table}{place}"
 
 
-def _row(parameter: Any) -> str:
+def _row(parameter: Any) -> tuple[str, str, str]:
     default = f"`{value}`" if (value := default_of(parameter)) else ""
-    option = spelling(parameter).replace("|", "\\|")
-    return f"| `{option}` | {default} | {_flags_as_code(parameter.help)} |\n"
+    return f"`{spelling(parameter)}`", default, _flags_as_code(parameter.help)
 
 
 def _flags_as_code(text: str) -> str:
@@ -311,7 +311,7 @@ def _program() -> Iterator[str]:
     yield from method_sections(session, "Session", _CALLED)
     steps = _source("backupsync_worker.training.step_runner")
     yield _class_section(steps, "Iteration")
-    yield "".join(field_table(steps, "Iteration"))
+    yield from field_table(steps, "Iteration")
     yield "## Utilities\n"
     yield from (function_section(session, name) for name in ("log", "finish"))
     yield function_section(_source("backupsync_worker.tensors.device_selection"), "device")
@@ -328,11 +328,11 @@ def _source(module: str) -> str:
 def _errors() -> Iterator[str]:
     yield "## Errors\n\nAll derive from `ClusterError`, a `backupsync.errors.BackupSyncError`.\n"
     rows = (
-        f"| `{name}` | {inspect.cleandoc(kind.__doc__ or '')} |\n"
+        (f"`{name}`", kind.__doc__ or "")
         for name, kind in vars(errors).items()
         if isinstance(kind, type) and issubclass(kind, errors.ClusterError)
     )
-    yield "| error | meaning |\n|---|---|\n" + "".join(rows)
+    yield markdown_table(("error", "meaning"), rows) + "\n"
 
 
 def main(directory: Path, write: Callable[[str], object] = sys.stdout.write) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+from backupsync.markdown import markdown_table
 from backupsync_client.formatting import plural
 from backupsync_client.simulate.backup_sweep import Sweep
 from backupsync_client.simulate.comparison import Comparison, RuleResult
@@ -128,18 +129,7 @@ def _matrix(result: Comparison, cell: Callable[[RuleResult], str]) -> Iterator[s
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the lines of a Markdown table, with all columns but the first aligned right."""
-    widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
-    yield _line(headings, widths)
-    yield "|" + "|".join(f"{'-' * (w + 1)}{'-' if at == 0 else ':'}" for at, w in enumerate(widths)) + "|"
-    for row in rows:
-        yield _line(row, widths)
-
-
-def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
-    padded = [
-        f"{c:<{w}}" if at == 0 else f"{c:>{w}}" for at, (c, w) in enumerate(zip(cells, widths, strict=True))
-    ]
-    return "| " + " | ".join(padded) + " |"
+    yield from markdown_table(headings, rows, right=range(1, len(headings)), pad=True).splitlines()
 
 
 def _number(value: float | None) -> str:
