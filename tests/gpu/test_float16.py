@@ -40,7 +40,9 @@ def train(mock_cuda, autocast: str, factors: list[float]) -> list[Step]:
     return steps
 
 
-def test_float16_costs_about_what_bfloat16_does(mock_cuda):
+def test_float16_costs_about_what_bfloat16_does(mock_cuda, monkeypatch):
+    # Otherwise the host's speed would decide whether it has to wait for the gradient's copy.
+    monkeypatch.setenv("MOCK_CUDA_COPY_SECONDS", "0")
     unscaled, scaled = (train(mock_cuda, dtype, [1.0] * 3)[-1] for dtype in ("bfloat16", "float16"))
     assert scaled.backward_passes == 1
     assert scaled.waits <= unscaled.waits + 1
