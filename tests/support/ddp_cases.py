@@ -7,6 +7,7 @@ import gc
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -338,6 +339,24 @@ class BackwardInsideForward(Plain):
     def backward(self, loss):
         if not self.models:
             loss.backward()
+
+
+class TwoBackwardPassesInsideForward(BackwardInsideForward):
+    micro_batches, skips, warning = 1, False, "another backward pass"
+
+    def forward(self, x):
+        self.synchronizes = False
+        super().forward(x)
+        self.synchronizes = True
+        return super().forward(2 * x)
+
+
+class BackwardInAnotherThread(Plain):
+    skips, warning = False, "another thread"
+
+    def backward(self, loss):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(loss.backward).result()
 
 
 class EarlierModelIsCollected(Plain):

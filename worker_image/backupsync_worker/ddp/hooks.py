@@ -60,7 +60,8 @@ class Hooks:
         inputs = _tensors((args, kwargs))
         if (model := self._models.get(ddp)) is None:
             model = self._models[ddp] = Model(ddp)
-        model.on_forward()
+        if problem := model.on_forward():
+            self._report(problem)
         self.reporter.begin_forward(next((one.size(0) for one in inputs if one.dim()), 0))
         return result
 
@@ -203,9 +204,12 @@ class Hooks:
     def _warn(self, problem: str) -> None:
         if problem:
             self._skippable = False
-            fact = f"backward passes are computed even by a late rank, because {problem}"
-            remedy = "training is correct, but these passes wait for slow workers, as in plain DDP"
-            self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
+            self._report(problem)
+
+    def _report(self, problem: str) -> None:
+        fact = f"backward passes are computed even by a late rank, because {problem}"
+        remedy = "training is correct, but these passes wait for slow workers, as in plain DDP"
+        self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
 
 
 def _wrap(owner: Any, name: str, hook: Original) -> None:

@@ -51,7 +51,8 @@ class Model:
         self._versions: list[tuple[int, int]] = []
         self._leftover: list[Tensor] = []
         """The norms of the gradients that were there before the first pass under `no_sync()`."""
-        self._reductions: list[int] = []
+        self._reductions: list[int] = self.ddp.reducer.get_backward_stats()
+        """The reducer's timestamps, which change exactly if it runs."""
         self._nodes = range(0)
         """The sequence numbers of the autograd nodes that the last forward pass created."""
 
@@ -65,11 +66,17 @@ class Model:
         """Whether enough iterations have shown how the script uses the model."""
         return self._regular >= WARM_UP and self.synchronizes in self._observed
 
-    def on_forward(self) -> None:
-        """Note a forward pass with gradients enabled."""
+    def on_forward(self) -> str:
+        """Note a forward pass with gradients. Returns why an earlier all-reduce went unseen, if one did."""
         if not self.pending:
             self.pending, self.synchronizes = True, False
         self._nodes = range(torch._C._autograd._get_sequence_nr(), 0)
+        known, self._reductions = self._reductions, self.ddp.reducer.get_backward_stats()
+        if known == self._reductions:
+            return ""
+        if self._passes:  # that all-reduce included them, and was not scaled
+            self._passes = self._computed = self._regular = 0
+        return "they follow another backward pass, or run in another thread than their forward pass"
 
     def after_forward(self) -> None:
         """Note the end of that forward pass."""
@@ -185,8 +192,9 @@ class Model:
 
     def after_backward(self, *, skipped: bool) -> bool:
         """Count the pass if it reached this model. Returns whether DDP has all-reduced the gradients."""
-        # The reducer's timestamps change exactly if it has run, whatever this rank expected.
-        reduced = self.ddp.reducer.get_backward_stats() != self._reductions or self._delays_all_reduce
+        reductions = self.ddp.reducer.get_backward_stats()
+        reduced = reductions != self._reductions or self._delays_all_reduce
+        self._reductions = reductions
         if not reduced:
             before, self._versions = self._versions, self._gradient_versions()
             if self.synchronizes or (before == self._versions and not skipped):
