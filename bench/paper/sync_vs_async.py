@@ -6,6 +6,7 @@ All modes use the same 100 machines and apply the same number of gradients. READ
 import math
 import statistics
 from collections.abc import Sequence
+from itertools import product
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -41,8 +42,6 @@ class Model(NamedTuple):
     without_momentum: dict[str, Any]
     """Optimizer arguments for Async without momentum, since staleness already acts like momentum."""
     args: dict[str, Any] | None = None
-    seed_factor: int = 1
-    """Multiplies the number of seeds in the comparison with Async, for a model whose results vary widely."""
 
 
 _RMSPROP: Final = {"name": "RMSprop", "lr": 0.36, "alpha": 0.9, "momentum": 0.9, "eps": 1.0}
@@ -52,27 +51,19 @@ MODELS: Final = (
     Model("Inception", "inception", "accuracy", 0.005, 2, _RMSPROP, {"momentum": 0.0, "lr": 0.0225}),
     Model("PixelCNN", "pixelcnn", "bits_per_dimension", 0.02, 1, {"name": "Adam", "lr": 0.016}, _NO_BETA),
     Model("Language model", "charlm", "test_loss", 0.02, 1, {"name": "AdamW", "lr": 0.016}, _NO_BETA, _SMALL),
-    Model("PPO", "ppo", "episode_steps", 25, 32, {"name": "Adam", "lr": 0.016}, _NO_BETA, seed_factor=6),
+    Model("PPO", "ppo", "episode_steps", 25, 32, {"name": "Adam", "lr": 0.016}, _NO_BETA),
 )
 
 
 def run_experiment(runner: Runner) -> ExperimentResult:
     all_setups = parallel_map(lambda model: _setups(runner, model), MODELS)
     # Seed by seed, so that an interrupted experiment has the same seeds for every model and mode.
-    order = [
-        (setup, seed)
-        for model, setups in zip(MODELS, all_setups, strict=True)
-        for mode, setup in zip(MODES, setups, strict=True)
-        for seed in _seeds(runner, model, mode)
-    ]
-    parallel_map(lambda run: runner.batched(*run), sorted(order, key=lambda run: run[1]))
+    order = product(runner.seeds, [setup for setups in all_setups for setup in setups])
+    parallel_map(lambda run: runner.batched(run[1], run[0]), order)
     figure, panels = new_figure(len(MODELS))
     claims, easy, details = [], [], []
     for model, setups, axes in zip(MODELS, all_setups, panels, strict=True):
-        runs = [
-            [runner.batched(setup, seed) for seed in _seeds(runner, model, mode)]
-            for mode, setup in zip(MODES, setups, strict=True)
-        ]
+        runs = [[runner.batched(setup, seed) for seed in runner.seeds] for setup in setups]
         claims.append((model.title, *_time_cells(model, runs, TARGET_AT), _quality_cell(model, runs)))
         easy.append((model.title, *_time_cells(model, runs, EASY_TARGET_AT)))
         details += _details(model, setups, runs)
@@ -85,11 +76,6 @@ def run_experiment(runner: Runner) -> ExperimentResult:
         figure,
         table(heading, details) + table(("with the easy target, backup workers …", *times), easy),
     )
-
-
-def _seeds(runner: Runner, model: Model, mode: str) -> range:
-    factor = 1 if runner.quick or mode == "Sync" else model.seed_factor
-    return range(1, factor * len(runner.seeds) + 1)
 
 
 def setup_of(model: Model, gradients: int, aggregation: dict[str, Any]) -> Setup:
@@ -133,8 +119,9 @@ def seconds_to_common_target(metric: str, share: float, pair: Sequence[Curve]) -
 def _time_cells(model: Model, runs: list[list[Curve]], share: float) -> list[str]:
     cells = []
     for others in runs[1:]:
-        pairs = zip(runs[0][: len(others)], others, strict=True)
-        times = [seconds_to_common_target(model.metric, share, pair) for pair in pairs]
+        times = [
+            seconds_to_common_target(model.metric, share, pair) for pair in zip(runs[0], others, strict=True)
+        ]
         ratio = Interval.of_ratios(*zip(*times, strict=True))
         cells.append(f"{ratio.verdict(1, TIME_MARGIN)}: {ratio:.2f}")
     return cells
