@@ -1,4 +1,4 @@
-"""Benchmark `traffic`: bytes per second through the aggregator, vs. raw ZeroMQ.
+"""Benchmark `traffic`: the time to move bytes through the aggregator, vs. raw ZeroMQ.
 
 Both send the parameters to every worker and a gradient back, in 4 MiB chunks, synchronously. BackupSync also
 writes and sums the gradients and steps, so a minimal baseline that does the same is measured too, as is CURVE
@@ -14,7 +14,7 @@ from measurement import Config, Row, Trial, ratio, row, split_budget, write
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 WORKERS: Final = 4
-GOAL: Final = ">= 0.8"
+GOAL: Final = "<= 1.25"
 CURVE: Final = "Tcp, CURVE"
 ENDPOINTS: Final = {"Tcp": raw_zmq.TCP, "Ipc": "ipc://hub"}
 SLOWER: Final = {"Tcp": 2.5, "Ipc": 1.0}
@@ -53,26 +53,22 @@ def sides(workers: int, million: int) -> list[list[Start]]:
 def measure(config: Config) -> list[Row]:
     """Run the trials with at most four workers."""
     workers = min(WORKERS, max(config.workers))
-    size, gigabytes = (
-        f"{workers} workers, {config.million} M parameters",
-        8 * PARAMETERS * config.million / 1e9,
-    )
+    size = f"{workers} workers, {config.million} M parameters"
+    gigabytes = workers * 8 * PARAMETERS * config.million / 1e9
     found, details = list[Row](), dict[str, list[Trial]]()
     groups, times = sides(workers, config.million), split_budget(config.seconds, list(SLOWER.values()))
     for way, group, share in zip(ENDPOINTS, groups, times, strict=True):
-        seconds = alternate(group, config, share)
-        trials = [{side: workers * gigabytes / spent for side, spent in trial.items()} for trial in seconds]
-        raw, floor, what = f"ZeroMQ {way}", f"floor {way}", "bytes per second"
+        trials = details[way] = alternate(group, config, share)
+        raw, floor, what = f"ZeroMQ {way}", f"floor {way}", "transfer time"
         found += [
             ratio(f"{what} / raw ZeroMQ, {way}, {size}", trials, way, raw, "pyzmq", GOAL),
             ratio(f"{what}, same work, no protocol / raw ZeroMQ, {way}, {size}", trials, floor, raw, "pyzmq"),
         ]
-        details[way] = trials
     found.append(
-        ratio(f"bytes per second, CURVE / plain text, {size}", details["Tcp"], CURVE, "Tcp", "plain text")
+        ratio(f"transfer time, CURVE / plain text, {size}", details["Tcp"], CURVE, "Tcp", "plain text")
     )
     found += [
-        row(f"through one process, {side}, {size}", [trial[side] for trial in trials], "", unit="GB/s")
+        row(f"through one process, {side}, {size}", [gigabytes / t[side] for t in trials], "", unit="GB/s")
         for trials in details.values()
         for side in trials[0]
     ]

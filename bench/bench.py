@@ -42,6 +42,8 @@ from measurement import Config, Row, split_budget
 from rich.console import Console
 from rich.table import Table
 
+from backupsync.markdown import markdown_table
+
 
 class Benchmark(NamedTuple):
     """A benchmark and its share of the time budget, roughly in minutes."""
@@ -123,21 +125,18 @@ def show(rows: Sequence[Row]) -> None:
         title="Results on this machine (median and range)",
     )
     for row in rows:
-        table.add_row(
-            row.name, row.goal, f"{row.median:.3g}", f"{row.low:.3g}-{row.high:.3g}", row.unit, row.peer
-        )
+        table.add_row(row.name, row.goal, f"{row.median:.3g}", row.range, row.unit, row.peer)
     # Do not wrap rows when the output is piped, so that it can be searched.
     Console(width=None if sys.stdout.isatty() else 200).print(table)
 
 
 def markdown(rows: Sequence[Row]) -> str:
     """Return the table as Markdown."""
-    lines = ["| metric | goal | median | range | baseline |", "|---|---|---:|---:|---|"]
+    cells = []
     for row in rows:
         unit = "" if row.unit == "ratio" else f" {row.unit}"
-        between = f"{row.low:.3g}-{row.high:.3g}"
-        lines.append(f"| {row.name} | {row.goal} | {row.median:.3g}{unit} | {between} | {row.peer} |")
-    return "\n".join(lines) + "\n"
+        cells.append((row.name, row.goal, f"{row.median:.3g}{unit}", row.range, row.peer))
+    return markdown_table(("metric", "goal", "median", "range", "baseline"), cells, right=(2, 3)) + "\n"
 
 
 def main() -> int:
@@ -159,7 +158,7 @@ def main() -> int:
         "--rows", nargs="+", choices=shard_links.ROWS, default=[], help="measure only these rows of `shards`"
     )
     parser.add_argument(
-        "--against", default=Config._field_defaults["against"], help="the commit that `regression` runs"
+        "--against", default=Config._field_defaults["against"], help="the baseline of `regression` and `gpu`"
     )
     parser.add_argument(
         "--congestion", default=Config._field_defaults["congestion"], help="TCP's algorithm in `shards`"

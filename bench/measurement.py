@@ -33,6 +33,11 @@ class Row(NamedTuple):
     high: float
     peer: str
 
+    @property
+    def range(self) -> str:
+        """The lowest and the highest value, as text."""
+        return f"{self.low:.3g}-{self.high:.3g}"
+
 
 class Config(NamedTuple):
     """The settings of a benchmark run."""

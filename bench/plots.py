@@ -27,11 +27,11 @@ SECONDS: Final = (1, 2, 5, 10, 20, 50)
 SUMMARY_BARS: Final = {
     "8 simulated machines, transient stragglers,\none machine always 2.36 times slower:\ntime to the same "
     "loss": (
-        "time to the same loss, DDP / ours, Gumbel tail and one",
+        "time to the same loss / DDP, Gumbel tail and one",
         "",
     ),
     "8 simulated machines, transient stragglers:\ntime to the same loss": (
-        "time to the same loss, DDP / ours, Gumbel tail alone",
+        "time to the same loss / DDP, Gumbel tail alone",
         "",
     ),
     "8 workers on 2 cores, no stragglers,\nalmost no compute: iteration time": (
@@ -44,7 +44,7 @@ SUMMARY_BARS: Final = {
 
 
 def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
-    """Plot the speedup over DDP in each measured situation."""
+    """Plot the time relative to DDP's in each measured situation."""
     found = {
         situation: [row for row in results if row["name"].startswith(begin) and row["name"].endswith(end)]
         for situation, (begin, end) in SUMMARY_BARS.items()
@@ -54,16 +54,14 @@ def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
         return
     for place, row in enumerate(shown.values()):
         low, median, high = row["low"], row["median"], row["high"]
-        if row["name"].startswith("iteration / DDP"):
-            low, median, high = 1 / high, 1 / median, 1 / low
-        axes[0].barh(place, median, 0.6, color=COLOURS[0] if median >= 1 else "0.45")
+        axes[0].barh(place, median, 0.6, color=COLOURS[0] if median <= 1 else "0.45")
         axes[0].hlines(place, low, high, color="0.15", linewidth=1.5)
         axes[0].annotate(f"{median:.2g} ×", (0, place), xytext=(5, 0), textcoords="offset points",
                          va="center", color="white", fontsize=12, fontweight="bold")  # fmt: skip
     axes[0].axvline(1, color="0.15", linewidth=1, label="DDP")
     axes[0].set_yticks(range(len(shown)), shown)
     axes[0].invert_yaxis()
-    axes[0].set(title="Compared with PyTorch DDP over gloo", xlabel="speedup over DDP")
+    axes[0].set(title="Compared with PyTorch DDP over gloo", xlabel="time relative to DDP")
     axes[0].margins(x=0.12)
 
 

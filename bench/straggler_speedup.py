@@ -39,10 +39,10 @@ LEARNING: Final = 80
 SMOOTHED: Final = 8
 """Window of the running mean of the loss."""
 GOALS: Final = {
-    "Gumbel tail and one 2.36 times slower": (">= 1.9", ">= 1.5"),
+    "Gumbel tail and one 2.36 times slower": ("<= 0.526", "<= 0.667"),
     "Gumbel tail alone": ("", ""),
 }
-"""Speedup goals, per iteration and in applied examples per second."""
+"""Goals for the time relative to DDP's, per iteration and per applied example."""
 RULES: Final = dict(zip(GOALS, ([GUMBEL, ONE_SLOW], [GUMBEL]), strict=True))
 SHARES: Final = (1.4, 1.0)
 """Shares of the time budget; DDP takes longer with a persistent straggler."""
@@ -89,7 +89,7 @@ def measured(timings: Sequence[Timing], profile: dict[str, Any], needed: dict[st
     }
     trial = {side: statistics.fmean(seconds) for side, seconds in iterations.items()}
     for side, machines in (("DDP", MACHINES), ("ours", N)):
-        trial[f"{side}, examples"] = machines * BATCH / trial[side]
+        trial[f"{side}, example"] = trial[side] / (machines * BATCH)
         trial[f"{side}, loss"] = needed[side] * trial[side]
     return Measured(trial, iterations)
 
@@ -116,21 +116,14 @@ def under(
 
 
 def rows(trials: Sequence[Trial], name: str) -> list[Row]:
-    """Return the speedups over DDP and the distance from the ideal."""
+    """Return the times relative to DDP's and to the ideal."""
     peer = f"torch DDP, gloo, {MACHINES} workers"
     iteration, examples = GOALS[name]
     what = f"{name}, N={N}, b={B}"
     return [
-        ratio(f"iteration, DDP / ours, {what}", trials, "DDP", "ours", peer, iteration),
-        ratio(
-            f"examples per second, ours / DDP, {what}",
-            trials,
-            "ours, examples",
-            "DDP, examples",
-            peer,
-            examples,
-        ),
-        ratio(f"time to the same loss, DDP / ours, {what}", trials, "DDP, loss", "ours, loss", peer),
+        ratio(f"iteration / DDP, {what}", trials, "ours", "DDP", peer, iteration),
+        ratio(f"time per example / DDP, {what}", trials, "ours, example", "DDP, example", peer, examples),
+        ratio(f"time to the same loss / DDP, {what}", trials, "ours, loss", "DDP, loss", peer),
         ratio(
             f"iteration / ideal, {what}", trials, "ours", "ideal", f"{N}th fastest injected step", "<= 1.05"
         ),

@@ -72,7 +72,8 @@ def main() -> None:
             save_figure(found.figure, args.out / f"{name}.png")
             print(f"{text}\n{args.out / name}.png\n", flush=True)
             if args.publish:
-                save_figure(found.figure, ROOT / "docs" / "images" / f"paper-{name}.png")
+                if (shown := ROOT / "docs" / "images" / f"paper-{name}.png").exists():
+                    save_figure(found.figure, shown)
                 publish(ROOT, name, found.lines)
                 if found.details:
                     publish(ROOT, f"{name}-details", found.details)

@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import stats
 
+from backupsync.markdown import markdown_table
 from backupsync.report import Report
 from backupsync.report.model import lower_is_better
 from backupsync_client.plotting.report import apply_style
@@ -30,6 +31,11 @@ class Mean(NamedTuple):
             return cls(math.inf, 0.0)
         error = statistics.stdev(known) / math.sqrt(len(known))
         return cls(statistics.fmean(known), float(stats.t.ppf(0.975, len(known) - 1)) * error)
+
+    def reciprocal(self) -> "Interval":
+        """Turn a mean speedup into a ratio of times. A speedup that may be zero has no upper bound."""
+        speedups = (self.value, self.value + self.half, self.value - self.half)
+        return Interval(*(1 / speedup if speedup > 0 else math.inf for speedup in speedups))
 
     def __str__(self) -> str:
         if not math.isfinite(self.value):
@@ -117,8 +123,8 @@ def quality_at(report: Report | Curve, metric: str, share: float) -> float:
 
 
 def table(heading: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """Return the lines of a Markdown table, followed by an empty line."""
-    return [*(f"| {' | '.join(map(str, row))} |" for row in (heading, ["---"] * len(heading), *rows)), ""]
+    """Return a Markdown table, followed by an empty line."""
+    return [markdown_table(heading, rows), ""]
 
 
 def new_figure(columns: int) -> tuple[Figure, list[Axes]]:

@@ -1,5 +1,6 @@
 """Experiment `dropping`: time to a target loss by number of backups, of 100 workers (paper's figures 4-6)."""
 
+from operator import truediv
 from typing import Final
 
 from matplotlib.figure import Figure
@@ -56,14 +57,12 @@ def run_experiment(runner: Runner) -> ExperimentResult:
         rows,
     )
     best = min(tried, key=lambda b: sum(seconds[b]))
-    faster = Mean.of(
-        synchronous / dropping for synchronous, dropping in zip(seconds[0], seconds[4], strict=True)
-    )
+    relative = Mean.of(map(truediv, seconds[0], seconds[4])).reciprocal()
     longer = sum(seconds[4]) / sum(seconds[best])
     updates = [[each.iterations for each in reached_at[b]] for b in (0, 10)]
     lines = [
         f"- Fewer gradients need more iterations (b = 10 against 0): {verdict(*updates)}.",
-        f"- The paper's b = 4 beats b = 0: {verdict(seconds[4], seconds[0])}, {faster} times as fast.",
+        f"- The paper's b = 4 beats b = 0: {verdict(seconds[4], seconds[0])}, in {relative:.2f} of the time.",
         f"- The fastest here is b = {best}; b = 4 takes {longer:.2f} times as long.",
     ]
     return ExperimentResult(lines, _draw(runs[0], reached_at), details)

@@ -12,7 +12,7 @@ from backupsync.inject import Profile
 from backupsync.report.model import lower_is_better
 from backupsync_client.plotting.report import COLOURS
 from paper import local_step_cost
-from paper.analysis import ExperimentResult, Mean, new_figure, plot_means, quality_at, reached, table
+from paper.analysis import ExperimentResult, Interval, Mean, new_figure, quality_at, reached, table
 from paper.runner import Runner, Setup, parallel_map
 
 MACHINES: Final = 8
@@ -90,18 +90,18 @@ def run_experiment(runner: Runner, cases: tuple[Case, ...] = CASES) -> Experimen
     tried = parallel_map(lambda case: _try(runner, case), cases)
     for case, (advice, times), axes in zip(cases, tried, panels, strict=True):
         chosen, best = advice.best.backup_workers, min(times, key=lambda b: sum(times[b]))
-        speeds = {b: Mean.of(map(truediv, times[0], times[b])) for b in times}
+        relative = {b: Mean.of(map(truediv, times[0], times[b])).reciprocal() for b in times}
         over = Mean.of(map(truediv, times[chosen], times[best])) if chosen != best else "1"
         title = f"{case.model.title}, {case.cluster}"
-        rows.append((title, chosen, best, over, f"{advice.best.speed:.2f}", speeds[chosen]))
-        _draw(axes, title, advice, speeds)
+        rows.append((title, chosen, best, over, f"{1 / advice.best.speed:.2f}", f"{relative[chosen]:.2f}"))
+        _draw(axes, title, advice, relative)
     panels[0].legend(frameon=False, loc="lower right")
     heading = (
         "",
         "b chosen by `plan`",
         "best b",
         "time relative to the best",
-        "predicted speedup over b = 0",
+        "predicted time relative to b = 0",
         "measured",
     )
     return ExperimentResult(table(heading, rows), figure)
@@ -144,15 +144,12 @@ def _seconds(runner: Runner, setup: Setup, metric: str, targets: dict[int, float
     return reached(runner.run(setup, seed), metric, targets[seed]).seconds
 
 
-def _draw(axes: Axes, title: str, advice: Advice, speeds: dict[int, Mean]) -> None:
-    best = advice.best
-    axes.plot(list(speeds), [each.speed for each in advice.divisions], "--", color=COLOURS[1], label="plan")
-    axes.plot(best.backup_workers, best.speed, "*", color=COLOURS[1], markersize=14, label="chosen by plan")
-    plot_means(axes, list(speeds), list(speeds.values()), color=COLOURS[0], label="measured")
-    axes.set(
-        title=title,
-        xlabel="backup workers b, of 8",
-        ylabel="speedup over b = 0",
-        xticks=list(speeds),
-        ylim=(0, None),
-    )
+def _draw(axes: Axes, title: str, advice: Advice, times: dict[int, Interval]) -> None:
+    best, backups = advice.best, list(times)
+    values, lows, highs = zip(*times.values(), strict=True)
+    axes.plot(backups, [1 / each.speed for each in advice.divisions], "--", color=COLOURS[1], label="plan")
+    axes.plot(best.backup_workers, 1 / best.speed, "*", color=COLOURS[1], ms=14, label="chosen by plan")
+    axes.plot(backups, values, "o-", color=COLOURS[0], label="measured")
+    axes.vlines(backups, lows, highs, color=COLOURS[0])
+    axes.set(title=title, xlabel="backup workers b, of 8", ylabel="time relative to b = 0", xticks=backups)
+    axes.set_ylim(bottom=0)

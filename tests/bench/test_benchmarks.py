@@ -81,8 +81,8 @@ def test_each_iteration_is_compared_with_its_own_injected_step_times(bench):
     ]
     trial, iterations = tail.measured(timings, profile, {"DDP": 10, "ours": 20})
     assert iterations["ideal"] == [tail.ideal_seconds(profile, [n], range(8), 6)[0] for n in (4, 7)]
-    assert (trial["DDP"] / trial["ours"], trial["DDP, loss"] / trial["ours, loss"]) == (2.0, 1.0)
-    assert trial["ours, examples"] / trial["DDP, examples"] == pytest.approx(1.5)
+    iteration, example, loss, *_ = (row.median for row in tail.rows([trial], "Gumbel tail alone"))
+    assert (iteration, example, loss) == pytest.approx((0.5, 0.5 * 8 / 6, 1.0))
 
 
 def test_the_aggregators_minimum_memory_matches_the_goal(bench):

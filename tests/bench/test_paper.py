@@ -20,6 +20,11 @@ def test_the_interval_uses_students_t(bench):
     assert str(bench("paper.analysis").Mean.of([1, 2, 3, 4, 5])) == "3.0 ± 2.0"
 
 
+@pytest.mark.parametrize(("half", "times"), [(1, (1 / 4, 1 / 5, 1 / 3)), (6, (1 / 4, 1 / 10, math.inf))])
+def test_a_speedup_becomes_a_ratio_of_times(bench, half, times):
+    assert bench("paper.analysis").Mean(4, half).reciprocal() == times
+
+
 @pytest.mark.parametrize(
     ("ours", "text"),
     [
