@@ -65,6 +65,8 @@ def __getattr__(name: str) -> Any:
     try:
         value = globals()[name] = getattr(import_module(_HOMES[name]), name)
     except ModuleNotFoundError as error:
-        error.add_note(f"backupsync.{name} needs this module: run pip install 'backupsync[local]'")
+        error.add_note(
+            f"backupsync.{name} needs this module: run pip install '.[local]' in a checkout of BackupSync"
+        )
         raise
     return value

@@ -20,7 +20,8 @@ def __getattr__(name: str) -> Any:
         if find_spec(package) is None:
             # Python would replace an AttributeError's message, but it keeps this one.
             raise ModuleNotFoundError(
-                f"{__name__} needs the package {package}: pip install 'backupsync[worker,transformers]'",
+                f"{__name__} needs the package {package}: run pip install '.[worker,transformers]' "
+                "in a checkout of BackupSync",
                 name=package,
             )
     value = globals()[name] = getattr(import_module("backupsync_worker.integrations.transformers"), name)

@@ -195,7 +195,9 @@ class ObjectStore:
             self._files, self._root = _connect(self.address)
         except (ImportError, ValueError) as error:
             if not is_store_url(self.address):
-                raise StoreError(f"{self.label}: {error}; run pip install 'backupsync[local]'") from error
+                raise StoreError(
+                    f"{self.label}: {error}; run pip install '.[local]' in a checkout of BackupSync"
+                ) from error
             raise StoreError(
                 f"{self.label}: {error}; install the package s3fs for s3://, gcsfs for gs://, or adlfs for "
                 "az://"

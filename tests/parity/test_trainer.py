@@ -261,4 +261,4 @@ def test_the_module_imports_no_framework_and_names_the_missing_extra():
     error = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False
     ).stderr
-    assert "needs the package accelerate: pip install 'backupsync[worker,transformers]'" in error
+    assert "needs the package accelerate: run pip install '.[worker,transformers]'" in error
