@@ -25,6 +25,7 @@ _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints w
 }
 _OUTSIDE: Final = "the loss depends on a trainable tensor outside the DDP model, or on several DDP models"
 _USES_LOCAL: Final = "the script changes or uses gradients that were computed under no_sync()"
+_UNMATCHED: Final = "they follow another backward pass, or run in another thread than their forward pass"
 READS_ACTIVATIONS: Final = "the script reads the gradients of activations, with a hook or retain_grad()"
 
 
@@ -76,7 +77,7 @@ class Model:
             return ""
         if self._passes:  # that all-reduce included them, and was not scaled
             self._passes = self._computed = self._regular = 0
-        return "they follow another backward pass, or run in another thread than their forward pass"
+        return _UNMATCHED
 
     def after_forward(self) -> None:
         """Note the end of that forward pass."""
@@ -105,7 +106,8 @@ class Model:
     def on_gradient_read(self, parameter: Tensor) -> None:
         """Note that the script has read a gradient between two passes. After a skip it would find zeros."""
         if self._passes and not self._observed_problem and any(parameter is one for one in self.parameters):
-            self._observed_problem = _USES_LOCAL
+            reduced = self.ddp.reducer.get_backward_stats() != self._reductions
+            self._observed_problem = _UNMATCHED if reduced else _USES_LOCAL
 
     def is_in(self, graph: Graph) -> bool:
         """Whether the graph reaches the model. Reentrant checkpointing can hide all its parameters."""
