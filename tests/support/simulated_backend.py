@@ -310,6 +310,9 @@ class World:
     def condition(self, kind: str) -> Any:
         return next(c for c in self.status.conditions if c.type == kind)
 
+    def events(self, reason: str) -> list[EmitEvent]:
+        return [action for action in self.log if isinstance(action, EmitEvent) and action.reason == reason]
+
     def announced(self) -> list[str]:
         return [action.reason for action in self.log if isinstance(action, EmitEvent)]
 

@@ -1,7 +1,8 @@
-"""Waiting for a predicate in an event loop, and whether a process still runs."""
+"""Waiting for a predicate, and whether a process still runs."""
 
 import asyncio
 import inspect
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,16 @@ async def until(holds: Callable[[], Any], reported: Callable[[], str] = str, pau
     except TimeoutError:
         assert not deadline.expired(), f"not within {DEADLINE} s: {reported()}"
         raise
+
+
+def eventually(holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None) -> Any:
+    """Block until `holds` returns a true result; fail at once if `failed` returns a reason."""
+    deadline = time.monotonic() + DEADLINE
+    while not (found := holds()):
+        assert not (why := failed()), why
+        assert time.monotonic() < deadline, f"not within {DEADLINE} s"
+        time.sleep(0.01)
+    return found
 
 
 def runs(process: psutil.Process | int) -> bool:
