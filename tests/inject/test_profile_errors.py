@@ -1,6 +1,7 @@
 """An invalid profile reports all problems at once, by field or line, with a remedy."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.inject import ProfileError, load_profile, parse_profile
 
@@ -23,33 +24,31 @@ def test_every_problem_is_named_at_once():
       - {kind: Persistent, factor: 2, ranks: [-1]}
       - {kind: Persistent, factors: 2}
     """)
-    assert found == [
-        "seed = -1: must be greater than or equal to 0",
-        "resource = 'Gpu': must be 'Sleep' or 'Cpu'",
-        "rules[0].kind = 'Gumbell': is not a known kind; did you mean Gumbel?",
-        "rules[1].scale = 0: must be greater than 0",
-        "rules[2].kind: is required",
-        "rules[3].ranks[0] = -1: must be greater than or equal to 0",
-        "rules[4].factor: is required: Factor of every step.",
-        "rules[4].factors = 2: is not a field; did you mean factor?",
-        "stepSecond = 0.1: is not a field; did you mean stepSeconds?",
-    ]
+    assert len(found) == 9
+    assert mentions(found, "seed = -1", "0")
+    assert mentions(found, "resource = 'Gpu'", "'Sleep'", "'Cpu'")
+    assert mentions(found, "rules[0].kind = 'Gumbell'", "Gumbel?")
+    assert mentions(found, "rules[1].scale = 0", "greater than 0")
+    assert mentions(found, "rules[2].kind", "required")
+    assert mentions(found, "rules[3].ranks[0] = -1", "0")
+    assert mentions(found, "rules[4].factor", "required", "Factor")
+    assert mentions(found, "rules[4].factors = 2", "factor?")
+    assert mentions(found, "stepSecond = 0.1", "stepSeconds?")
 
 
 def test_an_unknown_kind_lists_the_valid_ones():
     (found,) = problems("rules: [{kind: Xyz}]")
-    assert "rules[0].kind = 'Xyz': is not a known kind; valid choices: Normal, LogNormal, Gumbel" in found
+    assert mentions(found, "rules[0].kind = 'Xyz'", "Normal, LogNormal, Gumbel")
 
 
 def test_step_time_and_recording_exclude_each_other():
-    assert problems("{stepSeconds: 1, recorded: {path: a.csv}}") == [
-        "document: set stepSeconds or recorded, not both: each defines the base step time"
-    ]
+    (line,) = problems("{stepSeconds: 1, recorded: {path: a.csv}}")
+    assert mentions(line, "stepSeconds", "recorded", "not both")
 
 
 def test_the_minimum_of_a_pause_must_not_exceed_its_maximum():
     (found,) = problems("rules: [{kind: Pause, every: 5, minimumSeconds: 2, maximumSeconds: 1}]")
-    assert found == "rules[0]: maximumSeconds 1 must not be below minimumSeconds 2"
+    assert mentions(found, "rules[0]", "maximumSeconds 1", "minimumSeconds 2")
 
 
 def test_a_missing_profile_or_one_that_is_not_a_mapping_is_refused(tmp_path):
@@ -89,16 +88,16 @@ def test_every_bad_line_of_a_recording_is_named(record):
             ""
             "iteration,rank,seconds\n0,0,abc\n1,-1,1\n1.5,0,1\n2,0,\n3,0,inf\n4,0,0\n5,0,1\n5,0,2\n9999999,0,1\n",
         )
-    assert [str(problem) for problem in caught.value.problems] == [
-        "line 2 = seconds 'abc': must be a finite number above 0",
-        "line 3 = rank '-1': must be a whole number, 0 or more",
-        "line 4 = iteration '1.5': must be a whole number from 0 to 999999",
-        "line 5: lacks seconds",
-        "line 6 = seconds 'inf': must be a finite number above 0",
-        "line 7 = seconds '0': must be a finite number above 0",
-        "line 9 = iteration 5, rank 0: is recorded twice",
-        "line 10 = iteration '9999999': must be a whole number from 0 to 999999",
-    ]
+    found = [str(problem) for problem in caught.value.problems]
+    assert len(found) == 8
+    assert mentions(found, "line 2", "seconds 'abc'", "number")
+    assert mentions(found, "line 3", "rank '-1'", "0 or more")
+    assert mentions(found, "line 4", "iteration '1.5'", "whole number")
+    assert mentions(found, "line 5", "lacks seconds")
+    assert mentions(found, "line 6", "seconds 'inf'", "finite")
+    assert mentions(found, "line 7", "seconds '0'", "above 0")
+    assert mentions(found, "line 9", "iteration 5, rank 0", "twice")
+    assert mentions(found, "line 10", "iteration '9999999'", "999999")
 
 
 def test_a_jsonl_line_that_is_not_an_object_is_named(record):

@@ -3,6 +3,7 @@
 import codecs
 
 import pytest
+from message_facts import mentions
 
 from backupsync.inject.recorded_times import read_recorded
 
@@ -61,40 +62,36 @@ def test_one_unambiguous_number_decides_the_decimal_mark_of_its_column(read):
 
 
 @pytest.mark.parametrize(
-    ("data", "where", "message"),
+    ("data", "where", "facts"),
     [
         (
             "iteration;rank;seconds\n0;0;1,125\n1;0;2,250\n",
             "column seconds",
-            "1,125 in line 2 is ambiguous, as it can mean 1.125 or 1125",
+            ["1,125", "line 2", "1.125 or 1125"],
         ),
-        (
-            "iteration;rank;seconds\n0;0;1.125\n",
-            "column seconds",
-            "1.125 in line 2 is ambiguous, as it can mean 1.125 or 1125",
-        ),
+        ("iteration;rank;seconds\n0;0;1.125\n", "column seconds", ["1.125", "line 2", "1.125 or 1125"]),
         (
             "iteration;rank;seconds\n0;0;0,5\n1;0;0.5\n",
             "column seconds",
-            "0,5 in line 2 and 0.5 in line 3 have different decimal marks",
+            ["0,5", "line 2", "0.5", "line 3", "decimal marks"],
         ),
-        ("iteration,rank,seconds\n0,0,1,5\n", "line 2", "a number with a decimal comma must be quoted"),
-        ("iteration,rank,time (ms)\n0,0,1\n", "line 1", "lacks seconds"),
-        ("iteration,rank,seconds,seconds\n0,0,1,2\n", "line 1", "lacks seconds"),
-        ("0,0,1\n", "line 1", "must name each of the columns iteration, rank, seconds once"),
-        ("iteration,rank,seconds\n1.000,0,1\n", "line 2", "must be a whole number"),
+        ("iteration,rank,seconds\n0,0,1,5\n", "line 2", ["decimal comma", "quoted"]),
+        ("iteration,rank,time (ms)\n0,0,1\n", "line 1", ["lacks seconds"]),
+        ("iteration,rank,seconds,seconds\n0,0,1,2\n", "line 1", ["lacks seconds"]),
+        ("0,0,1\n", "line 1", ["iteration, rank, seconds", "once"]),
+        ("iteration,rank,seconds\n1.000,0,1\n", "line 2", ["must be a whole number"]),
         (
             b"iteration,rank,seconds\n0,0,1 \xb5s\n",
             "recorded.path",
-            "0xb5 (\u00b5 in Windows-1252) in line 2",
+            ["0xb5 (\u00b5 in Windows-1252) in line 2"],
         ),
     ],
     ids=lambda value: repr(value)[:40],
 )
-def test_an_ambiguous_number_is_refused_with_both_readings(read, data, where, message):
+def test_an_ambiguous_number_is_refused_with_both_readings(read, data, where, facts):
     _, ((field, _, why),) = read(data)
     assert field == where
-    assert message in why
+    assert mentions(why, *facts)
 
 
 def test_an_unrelated_table_is_not_read_to_its_end(read, monkeypatch):

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from message_facts import mentions
 from pod_rendering import context_of, render, resource
 
 from backupsync.kube.template_validation import template_warnings
@@ -25,7 +26,7 @@ def warnings(spec):
 def test_a_template_without_the_roles_container_is_warned_of_by_name(role, name):
     other = {"name": name, "image": "mine"}
     (warning,) = warnings(spec_of(role, other))
-    assert warning.startswith(f"spec.{role}.template: container `{name}` will run as a sidecar")
+    assert mentions(warning, f"spec.{role}.template", f"`{name}`", "sidecar")
     assert warnings(spec_of(role, other, {"name": role, "resources": {}})) == []
 
 

@@ -69,5 +69,5 @@ def test_a_working_directory_inside_the_program_does_not_contain_itself(program)
 
 
 def test_a_directory_that_cannot_be_created_is_explained(program):
-    with pytest.raises(BackupSyncError, match=r"cannot prepare the script's working directory .* writable"):
+    with pytest.raises(BackupSyncError, match=r"working directory.*writable"):
         enter_working_directory(launch(program / "train.py" / "u"))

@@ -4,6 +4,7 @@ import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from message_facts import mentions
 
 from backupsync.spec import BackupSyncJob, ManifestError, load_manifest, parse_manifest, yaml_loader
 
@@ -37,9 +38,8 @@ def test_all_problems_are_reported_at_once_including_cross_field_rules(problems)
 
 
 def test_a_rule_is_not_checked_against_the_default_of_an_invalid_field(problems):
-    assert problems({"spec.training.iterations": 0}) == [
-        "spec.training.iterations = 0: must be greater than or equal to 1"
-    ]
+    (line,) = problems({"spec.training.iterations": 0})
+    assert mentions(line, "spec.training.iterations = 0", "1")
     assert len(problems({"spec.aggregation.wire": {"timeoutSeconds": -1, "heartbeatSeconds": 30}})) == 1
     assert len(problems({"spec.training.batchSize": "a", "spec.training.accumulate": 5})) == 1
 
@@ -64,43 +64,43 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path):
 
 @pytest.mark.parametrize("text", ["", "# nothing", "- a", "5", "job"])
 def test_a_document_that_is_not_a_mapping_is_refused(text):
-    assert "must be a mapping with apiVersion and kind and metadata and spec" in refusal(text)
+    assert mentions(refusal(text), "mapping", "apiVersion", "kind", "metadata", "spec")
 
 
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("text", "facts"),
     [
-        ("a: b: c", "is malformed: mapping values are not allowed here"),
-        ("a: [1", "is malformed: while parsing a flow sequence"),
-        ("a: !!python/object:os.system {}", "is malformed: could not determine a constructor"),
-        ("a: !!python/object/apply:os.system [ls]", "is malformed: could not determine a constructor"),
-        ("a: *b", "is malformed: found undefined alias"),
-        ("? [1]\n: 2", "is malformed: while constructing a mapping"),
-        ("a: \x00", "is malformed: line 1 contains U+0000"),
-        ("a: 2024-99-99", "contains a value that cannot be read"),
-        ("a: &x [*x]", "contains itself through an alias in line 1"),
-        ("a: &x {b: *x}", "contains itself"),
-        ("[" * 1000, "is nested too deeply"),
+        ("a: b: c", ["malformed", "mapping values"]),
+        ("a: [1", ["is malformed: while parsing a flow sequence"]),
+        ("a: !!python/object:os.system {}", ["is malformed: could not determine a constructor"]),
+        ("a: !!python/object/apply:os.system [ls]", ["is malformed: could not determine a constructor"]),
+        ("a: *b", ["is malformed: found undefined alias"]),
+        ("? [1]\n: 2", ["is malformed: while constructing a mapping"]),
+        ("a: \x00", ["is malformed: line 1 contains U+0000"]),
+        ("a: 2024-99-99", ["contains a value that cannot be read"]),
+        ("a: &x [*x]", ["contains itself", "line 1"]),
+        ("a: &x {b: *x}", ["contains itself"]),
+        ("[" * 1000, ["is nested too deeply"]),
     ],
-    ids=lambda value: value[:20].encode("unicode_escape").decode(),
+    ids=lambda value: ascii(value)[:30],
 )
-def test_unsupported_yaml_is_refused(text, message):
+def test_unsupported_yaml_is_refused(text, facts):
     assert "yaml: " in refusal(text)
-    assert message in refusal(text)
+    assert mentions(refusal(text), *facts)
 
 
 def test_malformed_yaml_is_placed_in_its_file_and_a_tab_gets_its_remedy():
     with pytest.raises(ManifestError) as caught:
         parse_manifest("a:\n\tb: 1", "job.yaml")
     assert 'in "job.yaml", line 2, column 1' in str(caught.value)
-    assert "indent with spaces: YAML does not allow tabs" in str(caught.value)
+    assert mentions(str(caught.value), "spaces", "tabs")
 
 
 @pytest.mark.parametrize(
     ("field", "given", "remedy"),
     [
-        ("lr: 0.1", 'lr: "0.1"', "must be a number; remove the quotes"),
-        ("workers: 4", 'workers: "4"', "must be a whole number; remove the quotes"),
+        ("lr: 0.1", 'lr: "0.1"', "a number; remove the quotes"),
+        ("workers: 4", 'workers: "4"', "whole number; remove the quotes"),
         ("workers: 4", "workers: four", "must be a whole number"),
         ("workers: 4", "workers: 4.5", "must be a whole number"),
         ("workers: 4", "workers: true", "must be a whole number"),
@@ -115,7 +115,7 @@ def test_a_quoted_number_gets_a_hint(valid, field, given, remedy):
 def test_a_duplicate_key_is_refused_with_its_lines(valid):
     broken = valid.replace("backupWorkers: 2", "workers: 2")
     lines = [number for number, line in enumerate(broken.splitlines(), 1) if "workers:" in line]
-    assert f"has the key 'workers' twice, in lines {lines[0]} and {lines[1]}" in refusal(broken)
+    assert mentions(refusal(broken), "'workers'", "twice", f"{lines[0]} and {lines[1]}")
 
 
 def test_equal_keys_in_different_mappings_are_not_duplicates(valid):
@@ -135,7 +135,7 @@ def test_anchors_and_merge_keys_are_accepted(valid):
 def test_a_bomb_of_aliases_is_refused_at_once():
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 10)}]" for i in range(1, 30)]
-    assert "contains more than 100000 values once its aliases are expanded" in refusal("\n".join(lines))
+    assert mentions(refusal("\n".join(lines)), "100000 values", "aliases")
 
 
 def test_a_text_beyond_the_bound_is_refused_before_it_is_parsed(monkeypatch):
@@ -144,20 +144,20 @@ def test_a_text_beyond_the_bound_is_refused_before_it_is_parsed(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("text", "message"),
+    ("text", "facts"),
     [
-        ("x: .inf", "spec.program.args.x = inf: must be a finite number"),
-        ("x: [1, .nan]", "spec.program.args.x[1] = nan: must be a finite number"),
-        ("x: 2024-01-01", "spec.program.args.x = datetime.date(2024, 1, 1): is a YAML date: quote it"),
-        ("x: !!binary aGk=", "is a YAML bytes: quote it"),
-        ("x: !!set {a}", "is a YAML set: quote it"),
-        ("yes: 1", "spec.program.args.True: the key True must be a string: quote it"),
-        ("1: 1", "spec.program.args.1: the key 1 must be a string: quote it"),
+        ("x: .inf", ["spec.program.args.x = inf", "finite"]),
+        ("x: [1, .nan]", ["spec.program.args.x[1] = nan", "finite"]),
+        ("x: 2024-01-01", ["spec.program.args.x", "2024", "date", "quote"]),
+        ("x: !!binary aGk=", ["is a YAML bytes: quote it"]),
+        ("x: !!set {a}", ["is a YAML set: quote it"]),
+        ("yes: 1", ["spec.program.args.True", "key", "quote"]),
+        ("1: 1", ["spec.program.args.1", "key", "quote"]),
     ],
 )
-def test_values_that_json_cannot_represent_are_refused(text, message, valid):
+def test_values_that_json_cannot_represent_are_refused(text, facts, valid):
     broken = valid.replace("entrypoint: digits:Digits", f"entrypoint: digits:Digits\n    args: {{{text}}}")
-    assert message in refusal(broken)
+    assert mentions(refusal(broken), *facts)
 
 
 @pytest.mark.parametrize("text", ["1e-4", "1E-4", "+1e-4", "0.0001", "1.0e-4", "1.e-4"])

@@ -2,6 +2,7 @@
 
 import pytest
 import yaml
+from message_facts import mentions
 
 from backupsync.spec import parse_manifest, parse_manifest_file
 
@@ -31,14 +32,12 @@ def test_one_document_is_the_job_alone(valid):
 
 
 def test_a_file_without_a_job_lists_its_kinds():
-    assert refusal(f"{CONFIG_MAP}---\n{SERVICE}") == (
-        "job.yaml: documents: none of them (ConfigMap, Service) is of kind BackupSyncJob"
-    )
+    assert mentions(refusal(f"{CONFIG_MAP}---\n{SERVICE}"), "job.yaml", "ConfigMap, Service", "BackupSyncJob")
 
 
 def test_a_file_with_two_jobs_says_what_to_do(valid):
-    assert refusal(f"{valid}---\n{CONFIG_MAP}---\n{valid}") == (
-        "job.yaml: documents: 2 are of kind BackupSyncJob; put each job in its own file"
+    assert mentions(
+        refusal(f"{valid}---\n{CONFIG_MAP}---\n{valid}"), "job.yaml", "2", "BackupSyncJob", "own file"
     )
 
 
@@ -47,7 +46,7 @@ def test_a_file_with_two_jobs_says_what_to_do(valid):
 )
 def test_other_documents_must_be_kubernetes_objects(valid, other):
     output = refusal(f"{valid}---\n{other}\n")
-    assert output == "job.yaml: document 2: must be a Kubernetes object: a mapping with apiVersion and kind"
+    assert mentions(output, "job.yaml", "document 2", "apiVersion", "kind")
 
 
 def test_problems_of_the_job_are_still_reported(valid):

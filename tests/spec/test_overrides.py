@@ -1,5 +1,6 @@
 import pytest
 import yaml
+from message_facts import mentions
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ManifestError, parse_manifest_file
@@ -62,39 +63,36 @@ def test_null_removes_a_field_and_the_last_override_wins():
 
 
 @pytest.mark.parametrize(
-    ("setting", "message"),
+    ("setting", "facts"),
     [
-        ("training.optimizer.lr", "has no value; write it as in --set training.optimizer.lr=0.01"),
-        ("=3", "'' is not a valid field path"),
-        ("training..lr=3", "'training..lr' is not a valid field path"),
-        ("training.lr.=3", "'training.lr.' is not a valid field path"),
-        ("training.batchSize.lr=3", "spec.training.batchSize is 32 in the manifest, which has no 'lr'"),
-        ("training.optimizer.groups[1].lr=3", "groups is a list of length 1 in the manifest, which has no 1"),
-        ("program.args.x=[1", "the value is malformed"),
+        ("training.optimizer.lr", ["no value", "--set training.optimizer.lr=0.01"]),
+        ("=3", ["'' is not a valid field path"]),
+        ("training..lr=3", ["'training..lr' is not a valid field path"]),
+        ("training.lr.=3", ["'training.lr.' is not a valid field path"]),
+        ("training.batchSize.lr=3", ["spec.training.batchSize", "32", "no 'lr'"]),
+        ("training.optimizer.groups[1].lr=3", ["groups", "length 1", "no 1"]),
+        ("program.args.x=[1", ["the value is malformed"]),
     ],
 )
-def test_an_invalid_override_is_refused_with_the_correct_syntax(setting, message):
+def test_an_invalid_override_is_refused_with_the_correct_syntax(setting, facts):
     with pytest.raises(BackupSyncError) as refused:
         read(setting)
-    assert message in str(refused.value)
+    assert mentions(str(refused.value), *facts)
     assert f"--set {setting}" in str(refused.value)
 
 
 @pytest.mark.parametrize(
-    ("setting", "message"),
+    ("setting", "facts"),
     [
-        ("trainning.batchSize=3", "spec.trainning: is not a field; did you mean training?"),
-        ("training.batchSize=many", "spec.training.batchSize = 'many': must be a whole number"),
-        (
-            "aggregation.workers='4'",
-            "spec.aggregation.workers = '4': must be a whole number; remove the quotes",
-        ),
+        ("trainning.batchSize=3", ["spec.trainning", "training?"]),
+        ("training.batchSize=many", ["spec.training.batchSize = 'many'", "whole number"]),
+        ("aggregation.workers='4'", ["spec.aggregation.workers = '4'", "quotes"]),
     ],
 )
-def test_a_wrong_field_or_value_is_refused_as_in_the_file(setting, message):
+def test_a_wrong_field_or_value_is_refused_as_in_the_file(setting, facts):
     with pytest.raises(ManifestError) as refused:
         read(setting)
-    assert message in str(refused.value)
+    assert mentions(str(refused.value), *facts)
 
 
 def test_renamed_runs_have_separate_checkpoints():

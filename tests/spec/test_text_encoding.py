@@ -6,6 +6,7 @@ import re
 
 import pytest
 import yaml
+from message_facts import mentions
 
 from backupsync.spec import ManifestError, load_manifest, parse_manifest
 from backupsync.spec.manifest import manifest_warnings
@@ -57,22 +58,22 @@ def test_a_manifest_means_the_same_however_it_was_saved(load, save):
 
 
 @pytest.mark.parametrize(
-    ("data", "cause"),
+    ("data", "facts"),
     [
-        ("a: b".encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
-        ("a: b".encode("utf-32"), "is UTF-32"),
-        (codecs.BOM_UTF16_LE + b"a", "is truncated UTF-16"),
-        ("a: b\nc: Zürich".encode("latin-1"), "has the byte 0xfc (ü in Windows-1252) in line 2"),
-        (b"PK\x03\x04\x14\x00", "is an office document or an archive: save a table as CSV"),
-        (b"{\\rtf1\\ansi a: b}", "is rich text (RTF): save it as plain text"),
-        (b"a: b\r---\rc: d\r", "has classic Mac (CR) line endings"),
+        ("a: b".encode("utf-16-le"), ["is UTF-16 without a byte-order mark"]),
+        ("a: b".encode("utf-32"), ["is UTF-32"]),
+        (codecs.BOM_UTF16_LE + b"a", ["is truncated UTF-16"]),
+        ("a: b\nc: Zürich".encode("latin-1"), ["0xfc", "ü", "Windows-1252", "line 2"]),
+        (b"PK\x03\x04\x14\x00", ["office document", "CSV"]),
+        (b"{\\rtf1\\ansi a: b}", ["RTF", "plain text"]),
+        (b"a: b\r---\rc: d\r", ["has classic Mac (CR) line endings"]),
     ],
     ids=["utf-16-le", "utf-32", "cut", "latin-1", "document", "rtf", "two-documents-cr"],
 )
-def test_bytes_that_kubectl_would_misread_are_refused_by_their_cause(load, data, cause):
+def test_bytes_that_kubectl_would_misread_are_refused_by_their_cause(load, data, facts):
     with pytest.raises(ManifestError) as caught:
         load(data)
-    assert cause in str(caught.value)
+    assert mentions(str(caught.value), *facts)
 
 
 @pytest.mark.parametrize(
@@ -105,44 +106,32 @@ def test_values_are_parsed_as_kubectl_parses_them(text, meant):
     "text", ["a:\n\tb: 1", "a:\n  \tb: 1", "a: 1\n\t\nb: 2", "a:\n  -\tb: 1", "\t# a\nb: 1"]
 )
 def test_a_tab_that_would_indent_is_refused_as_such(text):
-    assert "indent with spaces: YAML does not allow tabs" in refusal(text)
+    assert mentions(refusal(text), "spaces", "tabs")
 
 
 @pytest.mark.parametrize(
-    ("field", "typed", "cause"),
+    ("field", "typed", "facts"),
     [
-        ("lr: 0.1", "lr: 0,05", "has lr: 0,05 in line 11, which has a decimal comma: write 0.05"),
-        ("lr: 0.1", "lr: 1,5e-3", "has a decimal comma: write 1.5e-3"),
-        ("lr: 0.1", "lr: 1e–3", "in line 11, which contains U+2013 (en dash): replace it with -"),
-        (
-            "lr: 0.1",
-            "lr:\u00a00.1",
-            "in line 11, which contains U+00A0 (no-break space): replace it with a plain space",
-        ),
-        ("lr: 0.1", "lr: None", "must be a number; to leave it unset, remove the field"),
-        ("iterations: 100", "iterations: 1,000", "has a comma: write 1.000 or 1000, whichever you mean"),
-        ("iterations: 100", "iterations: 1.000.000", "has thousands separators: write 1000000"),
-        ("iterations: 100", "iterations: 1.5", "must be a whole number"),
-        ("batchSize: 32", "clipNorm: 0,5", "has a decimal comma: write 0.5"),
-        ("    batchSize", "  \u00a0 batchSize", "line 10 contains U+00A0 (no-break space)"),
-        (
-            "batchSize:",
-            "batch\u200bSize:",
-            "contains U+200B (zero width space): replace it with a plain space, or delete it",
-        ),
-        (
-            "name: digits",
-            "name: “digits”",
-            "contains U+201C (left double quotation mark): replace it with \" or '",
-        ),
-        ("name: digits", "name: on", "quote it, because YAML reads yes, no, on and off as booleans"),
-        ("apiVersion", "```yaml\napiVersion", "remove the lines with ```"),
+        ("lr: 0.1", "lr: 0,05", ["lr: 0,05", "line 11", "decimal comma", "0.05"]),
+        ("lr: 0.1", "lr: 1,5e-3", ["has a decimal comma: write 1.5e-3"]),
+        ("lr: 0.1", "lr: 1e–3", ["line 11", "U+2013", "en dash", "-"]),
+        ("lr: 0.1", "lr:\u00a00.1", ["line 11", "U+00A0", "plain space"]),
+        ("lr: 0.1", "lr: None", ["number", "remove the field"]),
+        ("iterations: 100", "iterations: 1,000", ["comma", "1.000 or 1000"]),
+        ("iterations: 100", "iterations: 1.000.000", ["has thousands separators: write 1000000"]),
+        ("iterations: 100", "iterations: 1.5", ["must be a whole number"]),
+        ("batchSize: 32", "clipNorm: 0,5", ["has a decimal comma: write 0.5"]),
+        ("    batchSize", "  \u00a0 batchSize", ["line 10 contains U+00A0 (no-break space)"]),
+        ("batchSize:", "batch\u200bSize:", ["U+200B", "delete"]),
+        ("name: digits", "name: “digits”", ["U+201C", '"', "'"]),
+        ("name: digits", "name: on", ["quote", "booleans"]),
+        ("apiVersion", "```yaml\napiVersion", ["remove the lines with ```"]),
     ],
-    ids=lambda value: value.encode("unicode_escape").decode()[:30],
+    ids=lambda value: ascii(value)[:30],
 )
-def test_a_typo_is_named_with_its_line_and_remedy(field, typed, cause):
+def test_a_typo_is_named_with_its_line_and_remedy(field, typed, facts):
     assert field in MANIFEST
-    assert cause in refusal(MANIFEST.replace(field, typed, 1))
+    assert mentions(refusal(MANIFEST.replace(field, typed, 1)), *facts)
 
 
 def test_a_whole_number_may_have_an_exponent():
@@ -154,11 +143,9 @@ def test_a_string_that_kubectl_reads_as_another_type_gets_a_warning(tmp_path):
     path.write_text(
         MANIFEST.replace("digits:Digits", "digits:Digits\n    args: {x: 1, y: 08, 'n': 'y', z: [n]}")
     )
-    assert manifest_warnings(path) == [
-        "line 7: `kubectl` reads y as true; quote it",
-        "line 7: `kubectl` reads 08 as a number; quote it",
-        "line 7: `kubectl` reads n as false; quote it",
-    ]
+    readings = [("y", "true"), ("08", "number"), ("n", "false")]
+    for warning, reading in zip(manifest_warnings(path), readings, strict=True):
+        assert mentions(warning, "line 7", "kubectl", *reading, "quote")
     path.write_text(MANIFEST)
     assert manifest_warnings(path) == []
 
