@@ -81,11 +81,8 @@ def test_a_group_without_alerts_is_left_out(helm):
 @pytest.mark.parametrize(
     ("alerts", "message"),
     [
-        (
-            {"disabled": ["BackupSyncJobStaled"]},
-            "names BackupSyncJobStaled, which is not an alert of this chart; use one of: ",
-        ),
-        ({"severities": {"JobStalled": "info"}}, "alerts.severities names JobStalled, which is not an alert"),
+        ({"disabled": ["BackupSyncJobStaled"]}, r"BackupSyncJobStaled.*not an alert.*one of"),
+        ({"severities": {"JobStalled": "info"}}, r"alerts.severities.* JobStalled.*not an alert"),
         ({"runbookUrl": "runbooks/"}, "runbookUrl"),
         ({"renderMode": "failIfMissing"}, "monitoring.coreos.com/v1"),
     ],

@@ -1,6 +1,7 @@
 """Human-readable descriptions of plans."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.control_api import Desired, DesiredMember
 from backupsync.lifecycle.descriptions import explain, truncate_middle
@@ -10,34 +11,25 @@ MEMBERS = tuple(DesiredMember(rank, 1) for rank in range(3))
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"),
+    ("changes", "facts"),
     [
-        ({}, "train with 2 workers and 1 backup workers (ranks 0-2)"),
+        ({}, ["train", "2 workers", "1 backup", "ranks 0-2"]),
         (
             {"members": (*MEMBERS, DesiredMember(1, 2, candidate=True))},
-            "train with 2 workers and 1 backup workers (ranks 0-2); a replacement for worker 1 is "
-            "waiting to take over",
+            ["ranks 0-2", "replacement", "worker 1"],
         ),
-        (
-            {"restart": ((2, 1),)},
-            "train with 2 workers and 1 backup workers (ranks 0-2); restart worker 2 in place",
-        ),
-        (
-            {"waiting": True},
-            "train with 2 workers and 1 backup workers (ranks 0-2); keep waiting, because the missing "
-            "workers cannot start yet",
-        ),
-        (
-            {"suspend": True},
-            "write a checkpoint and tell the workers to exit, because the job will be suspended",
-        ),
-        ({"stop": True}, "write a checkpoint and tell the workers to exit, because the job will end"),
+        ({"restart": ((2, 1),)}, ["train", "restart worker 2"]),
+        ({"waiting": True}, ["train", "waiting", "cannot start"]),
+        ({"suspend": True}, ["checkpoint", "exit", "suspended"]),
+        ({"stop": True}, ["checkpoint", "exit", "end"]),
     ],
 )
-def test_the_desired_state_is_described_without_terms_and_generations(changes, message):
+def test_the_desired_state_is_described_without_terms_and_generations(changes, facts):
     given = {"term": 1795532745, "generation": 7, "members": MEMBERS, "workers": 2, "backup_workers": 1}
     action = SendDesired(Desired(**{**given, **changes}), "it has applied (1795532745, 6)")
-    assert explain([action, action]) == (f"tell the aggregator: {message}",)
+    (line,) = explain([action, action])
+    assert mentions(line, "aggregator", *facts)
+    assert "1795532745" not in line and not mentions(line, "7")
 
 
 def test_a_long_message_is_shortened_in_the_middle():

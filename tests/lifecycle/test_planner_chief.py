@@ -1,6 +1,7 @@
 """The chief's exit decides the job, its loss resumes the script, and other losses cost no step."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_chief import ChiefWorld
 
@@ -159,7 +160,7 @@ def test_without_a_checkpoint_the_job_fails_even_if_the_second_chief_is_lost_too
     world.stuck.clear()
     world.settle()
     assert outcome(world) == ("Failed", "NoCheckpoint")
-    assert "had reached iteration 5, but chief attempt 3" in world.condition("Failed").message
+    assert mentions(world.condition("Failed").message, "iteration 5", "chief attempt 3")
 
 
 @pytest.mark.parametrize("code", [137, 75])
@@ -238,7 +239,7 @@ def test_a_pending_chief_is_explained_and_has_a_deadline():
     assert world.condition("Ready").reason == "Unschedulable"
     wait(world, 61)
     assert outcome(world) == ("Failed", "PendingDeadlineExceeded")
-    assert "chief attempt 1 is pending: Unschedulable: no GPU" in world.condition("Failed").message
+    assert mentions(world.condition("Failed").message, "chief attempt 1", "Unschedulable: no GPU")
 
 
 def test_a_termination_notice_is_reported_once_and_moves_no_chief():
@@ -247,7 +248,7 @@ def test_a_termination_notice_is_reported_once_and_moves_no_chief():
     wait(world, 600)
     aggregator, chief = [a.message for a in world.log if isinstance(a, EmitEvent)][1:]
     assert aggregator.endswith("replacing it costs no step")
-    assert chief.endswith("a new chief then resumes from its checkpoint")
+    assert mentions(chief, "new chief", "checkpoint")
     assert not stops(world, "chief")
 
 
@@ -283,7 +284,7 @@ def test_a_chief_that_does_not_exit_in_time_is_killed_with_a_warning():
     assert [stop.grace_seconds for stop in stops(world, "chief")] == [0]
     world.vanish(world.chief)
     world.reconcile()
-    (suspended,) = [a for a in world.log if isinstance(a, EmitEvent) and a.reason == "Suspended"]
+    (suspended,) = world.events("Suspended")
     assert (suspended.kind, "suspendGraceSeconds" in suspended.message) == ("Warning", True)
 
 

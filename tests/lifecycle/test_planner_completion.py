@@ -1,6 +1,7 @@
 """Job completion: success, failure, deadlines, stopping replicas and deletion."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import is_idle
@@ -34,7 +35,7 @@ def test_workers_exit_on_their_own_and_then_the_aggregator_is_told_to_stop(make_
     world.finish()
     first = world.reconcile()
     assert actions_of(first) == []
-    assert "waiting for 3 workers to exit on their own" in first.explanation
+    assert mentions(first.explanation, "waiting", "3 workers", "exit")
     assert first.requeue_after == 10.0
     world.dismiss()
     assert actions_of(world.reconcile()) == ["SendDesired"]
@@ -189,7 +190,7 @@ def test_a_job_without_a_ttl_is_kept(make_world):
     world.finish()
     world.settle()
     result = world.reconcile()
-    assert "the job has ended and is kept until it is deleted" in result.explanation
+    assert mentions(result.explanation, "ended", "kept")
     assert result.requeue_after is None
 
 

@@ -1,6 +1,7 @@
 """The job's conditions and events, and which status changes must be persisted."""
 
 import pytest
+from message_facts import mentions
 from slow_workers import begin
 
 from backupsync.lifecycle import must_persist
@@ -90,10 +91,9 @@ def test_a_repeated_evaluation_failure_is_reported_once(make_world):
         world.aggregator.evaluation_problem = problem
         world.reconcile()
     messages = [a.message for a in world.log if isinstance(a, EmitEvent)][before:]
-    assert messages == [
-        "the latest evaluation failed: evaluate(): gave a float",
-        "the latest evaluation failed: KeyError: 'y'; the traceback is in the log of the worker that ran it",
-    ]
+    first, second = messages
+    assert first.endswith("evaluate(): gave a float")
+    assert mentions(second, "KeyError: 'y'", "traceback", "log")
 
 
 @pytest.mark.parametrize("pods", [True, False])

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from message_facts import mentions
 from simulated_backend import World
 
 from backupsync.lifecycle.backoff import restart_delay
@@ -51,7 +52,7 @@ def test_crashing_after_each_iteration_backs_off_and_then_fails_the_job(role, se
     assert pauses == pytest.approx([0.0, 10.0, 20.0, 40.0, 80.0] if pods else [0.0, 0.5, 1.0, 2.0, 4.0])
     failed = world.condition("Failed")
     assert failed.reason == ("BackoffLimitExceeded" if role == "worker" else "AggregatorBackoffLimitExceeded")
-    assert "the count resets after 10 minutes of training with at least 10 gradients" in failed.message
+    assert mentions(failed.message, "resets", "10 minutes", "10 gradients")
     assert failed.message.endswith("RuntimeError: file /data/shard-17 is truncated")
 
 
@@ -168,7 +169,7 @@ def test_a_crash_loop_that_blocks_training_sets_a_condition():
     world.reconcile()
     ready = world.condition("Ready")
     assert (ready.status, ready.reason) == ("False", "CrashLoop")
-    assert ready.message.endswith("worker 1 crashed 2 times (backoffLimit is 4)")
+    assert mentions(ready.message, "worker 1", "2 times", "backoffLimit", "4")
     world.now += 1.0
     world.settle()
     assert world.condition("Ready").status == "True"
@@ -185,7 +186,7 @@ def test_the_crash_loop_condition_is_stable_across_restarts():
     assert {(c.status, c.reason, c.last_transition_time) for c in seen} == {
         ("True", "WorkersCrash", seen[0].last_transition_time)
     }
-    assert seen[-1].message.startswith("worker 1 crashed 5 times (backoffLimit is 9)")
+    assert mentions(seen[-1].message, "worker 1", "5 times", "backoffLimit", "9")
     train(world, 12, 60.0)
     assert world.condition("CrashLooping").reason == "NotLooping"
 

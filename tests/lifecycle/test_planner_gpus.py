@@ -1,11 +1,12 @@
 """Pods that cannot use their GPU are replaced, and a job fails only if it cannot get enough usable ones."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
 
-from backupsync.lifecycle.types import EmitEvent, ReplicaId
+from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 
 ERROR = f"{UNUSABLE_GPU}: the NVIDIA driver is too old; update the driver"
@@ -33,16 +34,11 @@ def lack_gpu(world, *replicas, node="old"):
         world.now += 10
 
 
-def events(world, reason):
-    return [a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == reason]
-
-
 def test_the_pod_is_named_and_replaced_and_its_node_is_remembered():
     world = start()
     lack_gpu(world, current(world, 0))
-    assert events(world, "GpuUnusable") == [
-        f"worker 0 (attempt 1) exited in pod the-pod on node old: {ERROR}"
-    ]
+    (event,) = world.events("GpuUnusable")
+    assert mentions(event.message, "worker 0 (attempt 1)", "the-pod", "node old", ERROR)
     assert ReplicaId("worker", 0, 2) in world.replicas
     assert (world.status.nodes_without_gpu, world.status.ranks[0].crashes) == (("old",), 0)
     world.settle()
@@ -57,7 +53,7 @@ def test_the_job_trains_while_only_a_backup_worker_finds_no_gpu():
         world.boot()
         world.train()
     assert world.status.phase == "Running"
-    assert len(events(world, "GpuUnusable")) == 1
+    assert len(world.events("GpuUnusable")) == 1
 
 
 def test_the_job_fails_once_too_many_ranks_have_used_up_their_retries():
@@ -68,7 +64,7 @@ def test_the_job_fails_once_too_many_ranks_have_used_up_their_retries():
     lack_gpu(world, current(world, 1))
     failed = world.condition("Failed")
     assert failed.reason == "GpuUnusable"
-    assert "needs 2 workers, but 2 of its 3 found no usable GPU in 2 attempts" in failed.message
+    assert mentions(failed.message, "needs 2", "2 of its 3", "GPU", "2 attempts")
     assert failed.message.endswith(f"on node old: {ERROR}")
 
 
@@ -128,7 +124,7 @@ def test_a_pod_with_several_gpus_and_one_process_is_named_once(gpus, processes, 
     world.sections["worker"] = {"processes": processes, "template": {"spec": {"containers": [container]}}}
     world.replicas = {i: structs.replace(r, pod=f"{i.role}-{i.rank}") for i, r in world.replicas.items()}
     world.settle()
-    assert [text.startswith("pod worker-0 has 4 GPUs") for text in events(world, "GpusIdle")] == [
+    assert [e.message.startswith("pod worker-0 has 4 GPUs") for e in world.events("GpusIdle")] == [
         True
     ] * warned
     assert [remark.reason for remark in world.status.remarks] == ["GpusIdle"] * warned

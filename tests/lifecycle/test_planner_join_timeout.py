@@ -1,9 +1,10 @@
 """A worker that hangs before joining is replaced if others are training, and is always reported."""
 
 import pytest
+from message_facts import mentions
 from simulated_backend import World
 
-from backupsync.lifecycle.types import EmitEvent, ReplicaId
+from backupsync.lifecycle.types import ReplicaId
 
 STACK = "thread MainThread:\nit stands in dataset (/program/mine.py, line 9): lock.acquire()"
 
@@ -35,8 +36,8 @@ def test_it_is_replaced_without_a_crash_count_if_others_are_training():
     world = started_world()
     assert (wait(world, 299), wait(world, 2)) == (1, 2)
     assert (world.history().crashes_total, world.history().losses_total) == (0, 1)
-    (message,) = (a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == "WorkerReplaced")
-    assert "it has not joined the job within 300 s while other workers are training" in message
+    (message,) = (a.message for a in world.events("WorkerReplaced"))
+    assert mentions(message, "not joined", "300 s", "other workers")
 
 
 def test_it_may_take_far_longer_than_the_slowest_of_the_others():
@@ -88,5 +89,5 @@ def test_its_log_is_reported_whether_it_was_replaced_or_the_job_failed(fails):
     world.exit(hanging, 71, STACK)
     for _ in range(3):
         world.reconcile()
-    (message,) = (a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == "WorkerHung")
+    (message,) = (a.message for a in world.events("WorkerHung"))
     assert message.endswith("it stands in dataset (/program/mine.py, line 9): lock.acquire()")

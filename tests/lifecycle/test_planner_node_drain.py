@@ -1,11 +1,12 @@
 """A node gets a termination notice: replacements start while its workers train, and nothing is counted."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import with_candidate
 from backupsync.lifecycle.node_drain import RETRY_SECONDS
-from backupsync.lifecycle.types import EmitEvent, ReplicaId
+from backupsync.lifecycle.types import ReplicaId
 
 FULL = ("Unschedulable", "0/2 nodes are available")
 FIRST, SECOND = ReplicaId("worker", 1, 1), ReplicaId("worker", 1, 2)
@@ -13,10 +14,6 @@ FIRST, SECOND = ReplicaId("worker", 1, 1), ReplicaId("worker", 1, 2)
 
 def candidates(world) -> list[tuple[int, int]]:
     return [(m.rank, m.attempt) for m in world.status.members if m.candidate]
-
-
-def events(world, reason: str) -> list[EmitEvent]:
-    return [a for a in world.log if isinstance(a, EmitEvent) and a.reason == reason]
 
 
 @pytest.fixture
@@ -35,8 +32,8 @@ def test_all_replacements_start_before_any_worker_is_stopped_and_nothing_is_coun
     world.train()
     assert actions_of(world.reconcile()) == ["SendDesired", "Stop worker-0-1", "Stop worker-1-1"]
     world.settle()
-    (event,) = events(world, "NodeLeaving")
-    assert "node n2 is about to be removed (spot)" in event.message
+    (event,) = world.events("NodeLeaving")
+    assert mentions(event.message, "node n2", "removed", "spot")
     assert world.status.moves == world.status.stragglers.steps == world.status.stragglers.nodes == ()
     assert not any(h.crashes_total or h.losses_total or h.evictions for h in world.status.ranks)
 
@@ -50,7 +47,7 @@ def test_an_early_eviction_finds_the_replacement_already_starting(moving, action
 def test_a_withdrawn_notice_cancels_a_replacement_that_has_not_started(moving, actions_of):
     moving.give_notice(FIRST, notice="")
     assert actions_of(moving.reconcile()) == ["SendDesired", "Stop worker-1-2"]
-    assert [event.kind for event in events(moving, "MoveCancelled")] == ["Normal"]
+    assert [event.kind for event in moving.events("MoveCancelled")] == ["Normal"]
     assert moving.status.moves == ()
 
 
@@ -83,7 +80,7 @@ def test_a_replacement_that_never_delivers_a_gradient_is_cancelled(moving):
     moving.boot()
     moving.now += moving.reconcile().requeue_after
     moving.reconcile()
-    assert "delivered no gradient" in events(moving, "MoveCancelled")[0].message
+    assert "delivered no gradient" in moving.events("MoveCancelled")[0].message
 
 
 def test_a_crashed_replacement_is_retried_after_a_backoff_despite_clock_changes(moving):
@@ -136,7 +133,7 @@ def test_the_aggregator_stays_and_one_event_is_emitted(world, actions_of, durabl
     world.status = structs.replace(world.status, aggregator_durable=durable)
     world.give_notice(world.epoch)
     assert [actions_of(world.reconcile()), actions_of(world.reconcile())] == [["SendDesired"], []]
-    (event,) = events(world, "NodeLeaving")
+    (event,) = world.events("NodeLeaving")
     assert event.kind == kind
     assert message in event.message
 

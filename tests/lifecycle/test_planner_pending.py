@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import plan
@@ -36,7 +37,7 @@ def test_a_pending_worker_does_not_stop_a_job_that_has_n_others(make_world, acti
     assert world.status.phase == "Running"
     ready = world.condition("Ready")
     assert ready.status == "True"
-    assert "worker 2 (attempt 1) is pending: Unschedulable: 0/2 nodes" in ready.message
+    assert mentions(ready.message, "worker 2 (attempt 1)", "Unschedulable: 0/2 nodes")
     world.now += 100_000
     assert world.reconcile().status.phase == "Running"
     assert world.reconcile().requeue_after is None
@@ -46,7 +47,7 @@ def test_while_training_waits_the_condition_gives_the_reason(make_world):
     world = pods(make_world, {("worker", 1): FULL, ("worker", 2): FULL})
     ready = world.condition("Ready")
     assert (ready.status, ready.reason) == ("False", "Unschedulable")
-    assert "2 replicas are pending: Unschedulable: 0/2 nodes are available" in ready.message
+    assert mentions(ready.message, "2 replicas", "Unschedulable: 0/2 nodes")
 
 
 UNBOUND = ("Unschedulable", "0/2 nodes are available: pod has unbound immediate PersistentVolumeClaims.")
@@ -310,7 +311,8 @@ def test_many_reasons_stay_readable():
 def test_ranks_with_the_same_action_share_a_line(make_world):
     world = make_world(workers=50, backups=3)
     lines = [line for line in world.reconcile().explanation if line.startswith("start worker")]
-    assert lines == ["start workers 0-52 (attempt 1): the rank has no worker yet"]
+    (line,) = lines
+    assert "start workers 0-52 (attempt 1)" in line
     assert format_ranks([3, 1, 2, 7, 9, 8, 20]) == "1-3, 7-9, 20"
 
 

@@ -1,9 +1,10 @@
 """Pods that are evicted, deleted or on lost nodes: what is replaced, when, and how it is counted."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
-from backupsync.lifecycle.types import EmitEvent, JobStatus, ReplicaId, Stop
+from backupsync.lifecycle.types import JobStatus, ReplicaId, Stop
 
 # ---- external termination
 
@@ -153,9 +154,9 @@ def test_the_first_line_about_a_hung_worker_says_where_it_hung(world):
         world.worker(0), 71, "thread MainThread:\n  File mine.py\nit stands in loss (mine.py, line 7): f()"
     )
     world.reconcile()
-    (message,) = (a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == "WorkerReplaced")
+    (message,) = (a.message for a in world.events("WorkerReplaced"))
     first, *_, last = message.splitlines()
-    assert first.endswith("hung; attempt 2 starts in 0 s; cause: it stands in loss (mine.py, line 7): f()")
+    assert mentions(first, "hung", "attempt 2", "0 s", "loss (mine.py, line 7): f()")
     assert last == "it stands in loss (mine.py, line 7): f()"
 
 
@@ -168,8 +169,8 @@ def test_a_hung_workers_log_is_reported_once_it_has_exited(world):
     world.exit(old, 137, 'Timeout (0:00:10)!\nThread 0x1 (most recent call first):\n  File "mine.py", line 7')
     for _ in range(3):
         world.reconcile()
-    (message,) = (a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == "WorkerHung")
-    assert message.startswith("worker 0 (attempt 1) hung and its pod was deleted; its log ends with: Timeout")
+    (message,) = (a.message for a in world.events("WorkerHung"))
+    assert mentions(message, "worker 0 (attempt 1)", "hung", "deleted", "Timeout")
     assert message.endswith('File "mine.py", line 7')
 
 

@@ -1,7 +1,5 @@
 """A queue holds, admits and evicts a job, with and without durable checkpoints."""
 
-from backupsync.lifecycle.types import EmitEvent
-
 FULL = "queue team-a: insufficient quota for cpu"
 
 
@@ -25,7 +23,7 @@ def test_a_running_job_without_durable_checkpoints_stops_only_when_evicted(make_
 
     world.evicted = True
     assert actions_of(world.reconcile()) == ["SendDesired"]
-    (event,) = (a for a in world.log if isinstance(a, EmitEvent) and a.reason == "Suspending")
+    (event,) = world.events("Suspending")
     assert event.kind == "Warning"
     assert "training will restart from the beginning" in event.message
     world.obey()

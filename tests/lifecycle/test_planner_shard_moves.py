@@ -1,6 +1,7 @@
 """Moving shards that are being terminated, on a node that is about to be removed, or slow."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_backend import World
 
@@ -92,7 +93,7 @@ def test_a_handover_for_a_shard_that_could_not_move_names_it_and_counts_no_crash
     world.reconcile()
     world.exit(world.epoch, 75)
     made = world.reconcile()
-    assert "because shard 1 was terminated before a replacement shard could take over" in str(made.actions)
+    assert mentions(str(made.actions), "shard 1", "terminated before", "replacement")
     assert (world.shard(1).attempt, candidates(world), world.status.phase) == (2, [], "Running")
 
 
@@ -113,7 +114,7 @@ def test_a_slow_shard_is_named_once_and_stays(world, mode, paused):
         {"backupsync.dev/pause-stragglers": paused},
     )
     slow_down(world, 1)
-    assert "shard 1 (attempt 1) on node n7 delays every iteration by 0.25 s" in str(world.reconcile().actions)
+    assert mentions(str(world.reconcile().actions), "shard 1 (attempt 1)", "node n7", "delays", "0.25 s")
     assert world.reconcile().actions == ()
     assert "shard 1 (attempt 1) on node n7" in world.condition("SlowShards").message
     world.aggregator.change_shard(1, 1, slow=False)

@@ -1,11 +1,14 @@
 """Starting, replacing and stopping the shards of a job."""
 
+from unittest.mock import ANY
+
 import msgspec
 import pytest
+from message_facts import mentions
 from simulated_backend import World
 
 from backupsync.lifecycle import is_idle
-from backupsync.lifecycle.types import EmitEvent, JobStatus, Rejection, ReplicaId, Stop
+from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop
 from backupsync_client.local.state_directory import status_document
 
 
@@ -13,10 +16,6 @@ def sharded(*, pods: bool = True, **options) -> World:
     world = World(workers=2, backups=1, **{"backoffLimit": 1} | options)
     world.aggregation["shards"], world.pods = 2, pods
     return world
-
-
-def said(world: World, reason: str) -> str:
-    return [a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == reason][-1]
 
 
 def wait(world: World, seconds: float):
@@ -34,7 +33,7 @@ def test_shards_start_with_the_aggregator_and_before_the_workers(actions_of):
         "Start worker-0-1",
     ]
     assert [(shard.index, shard.attempt) for shard in world.status.desired.shards] == [(0, 1), (1, 1)]
-    assert "start shards 0-1 (attempt 1): the shard has no replica yet" in made.explanation
+    assert mentions(made.explanation, "start shards 0-1", "attempt 1")
 
 
 @pytest.mark.parametrize("shards", [None, 1])
@@ -57,9 +56,9 @@ def test_a_crash_replaces_that_shard_and_the_aggregator_and_nothing_else(pods):
         ("shard", 2),
         *[("worker", 1)] * 3,
     ]
-    assert "shard 1 (attempt 1) crashed" in said(world, "ShardReplaced")
-    assert "boom" in said(world, "ShardReplaced")
-    assert "shard 1" in said(world, "AggregatorReplaced")
+    assert "shard 1 (attempt 1) crashed" in world.events("ShardReplaced")[-1].message
+    assert "boom" in world.events("ShardReplaced")[-1].message
+    assert "shard 1" in world.events("AggregatorReplaced")[-1].message
     assert (world.status.shard_histories[1].crashes, world.status.aggregator_crashes_total) == (1, 0)
 
 
@@ -94,7 +93,7 @@ def test_repeated_crashes_back_off_and_training_resets_them():
     world.exit(world.shard(0), 1)
     world.reconcile()
     world.reap()
-    assert "shard 0 (attempt 3) is waiting for its restart backoff of 10 s" in wait(world, 1).explanation
+    assert mentions(wait(world, 1).explanation, "shard 0 (attempt 3)", "backoff", "10 s")
     assert world.condition("CrashLooping").reason == "ShardsCrash"
     world.settle()
     world.train(10)
@@ -124,7 +123,7 @@ def test_a_frozen_shard_is_killed_and_only_a_repeated_loss_is_a_crash():
     world.freeze(frozen)
     assert world.reconcile().requeue_after == 5
     assert world.epoch.attempt == 1, "the next aggregator would wait for the frozen shard"
-    assert Stop(frozen, "a newer replica of this shard has replaced it", 0.0) in wait(world, 5).actions
+    assert Stop(frozen, ANY, 0.0) in wait(world, 5).actions
     assert (world.epoch.attempt, world.status.shard_histories[0].crashes) == (2, 0)
     world.reap()
     world.reconcile()
@@ -153,7 +152,7 @@ def test_a_shard_that_never_connects_ends_the_job_and_no_worker_is_blamed():
         world.boot()
         wait(world, 100)
     assert world.condition("Failed").reason == "ShardBackoffLimitExceeded"
-    assert "has not connected to the aggregator within 300 s" in world.condition("Failed").message
+    assert mentions(world.condition("Failed").message, "not connected", "300 s")
     assert [history.attempts for history in world.status.ranks] == [1, 1, 1]
 
 

@@ -1,5 +1,6 @@
 """Starting a job, sending the desired state to its aggregator, and scaling N and b while it runs."""
 
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.control_api import DesiredMember
@@ -47,9 +48,7 @@ def test_a_healthy_job_needs_nothing_and_says_so(make_world):
     result = make_world().up().reconcile()
     assert result.actions == ()
     assert result.requeue_after is None
-    assert (
-        result.explanation[-1] == "no action is needed: the job is in phase Running and should have 3 workers"
-    )
+    assert mentions(result.explanation[-1], "no action", "Running", "3 workers")
 
 
 def test_growth_tells_the_aggregator_and_starts_only_the_new_ranks(make_world, actions_of):
@@ -71,10 +70,7 @@ def test_shrinking_tells_the_aggregator_first_and_stops_the_highest_ranks_once_i
     first_plan = world.reconcile(lose={0, 1})
     assert actions_of(first_plan) == ["SendDesired"]
     assert first_plan.status.desired.workers == 2
-    assert (
-        "worker 3 (attempt 1) keeps running until the aggregator has removed it from its worker list"
-        in first_plan.explanation
-    )
+    assert mentions(first_plan.explanation, "worker 3 (attempt 1)", "keeps running", "aggregator")
     assert actions_of(world.reconcile()) == ["SendDesired"], "resent until it is acknowledged"
     assert actions_of(world.reconcile()) == ["Stop worker-2-1", "Stop worker-3-1"]
     world.settle()

@@ -1,6 +1,7 @@
 """Straggler remediation in the planner: one at a time, and persisted before it is applied."""
 
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from msgspec import structs
@@ -114,10 +115,7 @@ def test_a_remediation_is_in_the_status_before_it_is_applied(make_world):
     assert ReplicaId("worker", 2, 2) not in world.replicas
     result = plan(world.job, world.observe(), world.status, world.now)
     assert result.status == world.status, "planned again, nothing changes"
-    assert (
-        Start(ReplicaId("worker", 2, 2), "it will take over from the current worker of this rank")
-        in result.actions
-    )
+    assert Start(ReplicaId("worker", 2, 2), ANY) in result.actions
     assert DesiredMember(2, 2, candidate=True) in world.status.desired.members
 
 

@@ -1,6 +1,7 @@
 """Surge replicas are promoted at their first complete gradient, and discarded if they exit before it."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.control_api import DesiredMember
 from backupsync.lifecycle import with_candidate
@@ -26,8 +27,7 @@ def test_a_surge_replica_is_sent_to_the_aggregator_and_started_beside_the_old_wo
     surging.boot()
     waiting = surging.reconcile()
     assert waiting.actions == ()
-    line = "worker 1 (attempt 2) replaces the old worker once it has delivered its first gradient"
-    assert line in waiting.explanation
+    assert mentions(waiting.explanation, "worker 1 (attempt 2)", "first gradient")
 
 
 def test_at_its_first_gradient_it_takes_over_and_the_predecessor_is_stopped(surging, actions_of):

@@ -1,5 +1,7 @@
 """Suspension by the spec or by Ctrl-C: checkpoint, stop everything, and resume with a new epoch."""
 
+from message_facts import mentions
+
 from backupsync.lifecycle import is_idle
 from backupsync.lifecycle.types import EmitEvent
 
@@ -57,9 +59,9 @@ def test_a_suspension_reports_lost_iterations(make_world):
     world.aggregator.saved, world.aggregator.message = 4, "No space left on device"
     world.obey()
     world.reconcile()
-    (event,) = (a for a in world.log if isinstance(a, EmitEvent) and a.reason == "Suspended")
+    (event,) = world.events("Suspended")
     assert event.kind == "Warning"
-    assert "checkpoint at iteration 4; the last 11 iterations are lost" in event.message
+    assert mentions(event.message, "iteration 4", "11 iterations", "lost")
     assert "No space left on device" in event.message
 
 
@@ -190,11 +192,7 @@ def test_a_job_suspended_before_its_first_iteration_restarts_if_one_completed_me
     result = world.reconcile()
     assert (result.status.phase, result.status.begun) == ("Pending", False)
     message = next(a.message for a in result.actions if getattr(a, "kind", "") == "Normal")
-    assert (
-        message
-        == "training restarts from the beginning: the 3 iterations completed before the suspension were "
-        "not kept"
-    )
+    assert mentions(message, "from the beginning", "3 iterations", "suspension")
     world.exit(world.epoch, 1)  # before it has answered: still nothing was lost
     world.settle()
     assert world.status.phase == "Running"

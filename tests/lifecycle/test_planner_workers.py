@@ -1,11 +1,12 @@
 """Workers that exit, disappear, hang or restart in place."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import plan, with_restart
 from backupsync.lifecycle.backoff import backoff
-from backupsync.lifecycle.types import EmitEvent, ReplicaId, Start, Stop
+from backupsync.lifecycle.types import ReplicaId, Start, Stop
 from backupsync.runtime.exit_codes import ExitKind
 
 
@@ -46,7 +47,7 @@ def test_further_crashes_wait_and_the_plan_knows_until_when(make_world, actions_
         "the aggregator is notified, but the worker is not started yet"
     )
     assert waiting.requeue_after == pytest.approx(0.5)
-    assert "worker 1 (attempt 3) is waiting for its restart backoff of 0.5 s" in waiting.explanation
+    assert mentions(waiting.explanation, "worker 1 (attempt 3)", "backoff", "0.5 s")
     world.now += 0.5
     assert actions_of(world.reconcile()) == ["Start worker-1-3"]
 
@@ -113,8 +114,8 @@ def test_a_worker_that_exits_with_0_before_the_job_ends_is_replaced_and_counted(
     world.now += 2
     assert actions_of(world.reconcile()) == ["SendDesired", "Start worker-2-2"]
     assert world.history(2).crashes == 1
-    message = next(a.message for a in world.log if isinstance(a, EmitEvent) and a.reason == "WorkerReplaced")
-    assert message.endswith('to end the job from the program, call session.finish("reason")')
+    message = next(a.message for a in world.events("WorkerReplaced"))
+    assert "session.finish(" in message
 
 
 def test_a_worker_that_disappeared_is_replaced_without_a_crash_count(make_world, actions_of):

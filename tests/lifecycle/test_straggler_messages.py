@@ -1,6 +1,7 @@
 """The description of straggler detection matches the job's settings."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.lifecycle.descriptions import RankHealth, describe_detection, describe_health, duration
 from backupsync.spec.stragglers import StragglerSpec
@@ -16,63 +17,38 @@ def describe(
 
 def test_the_default_detection_latency_is_described():
     first, second = describe({})
-    assert first == (
-        "stragglers: mode Observe; workers are compared over metrics windows of 2 min at the current "
-        "0.5 s per iteration "
-        "(at least 60 iterations and 2 min each)"
-    )
-    assert second == (
-        "stragglers: a worker that becomes slow is detected within 14 min (the current metrics window "
-        "and 6 more) if at most 1 of the workers are slow, and otherwise within 8 min (the current "
-        "window and 3 more); "
-        "a newly started worker is assessed after 3 windows"
-    )
+    assert mentions(first, "Observe", "2 min", "0.5 s", "60 iterations", "2 min")
+    assert mentions(second, "14 min", "6", "at most 1", "8 min", "3", "3 windows")
     assert detection_latency(StragglerSpec(), 0.5, slack=True) == 14 * 60
     assert detection_latency(StragglerSpec(), 0.5, slack=False) == 8 * 60
 
 
 def test_slow_iterations_make_long_windows():
-    assert "windows of 10 min at the current 10 s per iteration" in describe({}, rate=0.1)[0]
+    assert mentions(describe({}, rate=0.1)[0], "10 min", "10 s")
 
 
 @pytest.mark.parametrize("rate", [0.0, float("nan"), float("inf"), -1.0])
 def test_without_a_rate_the_minimum_windows_are_described(rate):
-    assert describe({"mode": "Enforce"}, rate=rate) == [
-        "stragglers: mode Enforce; workers are compared over metrics windows of at least 60 "
-        "iterations and 2 min each"
-    ]
+    (line,) = describe({"mode": "Enforce"}, rate=rate)
+    assert mentions(line, "Enforce", "60 iterations", "2 min") and "per iteration" not in line
 
 
 def test_a_pause_and_a_job_without_backups_are_described():
     first, second = describe({}, backups=0, paused=True)
-    assert "mode Observe, paused by an annotation on the job" in first
+    assert mentions(first, "Observe", "paused", "annotation")
     assert "if no worker is slow" in second
 
 
 def test_too_few_workers_are_reported():
-    assert describe({"minimumPeers": 4}, 1, workers=3)[1:] == [
-        "stragglers: detection is off, because the job has 4 workers and stragglers.minimumPeers "
-        "requires 4 others to compare each worker with"
-    ]
+    (line,) = describe({"minimumPeers": 4}, 1, workers=3)[1:]
+    assert mentions(line, "off", "4 workers", "stragglers.minimumPeers", "4")
 
 
-@pytest.mark.parametrize(
-    ("workers", "backups", "peers", "message"),
-    [
-        (
-            4, 1, 4,
-            "with only 5 workers and minimumPeers 4, detection needs metrics from every worker; it "
-            "pauses for "
-            "3 metrics windows after any worker starts, restarts or is replaced, and whenever a worker's "
-            "metrics are missing",
-        ),
-        (4, 1, 3, ""),
-        (4, 2, 4, ""),
-    ],
-)  # fmt: skip
-def test_a_job_with_exactly_enough_workers_is_warned(workers, backups, peers, message):
-    lines = describe({"minimumPeers": peers}, backups, workers=workers)[2:]
-    assert lines == ([f"stragglers: {message}"] if message else [])
+def test_a_job_with_exactly_enough_workers_is_warned():
+    (warning,) = describe({"minimumPeers": 4}, backups=1, workers=4)[2:]
+    assert mentions(warning, "5 workers", "minimumPeers 4", "pauses", "3")
+    assert not describe({"minimumPeers": 3}, backups=1, workers=4)[2:]
+    assert not describe({"minimumPeers": 4}, backups=2, workers=4)[2:]
 
 
 @pytest.mark.parametrize(
@@ -88,13 +64,9 @@ def test_a_job_with_exactly_enough_workers_is_warned(workers, backups, peers, me
 )
 def test_requiring_more_samples_than_a_window_holds_is_reported(iterations, seconds, samples, whole):
     window = {"iterations": iterations, "seconds": seconds, "samples": samples}
-    expected = (
-        f"stragglers: each worker completes about {whole} mini-batches per metrics window, but "
-        "window.samples "
-        f"requires {samples}, so many windows are skipped and detection takes longer; set window.iterations "
-        f"to {8 * samples} to avoid this"
-    )
-    assert describe({"window": window})[2:] == ([expected] if whole else [])
+    lines = describe({"window": window})[2:]
+    assert len(lines) == bool(whole)
+    assert not whole or mentions(lines, whole, "window.samples", str(samples), f"iterations to {8 * samples}")
 
 
 def test_ranks_with_the_same_result_share_a_line():

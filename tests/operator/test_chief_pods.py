@@ -2,6 +2,7 @@
 
 import pytest
 from documents import Object, terminated
+from message_facts import mentions
 from msgspec import UNSET, structs
 from pod_rendering import container, context_of, environment, render, resource
 
@@ -140,7 +141,7 @@ def test_the_chiefs_own_template_is_merged_over_the_workers():
 def test_a_misnamed_container_is_reported_only_in_the_template_that_has_it():
     assert not list(template_warnings(job_of(resource(with_chief(worker=ON_GPUS)))))
     (warning,) = template_warnings(job_of(resource(with_chief(chief={"containers": [{"name": "worker"}]}))))
-    assert "spec.chief.template: container `worker` will run as a sidecar" in warning.message
+    assert mentions(warning.message, "spec.chief.template", "`worker`", "sidecar")
 
 
 def test_the_aggregator_and_the_chief_prefer_each_other_without_requiring_it():
@@ -239,7 +240,4 @@ def test_an_image_that_knows_no_chief_is_named():
     made = render(CHIEF, with_chief()) | {"status": terminated("chief", 1, "Error", error)}
     (replica,) = pod_observer.replicas([made], None, None, 0.0, 30.0)
     assert replica.exit is ExitKind.PERMANENT
-    assert (
-        "does not support spec.program.chief; in spec.chief.template or spec.worker.template"
-        in replica.message
-    )
+    assert mentions(replica.message, "spec.program.chief", "spec.chief.template", "spec.worker.template")

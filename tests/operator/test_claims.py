@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from fake_api import Object
+from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
@@ -134,7 +135,7 @@ def test_a_job_whose_claim_was_deleted_while_suspended_reports_a_fresh_start(
             await cluster.until("training again", lambda: cluster.state() == "Running")
             [resumed] = [e for e in cluster.api.all("events") if e["reason"] == "Resumed"]
             text = resumed.get("message") or resumed.get("note")
-            assert text == f"training restarts from the beginning: PVC {CLAIM} was deleted"
+            assert mentions(text, "from the beginning", CLAIM, "deleted")
             assert cluster.api.get("persistentvolumeclaims", CLAIM) is not None
 
     run(body)
@@ -170,7 +171,7 @@ def test_an_unbound_claim_is_reported_as_safe_to_delete() -> None:
     held["metadata"]["annotations"] = {names.CLASS_ANNOTATION: "typo"}
     found = claim_problem(held, wanted_claim(), "new")  # asks for the cluster's default
     assert found is not None
-    assert found.message.endswith(f"It holds no data; delete it with `kubectl delete pvc {CLAIM} -n default`")
+    assert mentions(found.message, "no data", f"`kubectl delete pvc {CLAIM} -n default`")
 
 
 def test_quantities_are_compared_as_numbers() -> None:

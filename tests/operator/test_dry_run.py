@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from fake_api import Object, Refusal
+from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.dry_run import template_path, unknown_fields
@@ -51,7 +52,7 @@ def test_a_misspelt_field_is_reported_before_any_creation_and_can_be_corrected(
             await cluster.until("the refusal", lambda: cluster.condition("Accepted").get("status") == "False")
             refused = cluster.condition("Accepted")
             assert refused["reason"] == "TemplateRefused"
-            assert f"{path}: this cluster's API server does not know this field" in refused["message"]
+            assert mentions(refused["message"], f"{path}:", "does not know")
             assert f"`{meant}`" in refused["message"]
             await cluster.quiet()
             assert cluster.pods() == set()

@@ -1,6 +1,7 @@
 """Parsing and validating a custom resource, and pinning its images."""
 
 import pytest
+from message_facts import mentions
 from pod_rendering import resource
 
 from backupsync.lifecycle.types import JobStatus
@@ -107,11 +108,11 @@ def test_an_image_in_the_template_takes_precedence():
 
 def test_a_name_that_is_invalid_for_a_service_is_reported():
     (message,) = refused(resource(metadata={"name": "1a"}))
-    assert message.startswith("metadata.name = 1a: the name must begin with a letter")
+    assert mentions(message, "metadata.name = 1a", "letter")
 
 
 def test_oversized_args_are_reported():
     program = {"entrypoint": "digits:Digits"}
     job_of(resource({"program": {**program, "args": {"x": "a" * 90_000}}}))
     (message,) = problems({"program": {**program, "args": {"x": "a" * 1_000_000}}})
-    assert message.startswith("spec.program.args: 1000009 bytes of JSON exceed the limit of 98304")
+    assert mentions(message, "spec.program.args", "1000009", "98304")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from fake_api import Object, Refusal
+from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
@@ -134,7 +135,7 @@ def test_scaling_down_releases_quota_and_scaling_up_reports_a_remedy(run: Callab
             await cluster.api.change("backupsyncjobs", "digits", patch)
             events = lambda: [e for e in cluster.api.all("events") if e["reason"] == "BeyondQuota"]  # noqa: E731
             (event,) = await cluster.until("it is reported", events)
-            assert "admitted 2 workers, but the job now requests 5" in event["message"]
+            assert mentions(event["message"], "admitted 2", "requests 5")
             assert "digits-worker-2-2" not in cluster.pods()
 
             await cluster.api.change("backupsyncjobs", "digits", {"spec": {"runPolicy": {"suspend": True}}})

@@ -5,22 +5,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from api_errors import status
 from fake_api import Refusal
 from operator_cluster import Cluster, forever, job, settings
 
 JOBS = "/apis/backupsync.dev/v1alpha1/backupsyncjobs"
-
-
-def failure_status(code: int, reason: str) -> dict[str, Any]:
-    """Return the `Status` object with which an API server reports a failure."""
-    return {
-        "kind": "Status",
-        "apiVersion": "v1",
-        "status": "Failure",
-        "reason": reason,
-        "message": reason,
-        "code": code,
-    }
 
 
 def test_missed_deletions_are_detected(run: Callable[..., Any]) -> None:
@@ -62,7 +51,7 @@ def test_a_list_that_fails_is_tried_again_soon(run: Callable[..., Any], path: st
             await cluster.until("training", lambda: cluster.state() == "Running")
             await cluster.quiet()
             await cluster.api.gone("pods", "digits-worker-1-1", unseen=True)
-            cluster.api.refusals += [("GET", path, code, failure_status(code, "NotNow"))] * 2
+            cluster.api.refusals += [("GET", path, code, status(code, "NotNow", "NotNow"))] * 2
             operator.request_resync()
             await cluster.until("its successor runs", lambda: "digits-worker-1-2" in cluster.running_pods())
 
@@ -96,7 +85,7 @@ def test_an_unexpected_response_to_one_watch_only_restarts_it(
             await cluster.api.put("backupsyncjobs", job(**forever()))
             await cluster.until("training", lambda: cluster.state() == "Running")
             await cluster.quiet()
-            refusal = "GET", f"/api/v1{where}/pods", code, failure_status(code, reason)
+            refusal = "GET", f"/api/v1{where}/pods", code, status(code, reason, reason)
             cluster.api.refusals.append(refusal)
             cluster.api.cut_watches()
             await cluster.until("the answer", lambda: not cluster.api.refusals)

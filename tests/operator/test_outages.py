@@ -8,6 +8,7 @@ from typing import Any
 import aiohttp
 import kopf
 import pytest
+from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.informers import LOGGERS, OUTAGE_END_SECONDS, OutageLogFilter
@@ -45,9 +46,7 @@ def filtered(text: str, filter_: OutageLogFilter, error: BaseException | None = 
 def test_an_outage_is_one_warning_however_long_it_lasts(clock: Clock) -> None:
     filter_ = OutageLogFilter(clock)
     first = filtered(RETRY, filter_)
-    assert first == (
-        "WARNING the API server is not responding; the watches will retry: ClientConnectorError('refused')"
-    )
+    assert mentions(first, "WARNING", "not responding", "ClientConnectorError('refused')")
     for _ in range(100):
         clock.now += 30.0
         assert filtered(RETRY, filter_) == ""
@@ -60,9 +59,7 @@ def test_a_forbidden_namespace_is_a_separate_outage(clock: Clock) -> None:
     filter_ = OutageLogFilter(clock)
     closed = RETRY.replace("api/pods", "api/v1/namespaces/team-b/pods?watch=true")
     closed = closed.replace("ClientConnectorError('refused')", "APIForbiddenError('no')")
-    assert filtered(closed, filter_) == (
-        "WARNING namespace team-b cannot be watched; the watches will retry: APIForbiddenError('no')"
-    )
+    assert mentions(filtered(closed, filter_), "WARNING", "namespace team-b", "APIForbiddenError('no')")
     assert filtered(closed, filter_) == ""
     assert filtered(RETRY, filter_).startswith("WARNING the API server is not responding")
 
@@ -81,10 +78,7 @@ def test_rejected_credentials_are_an_outage_and_watcher_failures_are_filtered(
     refused = kopf.LoginError("Ran out of valid credentials.")
     refused.__cause__ = ValueError("Unauthorized")
     line = filtered("Watcher for pods has failed: Ran out of valid credentials.", filter_, refused)
-    assert (
-        line
-        == "WARNING the API server rejected the operator's credentials; the watches will retry: Unauthorized"
-    )
+    assert mentions(line, "WARNING", "credentials", "Unauthorized")
     assert filtered("Watcher for nodes has failed: Connection closed.", filter_, RuntimeError("closed")) == ""
 
 

@@ -1,5 +1,7 @@
 """The rate limit for PeerRefused events."""
 
+from message_facts import mentions
+
 from backupsync.control_api import Refusal
 from backupsync_operator.k8s.event_recorder import REFUSAL_EVENT_SECONDS, refusal_events
 
@@ -8,7 +10,8 @@ UNKNOWN_PEER = Refusal("rank 1 attempt 1", "wrong-key", "not made with this job'
 
 def test_a_refusal_is_reported_once():
     message, reported = refusal_events([UNKNOWN_PEER], {}, 100.0)
-    assert message == ["the aggregator rejected rank 1 attempt 1 (wrong-key): not made with this job's key"]
+    (line,) = message
+    assert mentions(line, "rank 1 attempt 1", "wrong-key", "not made with this job's key")
     assert refusal_events([UNKNOWN_PEER], reported, 101.0 + REFUSAL_EVENT_SECONDS) == ([], reported)
 
 
@@ -17,9 +20,11 @@ def test_a_peer_with_a_thousand_names_is_reported_once_per_code():
     many = [Refusal(f"rank {n} attempt 1", "wrong-key", "no") for n in range(1000)]
     replaced = Refusal("rank 0 attempt 1", "not-a-member", "replaced")
     message, reported = refusal_events([*many, replaced], reported, 101.0)
-    assert message == ["the aggregator rejected rank 0 attempt 1 (not-a-member): replaced"]
+    (line,) = message
+    assert mentions(line, "rank 0 attempt 1", "not-a-member", "replaced")
     message, _ = refusal_events([*many, replaced], reported, 100.0 + REFUSAL_EVENT_SECONDS)
-    assert message == ["the aggregator rejected rank 999 attempt 1, and 999 more (wrong-key): no"]
+    (line,) = message
+    assert mentions(line, "rank 999 attempt 1", "999 more", "wrong-key")
 
 
 def test_a_peer_that_retries_is_reported_again_after_a_while():

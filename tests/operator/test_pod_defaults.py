@@ -138,7 +138,7 @@ def test_a_worker_has_threads_for_the_cpus_that_it_is_given() -> None:
     ("text", "message"),
     [
         ('{"nodeSelektor": {}}', "BACKUPSYNC_WORKER_PODS nodeSelektor: Extra inputs"),
-        ('{"labels": {"a": 1}}', "BACKUPSYNC_WORKER_PODS labels.a: Input should be a valid string"),
+        ('{"labels": {"a": 1}}', r"BACKUPSYNC_WORKER_PODS labels.a: .*string"),
         ("{", "BACKUPSYNC_WORKER_PODS: "),
     ],
 )

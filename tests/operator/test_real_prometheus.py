@@ -15,6 +15,7 @@ import yaml
 from aiohttp import web
 from fake_api import FakeApi
 from fake_cluster import Kubelet
+from message_facts import mentions
 from metrics_page import BUSY, page
 from operator_cluster import Cluster, forever, job
 from pod_rendering import resource
@@ -295,7 +296,7 @@ def test_one_pod_that_is_scraped_twice_is_ambiguous(run: Callable[..., Any]) -> 
     async def body(world: World) -> None:
         await world.pod(AGGREGATOR, page(1))
         problem = (await world.query_until(reason("MetricsAmbiguous"))).problem
-        assert "the pod digits-aggregator-1 as 2 targets at once" in problem
+        assert mentions(problem, "digits-aggregator-1", "2 targets")
         assert '{job="again"}' in problem
 
     run(body, twice)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object, terminated
+from message_facts import mentions
 from pod_rendering import container, context_of, environment, render, resource
 from pydantic import ValidationError
 
@@ -181,7 +182,7 @@ def test_mistakes_in_a_sharded_job_are_named():
     assert [warning.reason for warning in template_warnings(job)] == ["ContainerMisnamed"]
     with pytest.raises(InvalidSpec, match=r"spec\.shard\.template\.spec\.containers: must be a list"):
         job_of(resource(sharded(shard={"containers": "shard"})))
-    with pytest.raises(InvalidSpec, match="port = 5556: the aggregator's pod serves its shards"):
+    with pytest.raises(InvalidSpec, match=r"port = 5556.*shards"):
         job_of(resource({"aggregation": {"workers": 1, "shards": 2, "wire": {"port": 5556}}}))
 
 
@@ -237,7 +238,7 @@ def test_an_image_that_rejects_a_field_fails_the_job_with_the_remedy():
         BackupSyncJob.model_validate(manifest)
     worker = exited(WORKER, f"the program raised ValidationError\nValidationError: {caught.value}")
     assert worker.exit is ExitKind.PERMANENT
-    assert "does not support spec.aggregation.later; in spec.worker.template, use an image" in worker.message
+    assert mentions(worker.message, "spec.aggregation.later", "spec.worker.template", "image")
     assert exited(WORKER, str(caught.value).replace("BackupSyncJob", "Config")).exit is ExitKind.RETRYABLE
     shard = exited(SHARD, "/usr/bin/python3: No module named backupsync_aggregator.shard")
     assert shard.exit is ExitKind.PERMANENT

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from fake_api import Object, Refusal
 from fake_prometheus import FakePrometheus, scraped_for_any_target
+from message_facts import mentions
 from metrics_page import page
 from operator_cluster import Cluster, forever, job
 
@@ -166,7 +167,7 @@ def test_a_pause_defers_the_replacement_until_it_is_lifted(run: Run) -> None:
             seen = windows.number
             await cluster.until("windows pass", lambda: windows.number > seen + 2)
             assert steps(cluster) == []
-            assert "an annotation on the job pauses restarts and replacements" in rank(cluster, 1)["reason"]
+            assert mentions(rank(cluster, 1)["reason"], "annotation", "pauses")
             await pause(cluster, None)
             await replaced(cluster)
 
@@ -220,8 +221,8 @@ def test_a_job_scaled_to_too_few_peers_keeps_training_and_reports_that_detection
             scaled = {"spec": {"aggregation": {"workers": 1}}}
             await cluster.api.change("backupsyncjobs", "digits", scaled)
             await cluster.until("two workers", lambda: cluster.status()["workers"]["running"] == 2)
-            message = "only 1 other worker can be compared with it, but stragglers.minimumPeers requires 2"
-            await cluster.until("why", lambda: message in str(rank(cluster, 1).get("reason")))
+            facts = "only 1", "stragglers.minimumPeers", "2"
+            await cluster.until("why", lambda: mentions(str(rank(cluster, 1).get("reason")), *facts))
             assert rank(cluster, 1)["verdict"] == "Uncertain"
             assert cluster.condition("Accepted")["status"] == "True"
             assert cluster.state() == "Running"

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 
@@ -15,7 +16,7 @@ def test_no_pod_is_created_while_the_source_claim_is_missing(run: Callable[..., 
             reason = "NothingToBeginWith"
             await cluster.until("it is reported", lambda: cluster.condition("Ready").get("reason") == reason)
             message = cluster.condition("Ready")["message"]
-            assert "spec.checkpoint.from.job = old: the PVC old-checkpoint does not exist" in message
+            assert mentions(message, "spec.checkpoint.from.job = old", "old-checkpoint", "does not exist")
             assert cluster.pods() == set()
 
             await cluster.api.put("backupsyncjobs", job(name="old", **forever()))

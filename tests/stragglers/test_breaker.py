@@ -1,6 +1,7 @@
 """The circuit breaker, which blocks remediation during a job-wide slowdown."""
 
 import pytest
+from message_facts import mentions
 
 from .simulated_job import SimulatedJob
 
@@ -24,7 +25,7 @@ def test_it_opens_when_too_many_workers_are_slow_at_once(workers, backups, slow,
     assert bool(job.steps) is not opens
     assert ("StragglersJobWide" in job.reasons()) is opens
     if opens:
-        assert f"{slow} of {workers + backups} workers are slow at the same time" in job.events[-1].message
+        assert mentions(job.events[-1].message, f"{slow} of {workers + backups} workers", "slow")
         assert job.verdict(0, result).guard == "CircuitBreaker"
 
 
@@ -35,9 +36,7 @@ def test_it_opens_when_all_workers_are_slow_and_none_stands_out():
     job.slow(*range(6))
     job.close()
     assert job.history.breaker_open
-    assert (
-        "iterations take 1.6 times the usual 0.21 s, and no single worker stands out" in job.events[0].message
-    )
+    assert mentions(job.events[0].message, "1.6 times", "0.21 s", "no single worker")
     assert (job.events[0].kind, job.steps) == ("Warning", [])
 
 

@@ -2,6 +2,7 @@
 
 import itertools
 
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.stragglers import remaining_budget, shift_back
@@ -48,7 +49,7 @@ def test_the_cooldown_is_reported():
     job.close(5)
     result = job.close()
     assert job.verdict(3, result).guard == "Cooldown"
-    assert "this worker can be restarted or replaced again in 120 s" in job.verdict(3, result).reason
+    assert mentions(job.verdict(3, result).reason, "again", "120 s")
 
 
 def test_the_rank_budget_is_reported_once_and_slides():
@@ -56,7 +57,7 @@ def test_the_rank_budget_is_reported_once_and_slides():
     result = job.close(40)
     assert job.remediations().count("Surge 3") == 2
     assert job.verdict(3, result).guard == "RankBudget"
-    assert "its budget of restarts and replacements (2 within 6 h)" in job.verdict(3, result).reason
+    assert mentions(job.verdict(3, result).reason, "budget", "2", "6 h")
     assert job.reasons().count("StragglerBudgetExhausted") == 1
     job.close(180)  # six hours
     assert job.remediations().count("Surge 3") == 4

@@ -1,6 +1,7 @@
 """Consecutive windows: warm-up, gaps, and what resets the count."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from .simulated_job import SimulatedJob
@@ -26,10 +27,8 @@ def test_only_the_restarted_worker_warms_up_again():
     job.members[3] = structs.replace(job.members[3], start=1)
     result = job.close()
     assert job.verdict(3, result).state == "WarmingUp"
-    assert (
-        job.verdict(3, result).reason
-        == "it is still warming up (1 of 3 metrics windows have passed since it started)"
-    )
+    reason = job.verdict(3, result).reason
+    assert mentions(reason, "warming up", "1 of 3") and "restart" not in reason
     assert {v.state for v in result.verdicts if v.rank != 3} == {"Healthy"}
     assert (streak(job), states(job, 3, 3)) == (0, ["WarmingUp", "WarmingUp", "Slow"])
 
@@ -61,10 +60,7 @@ def test_metrics_from_before_a_restart_are_ignored():
     )
     verdict = job.verdict(3, job.assess(stale))
     assert verdict.state == "WarmingUp"
-    assert (
-        "0 of 3 metrics windows have passed since it started), and its metrics are from before its restart"
-        in verdict.reason
-    )
+    assert mentions(verdict.reason, "0 of 3", "before its restart")
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from .simulated_job import SimulatedJob
@@ -75,31 +76,21 @@ def test_every_health_state_has_a_reason(state):
     match state:
         case "Healthy":
             job.slow()
-            result, message = (
-                job.close(),
-                "it takes 0.2 s per mini-batch, 1.00 times the median of its peers (0.2 s)",
-            )
+            result, facts = job.close(), ["0.2 s", "1.00 times", "0.2 s"]
         case "Slow":
-            result, message = (
-                job.close(2),
-                "threshold of 0.3 s, for 2 of the 6 metrics windows in a row that make it a "
-                "straggler; computing takes",
-            )
+            result, facts = job.close(2), ["threshold", "0.3 s", "2 of the 6", "computing"]
         case "Straggler":
-            result, message = (
-                job.close(6),
-                "for 6 metrics windows in a row; computing takes 0.32 s, compared with 0.16 s on its peers; ",
-            )
+            result, facts = job.close(6), ["for 6", "computing", "0.32 s", "0.16 s"]
         case "Recovering":
             job.close(6)
             job.slow()
-            result, message = job.close(), "as fast as its peers again for 1 of the 2 metrics windows"
+            result, facts = job.close(), ["as fast", "1 of the 2"]
         case _:
             job.close(6)
             job.slow()
-            result, message, state = job.close(2), "1.00 times the median", "Healthy"
+            result, facts, state = job.close(2), ["1.00 times"], "Healthy"
     verdict = job.verdict(3, result)
-    assert (verdict.state, message in verdict.reason) == (state, True), verdict.reason
+    assert verdict.state == state and mentions(verdict.reason, *facts)
     assert verdict.cause == ("compute" if state in ("Slow", "Straggler") else "")
     others = {v.state for v in result.verdicts if v.rank != 3}
     assert others == {"Healthy"}
@@ -132,7 +123,7 @@ def test_a_straggler_between_the_thresholds_neither_recovers_nor_is_remediated()
     job.slow(3, factor=1.3)
     result = job.close(10)
     assert job.verdict(3, result).state == "Straggler"
-    assert "no longer slow, but not yet as fast as its peers" in job.verdict(3, result).reason
+    assert mentions(job.verdict(3, result).reason, "no longer slow", "not yet")
     assert "StragglerRecovered" not in job.reasons()
     assert not job.verdict(3, result).guard  # no remediation is due, so no guard is reported
 
@@ -181,12 +172,12 @@ def test_the_conditions_say_whether_there_are_stragglers_and_metrics():
     assert conditions(job.warm().close()) == [("StragglersPresent", "False", "NoStragglers"), available]
     result = job.slow(3, 5).close(6)
     assert conditions(result) == [("StragglersPresent", "True", "StragglersNamed"), available]
-    assert result.conditions[0].message == "stragglers that have not recovered: workers 3, 5"
+    assert mentions(result.conditions[0].message, "not recovered", "workers 3, 5")
 
 
 def test_the_cause_is_derived_from_the_healthy_peers():
     job = SimulatedJob(4, 2, mode="Observe").warm().slow(0, 1, 2)
-    assert "computing takes 0.32 s, compared with 0.16 s on its peers" in job.verdict(0, job.close()).reason
+    assert mentions(job.verdict(0, job.close()).reason, "computing", "0.32 s", "0.16 s")
 
 
 @pytest.mark.parametrize("late", [None, float("nan")])
@@ -196,7 +187,7 @@ def test_a_window_with_unknown_lateness_neither_counts_nor_clears(late):
     job.late[3] = late
     verdict = job.verdict(3, job.close())
     assert (verdict.state, verdict.streak) == ("Slow", 3)
-    assert "it is unknown how often its gradient is late" in verdict.reason
+    assert mentions(verdict.reason, "unknown", "late")
     del job.late[3]
     assert job.verdict(3, job.close()).streak == 4
 

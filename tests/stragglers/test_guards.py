@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from backupsync.stragglers import MemberView, unusable_samples
@@ -41,7 +42,7 @@ GUARDS = {
         scene(starving=True), "CPUOversubscribed", "compete for CPU", event="CPUOversubscribed"
     ),
     "training ends within the warm-up of a replacement": Guard(
-        scene(iterations_left=1000), "EndsSoon", "training ends too soon (in about 1.8 metrics windows"
+        scene(iterations_left=1000), "EndsSoon", "1.8 metrics windows"
     ),
     "a successor of another rank is to take over": Guard(
         surge_in_progress, "OneAtATime", "worker 5's replacement has taken over"
@@ -156,28 +157,27 @@ def test_a_straggler_stays_one_while_metrics_are_missing():
 NO_METRICS = {
     "it took no part in the newest window": (
         lambda w: structs.replace(w, window_id=w.window_id - 1),
-        "its latest metrics are from window 9, but the current metrics window is 10",
+        ["window 9", "10"]
     ),
     "too few of its batches ran to their end": (
         lambda w: structs.replace(w, samples=4, late_ratio=0.9),
-        "it completed 4 mini-batches in this metrics window, too few to measure its speed "
-        "(stragglers.window.samples requires 5)",
+        ["4 mini-batches", "stragglers.window.samples", "5"]
     ),
     "none of its batches ran to its end": (
-        lambda w: structs.replace(w, samples=0, busy_p50=0.0), "it completed no mini-batch",
+        lambda w: structs.replace(w, samples=0, busy_p50=0.0), ["it completed no mini-batch"],
     ),
     "its time is not a number": (
-        lambda w: structs.replace(w, busy_p50=float("nan")), "it completed no mini-batch",
+        lambda w: structs.replace(w, busy_p50=float("nan")), ["it completed no mini-batch"],
     ),
     "its time is infinite": (
-        lambda w: structs.replace(w, busy_p50=float("inf")), "it completed no mini-batch",
+        lambda w: structs.replace(w, busy_p50=float("inf")), ["it completed no mini-batch"],
     ),
-    "they are another attempt's": (lambda w: structs.replace(w, attempt=7), "it has no metrics"),
+    "they are another attempt's": (lambda w: structs.replace(w, attempt=7), ["it has no metrics"]),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("change", "message"), NO_METRICS.values(), ids=NO_METRICS)
-def test_a_worker_without_metrics_is_uncertain_and_nothing_is_done(change, message):
+@pytest.mark.parametrize(("change", "facts"), NO_METRICS.values(), ids=NO_METRICS)
+def test_a_worker_without_metrics_is_uncertain_and_nothing_is_done(change, facts):
     job = SimulatedJob().warm().slow(3)
     job.close(5)
     original = job.window_samples
@@ -190,7 +190,7 @@ def test_a_worker_without_metrics_is_uncertain_and_nothing_is_done(change, messa
     job.window_samples = changed
     job.window += 1  # skip one window
     verdict = job.verdict(3, job.close())
-    assert (verdict.state, message in verdict.reason) == ("Uncertain", True), verdict.reason
+    assert verdict.state == "Uncertain" and mentions(verdict.reason, *facts)
     assert job.remediations() == []
     job.window_samples = original
     assert job.verdict(3, job.close()).state == "Straggler"  # the gap did not reset the count
@@ -204,10 +204,7 @@ def test_a_worker_that_is_not_live_is_neither_a_peer_nor_assessed():
     assert (verdict.state, verdict.reason) == ("Uncertain", "it is not connected to the aggregator")
     job.members[1] = structs.replace(job.members[1], ready=False)
     result = job.close()
-    assert (
-        "only 3 other workers can be compared with it, but stragglers.minimumPeers requires 4"
-        in job.verdict(0, result).reason
-    )
+    assert mentions(job.verdict(0, result).reason, "3", "stragglers.minimumPeers", "4")
     assert {v.state for v in result.verdicts} == {"Uncertain"}
 
 

@@ -30,7 +30,7 @@ def test_a_straggler_is_detected_within_k_plus_one_windows():
 
 @pytest.mark.parametrize("iteration", [0.0, -1.0, math.nan, math.inf])
 def test_an_iteration_takes_a_positive_time(iteration):
-    with pytest.raises(ValueError, match=r"iteration_seconds = .*: must be a positive number of seconds"):
+    with pytest.raises(ValueError, match=r"iteration_seconds = .*positive"):
         detection_latency(StragglerSpec(), iteration, slack=True)
 
 

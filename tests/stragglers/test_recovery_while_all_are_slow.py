@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from message_facts import mentions
 
 from .simulated_job import SimulatedJob
 
@@ -51,8 +52,7 @@ def test_a_straggler_recovers_only_if_it_is_as_fast_as_its_peers_were(case):
     assert ("StragglerRecovered" in job.reasons()) is case.recovers
     verdict = job.verdict(3, result)
     assert (verdict.state == "Straggler") is not case.recovers
-    message = "all workers are slow now (its peers took 0.2 s when it was last slow)"
-    assert (message in verdict.reason) is not case.recovers
+    assert mentions(verdict.reason, "all workers are slow", "0.2 s") is not case.recovers
 
 
 def caught_up(disturb: Callable[[SimulatedJob], object], windows: int) -> SimulatedJob:

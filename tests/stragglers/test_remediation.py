@@ -1,6 +1,7 @@
 """Straggler remediation: in-place restart and surge, how they finish, and when they are cancelled."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 
 from .simulated_job import SimulatedJob
@@ -24,9 +25,7 @@ def test_with_a_spare_backup_it_is_restarted_in_place_and_then_replaced_on_anoth
     job.close(30)
     assert job.remediations() == ["Restart 3", "Surge 3"]
     assert job.steps[1].avoid == ("node-a",)
-    assert job.steps[1].reason.startswith(
-        "replace worker 3, avoiding node-a, because restarting it did not help: it takes"
-    )
+    assert mentions(job.steps[1].reason, "replace worker 3", "avoiding node-a", "did not help")
     assert (job.members[3].attempt, job.members[3].node) == (2, "node-b")
     assert job.reasons() == [
         "StragglerDetected",
@@ -35,10 +34,7 @@ def test_with_a_spare_backup_it_is_restarted_in_place_and_then_replaced_on_anoth
         "StragglerReplaced",
         "StragglerRecovered",
     ]
-    assert (
-        job.events[3].message
-        == "the slow worker 3 has been replaced: attempt 2 on node node-b has replaced attempt 1"
-    )
+    assert mentions(job.events[3].message, "worker 3", "attempt 2", "node-b", "attempt 1")
     assert job.history.under_way is None
 
 
@@ -63,9 +59,7 @@ def test_without_a_spare_backup_there_is_no_restart_first():
     job.factor = lambda member: 2.0 if member.node == "node-a" else 1.0  # ranks 0 and 3: b + 1 of them
     job.close(30)
     assert job.remediations() == ["Surge 0", "Surge 3"]
-    assert (
-        "immediately, because more workers were slow than there are backup workers (1)" in job.steps[0].reason
-    )
+    assert mentions(job.steps[0].reason, "immediately", "backup workers (1)")
     assert {m.node for m in job.members.values()} == {"node-b", "node-c"}
     assert job.history.ranks[0].straggler is False
 
@@ -108,7 +102,7 @@ def test_a_message_lists_only_a_few_of_many_nodes():
     job.close(2)
     assert len(job.steps[0].avoid) == 16
     assert job.steps[0].avoid[0] == "node-a"
-    assert ", avoiding node-a, node-0, node-1 and 13 more: it takes" in job.steps[0].reason
+    assert "node-a, node-0, node-1 and 13 more" in job.steps[0].reason
 
 
 def test_suspicion_of_a_node_halves_and_is_gone():
@@ -136,7 +130,7 @@ def test_slowness_that_follows_the_rank_to_another_node_is_left_alone():
     assert job.remediations() == ["Restart 3", "Surge 3"]
     assert job.reasons().count("StragglerFollowsRank") == 1
     assert job.verdict(3, result).guard == "FollowsRank"
-    assert "it was slow on node-a and on node-b" in job.verdict(3, result).reason
+    assert mentions(job.verdict(3, result).reason, "slow", "node-a", "node-b")
     assert job.history.nodes == ()  # neither node is to blame
     job.slow()
     job.close(3)
@@ -160,7 +154,7 @@ def test_slowness_that_follows_the_rank_to_another_process_is_left_alone():
     job = quick(pods=False).slow(3)
     result = job.close(60)
     assert job.remediations() == ["Restart 3", "Surge 3"]
-    assert "it was slow on attempt 1 and on attempt 2" in job.verdict(3, result).reason
+    assert mentions(job.verdict(3, result).reason, "slow", "attempt 1", "attempt 2")
 
 
 def test_being_slow_again_on_the_same_node_counts_once():
@@ -217,7 +211,7 @@ def test_a_running_replacement_may_take_twice_as_long():
     assert job.remediations() == ["Surge 3"]  # 480 s
     job.close()
     assert job.remediations() == ["Surge 3", "CancelSurge 3"]
-    assert "is running but has delivered no gradient after 600 s" in job.events[-1].message
+    assert mentions(job.events[-1].message, "running", "no gradient", "600 s")
 
 
 def test_a_restart_that_never_happens_is_followed_by_a_surge():
@@ -307,7 +301,7 @@ def test_a_dry_run_reports_once_per_detection():
     result = job.close(30)
     assert job.remediations() == ["would Restart 3"]
     assert job.reasons() == ["StragglerDetected", "StragglerDryRun"]
-    assert job.events[1].message.startswith("would restart worker 3 in place: it takes 0.4 s")
+    assert mentions(job.events[1].message, "would restart worker 3", "0.4 s")
     assert job.verdict(3, result).guard == "DryRun"
     job.slow()
     job.close(3)

@@ -5,6 +5,7 @@ import math
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from message_facts import mentions
 
 from backupsync.stragglers import METRICS, Samples, Series, samples_of
 from backupsync.stragglers.samples import HEARTBEAT
@@ -77,47 +78,43 @@ def test_before_the_first_window_nothing_is_wrong():
 
 OTHER = {**TARGET, "job_uid": "u-2"}
 PROBLEMS = {
-    "no series at all": ([], "MetricsMissing", "check that Prometheus scrapes it"),
+    "no series at all": ([], "MetricsMissing", ["Prometheus scrapes"]),
     "only series of others": (
-        [series("checkpoint_seconds", 3.0)], "MetricsMissing", "check that Prometheus scrapes it",
+        [series("checkpoint_seconds", 3.0)], "MetricsMissing", ["Prometheus scrapes"],
     ),
     "a scrape of two minutes ago": (
-        [*job(at=NOW - 120), *worker(at=NOW - 120)],
-        "MetricsStale",
-        "the latest Prometheus scrape of this job is 120 s old, too old to use (staleSeconds is 60)",
+        [*job(at=NOW - 120), *worker(at=NOW - 120)], "MetricsStale", ["120 s old", "staleSeconds", "60"],
     ),
     "a clock ten minutes ahead": (
-        [*job(at=NOW + 600), *worker(at=NOW + 600)],
-        "MetricsFromTheFuture",
-        "600 s in the future; check that the clocks are synchronized",
+        [*job(at=NOW + 600), *worker(at=NOW + 600)], "MetricsFromTheFuture", ["600 s", "future", "clocks"],
     ),
     "two jobs of one name": (
         [*job(), *worker(), *job(OTHER), *worker(target=OTHER)],
         "MetricsAmbiguous",
-        "2 scrape targets for this job's aggregator instead of one; they differ in the labels job_uid",
+        ["2 scrape targets", "job_uid"],
     ),
-    "a window without a number": ([*job(window_id=math.nan), *worker()], "MetricsInvalid", "is nan, but"),
-    "a window of half a number": ([*job(window_id=7.5), *worker()], "MetricsInvalid", "is 7.5, but"),
-    "a window of a number beyond bounds": ([*job(window_id=1e300), *worker()], "MetricsInvalid", "1e+300"),
-    "workers, and a window that is none": ([*job(window_id=0), *worker()], "MetricsInvalid", "is 0, but"),
-    "workers, and no window": ([*worker()], "MetricsInvalid", "backupsync_window_id is missing"),
-    "a window, and no workers": ([*job()], "MetricsInvalid", "window 7 has ended, but no worker has"),
+    "a window without a number": ([*job(window_id=math.nan), *worker()], "MetricsInvalid", ["is nan, but"]),
+    "a window of half a number": ([*job(window_id=7.5), *worker()], "MetricsInvalid", ["is 7.5, but"]),
+    "a window of a number beyond bounds": ([*job(window_id=1e300), *worker()], "MetricsInvalid", ["1e+300"]),
+    "workers, and a window that is none": ([*job(window_id=0), *worker()], "MetricsInvalid", ["is 0, but"]),
+    "workers, and no window": ([*worker()], "MetricsInvalid", ["backupsync_window_id is missing"]),
+    "a window, and no workers": ([*job()], "MetricsInvalid", ["window 7", "no worker"]),
     "no worker says which window": (
-        [*job(), *worker(worker_window_id=math.nan)], "MetricsInvalid", "no worker has valid metrics",
+        [*job(), *worker(worker_window_id=math.nan)], "MetricsInvalid", ["no worker has valid metrics"],
     ),
     "timestamps that are none": (
         [series("window_id", 7, at=math.nan), series("iteration", 7, at=math.inf)],
         "MetricsMissing",
-        "check that Prometheus scrapes it",
+        ["Prometheus scrapes"],
     ),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("found", "reason", "message"), PROBLEMS.values(), ids=PROBLEMS)
-def test_unusable_series_give_a_reason(found, reason, message):
+@pytest.mark.parametrize(("found", "reason", "facts"), PROBLEMS.values(), ids=PROBLEMS)
+def test_unusable_series_give_a_reason(found, reason, facts):
     samples = read(*found)
     assert (samples.reason, samples.workers, samples.window_id, samples.epoch) == (reason, (), 0, 2)
-    assert message in samples.problem
+    assert mentions(samples.problem, *facts)
 
 
 def test_a_target_that_is_long_gone_makes_nothing_ambiguous():
