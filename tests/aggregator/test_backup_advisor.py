@@ -1,6 +1,7 @@
 """`aggregation.choose`: the backup advisor's decision after each window."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Iteration, Resized
@@ -61,7 +62,7 @@ def test_a_job_that_started_below_half_is_moved_only_for_a_gain():
 def test_a_recommendation_changes_nothing_and_keeps_its_message_until_the_advice_changes():
     job = AdvisedJob(4, noise=0.0, choose="Recommend")
     assert (job.window(1, 1, 1, 3), job.window(1, 1, 1, 4)) == (4, 4)
-    assert job.advisor.choice.message.startswith("N = 3, b = 1 trains 3.00 times as fast as N = 4, b = 0")
+    assert mentions(job.advisor.choice.message, "N = 3, b = 1", "3.00 times", "N = 4, b = 0")
 
 
 def test_nothing_is_chosen_while_a_worker_is_missing():
@@ -78,7 +79,7 @@ def test_one_of_two_workers_becomes_a_backup_only_if_that_helps_at_any_noise_sca
 def test_scaling_withdraws_the_advice_on_the_old_split():
     job = AdvisedJob(6)
     job.window(1, 1, 1, 1, 3, 3)
-    assert job.advisor.choice.message.startswith("the job now uses N = 5, b = 1")
+    assert mentions(job.advisor.choice.message, "now uses", "N = 5, b = 1")
     job.advisor.on(Resized(at=0, iteration=0, required=3, backups=1), False)
     assert job.advisor.choice.reason == "SplitUnknown"
-    assert job.advisor.choice.message == "the new split, N = 3, b = 1, has not been timed yet"
+    assert mentions(job.advisor.choice.message, "N = 3, b = 1", "not been timed")

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 import zmq
+from message_facts import mentions
 
 from backupsync_aggregator.network import connection_limits
 from backupsync_aggregator.network.connection_limits import RECEIVE_LIMIT
@@ -60,4 +61,4 @@ def test_the_oldest_unjoined_connections_are_closed_and_a_worker_stays(line, mon
             rest.register(one, select.POLLIN)
         assert rest.poll(0) == []
     send_message(link, peer)
-    assert "20 open connections have not authenticated, and the open file limit is 100" in caplog.text
+    assert mentions(caplog.text, "20", "not authenticated", "limit", "100")

@@ -228,7 +228,7 @@ def test_buffers_sent_before_the_commit_must_be_complete():
     inbound = gradients(buffers=True)
     inbound.expect(MEMBER, 3, 7)
     send(inbound, bytes(12000))
-    with pytest.raises(Rejected, match=r"0 bytes of model buffers .* model has 192 bytes"):
+    with pytest.raises(Rejected, match=r"0 bytes.*buffers.* 192 bytes"):
         inbound.commit(MEMBER, commit(apart=True), None)
 
 

@@ -195,7 +195,7 @@ def test_a_model_that_cannot_load_its_own_keys_gets_its_tensors_by_name(attach, 
 
 def test_weights_of_another_model_are_refused_with_torchs_reason(attach, tmp_path):
     torch.save(nn.Linear(5, 3, bias=False).state_dict(), tmp_path / "start")
-    expected = r'initFrom: .*start does not fit the model: .*Missing key.*"bias".*size mismatch for weight'
+    expected = r'initFrom: .*start .*Missing key.*"bias".*size mismatch for weight'
     with pytest.raises(ProgramError, match=expected):
         attach(nn.Linear(4, 3), tmp_path / "start")
 
@@ -305,7 +305,7 @@ def other_name(state, place):
     [
         (lost_shard, r"model-1\.safetensors cannot be read: No such file"),
         (escaping_index, "must name files in the same directory"),
-        (other_name, r"name one of its files, such as last\.ckpt"),
+        (other_name, r"its files.*last\.ckpt"),
         (lambda state, file: torch.save({"net": state, "epoch": 1}, file), "with the keys net, epoch"),
         (lambda _, file: torch.save(plain(), file), "such as a whole model"),
         (

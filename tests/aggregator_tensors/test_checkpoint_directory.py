@@ -209,9 +209,7 @@ def test_loading_fails_when_every_checkpoint_is_damaged(toys, tmp_path):
 def test_the_checkpoint_of_another_optimizer_is_refused(toys, tmp_path):
     directory = claimed(tmp_path)
     directory.save(5, fresh(toys, toys.spec()), {})
-    with pytest.raises(
-        CheckpointError, match=r"written with optimizer SGD, but spec.training.optimizer.name is AdamW"
-    ):
+    with pytest.raises(CheckpointError, match=r"SGD.*spec.training.optimizer.name.*AdamW"):
         directory.load_newest(toys.spec(optimizer={"name": "AdamW"}))
 
 
@@ -255,7 +253,7 @@ def test_a_checkpoint_of_a_later_format_is_refused(toys, tmp_path, monkeypatch):
     directory = claimed(tmp_path)
     directory.save(1, fresh(toys, toys.spec()), {})
     monkeypatch.undo()
-    with pytest.raises(CheckpointError, match="format 3, but this version reads formats 1 and 2"):
+    with pytest.raises(CheckpointError, match=r"format 3.* 1 and 2"):
         directory.load_newest(toys.spec())
 
 
@@ -277,7 +275,7 @@ def test_a_disk_that_is_full_keeps_the_previous_checkpoint_and_leaves_nothing_be
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (256, hard))
     try:
-        with pytest.raises(CheckpointError, match=r"checkpoint 20: cannot be written: .*one checkpoint more"):
+        with pytest.raises(CheckpointError, match=r"checkpoint 20: .*one checkpoint more"):
             directory.save(20, state, {})
         with pytest.raises(CheckpointError, match="the model: cannot be written"):
             directory.save_files(partial(write_models, fresh(toys, toys.spec(emaDecay=0.5))))

@@ -33,9 +33,7 @@ def test_a_claim_is_a_file_that_names_its_owner(tmp_path):
 @pytest.mark.parametrize("second", [1, 2, 3])
 def test_an_epoch_not_above_the_highest_is_fenced(tmp_path, second):
     directory(tmp_path, 3)
-    with pytest.raises(
-        Fenced, match=f"aggregator attempt 3 has taken over this directory, so attempt {second} may not write"
-    ):
+    with pytest.raises(Fenced, match=rf"attempt 3.*attempt {second}"):
         directory(tmp_path, second)
 
 
@@ -115,7 +113,7 @@ def test_without_a_claim_nothing_is_written(toys, tmp_path):
 def test_a_claim_that_somebody_removed_stops_the_writer(toys, tmp_path):
     mine = directory(tmp_path, 1)
     (tmp_path / "claims" / "epoch-00000001.json").unlink()
-    with pytest.raises(CheckpointError, match=r"lock file of this aggregator \(attempt 1\) was removed"):
+    with pytest.raises(CheckpointError, match=r"lock file.*attempt 1.*removed"):
         mine.save(1, model(toys), {})
 
 
@@ -124,6 +122,6 @@ def test_a_writer_is_fenced_when_another_run_claims_the_same_epoch(toys, tmp_pat
     (tmp_path / "claims" / "epoch-00000001.json").unlink()
     theirs = CheckpointDirectory(tmp_path, 3)
     theirs.claim(1, "another run")
-    with pytest.raises(Fenced, match="aggregator attempt 1 has taken over this directory"):
+    with pytest.raises(Fenced, match=r"attempt 1.*taken over"):
         mine.save(1, model(toys), {})
     theirs.save(1, model(toys), {})

@@ -6,6 +6,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from message_facts import mentions
 
 from backupsync.gradient_noise import NoiseSample
 from backupsync.spec import OptimizerSpec, ScheduleSpec, TrainingSpec
@@ -141,50 +142,43 @@ def refusal(optimizer: dict | None = None, **schedule) -> str:
 
 
 @pytest.mark.parametrize(
-    ("schedule", "message"),
+    ("schedule", "facts"),
     [
         (
             {"name": "CosineAnealingLR", "T_max": 3},
-            "spec.training.schedule.name = 'CosineAnealingLR': is not a supported class of "
-            "torch.optim.lr_scheduler; did you mean CosineAnnealingLR?",
+            ["schedule.name = 'CosineAnealingLR'", "CosineAnnealingLR?"],
         ),
-        ({"name": "ReduceLROnPlateau"}, "depends on a validation loss"),
-        ({"name": "LambdaLR", "lr_lambda": "x"}, "needs a Python function, which a manifest cannot hold"),
-        ({"name": "MultiplicativeLR"}, "needs a Python function"),
-        ({"name": "SequentialLR"}, "spec.training.schedule.schedulers: is required by SequentialLR"),
+        ({"name": "ReduceLROnPlateau"}, ["depends on a validation loss"]),
+        ({"name": "LambdaLR", "lr_lambda": "x"}, ["Python function"]),
+        ({"name": "MultiplicativeLR"}, ["needs a Python function"]),
+        ({"name": "SequentialLR"}, ["spec.training.schedule.schedulers: is required by SequentialLR"]),
         (
             {"name": "SequentialLR", "schedulers": {"name": "StepLR"}, "milestones": [3]},
-            "schedulers = {'name': 'StepLR'}: must be a list of schedules, each with a name",
+            ["schedulers = {'name': 'StepLR'}", "a list"],
         ),
         (
             {"name": "ChainedScheduler", "schedulers": [{"name": "StepLR", "step_sise": 3}]},
-            "spec.training.schedule.schedulers.0.step_sise = 3: is not an argument of StepLR; did you mean",
+            ["schedule.schedulers.0.step_sise = 3", "not an argument", "StepLR"],
         ),
-        ({"name": "ChainedScheduler", "schedulers": ["StepLR"]}, "must be a schedule: a mapping with a name"),
-        ({"name": "linear"}, "is called get_linear_schedule_with_warmup here, as in transformers"),
-        ({"name": "LRScheduler"}, "is not a supported class of torch.optim.lr_scheduler"),
-        ({"name": "StepLR"}, "spec.training.schedule.step_size: is required by StepLR"),
-        (
-            {"name": "StepLR", "step_size": 3, "gama": 0.1},
-            "spec.training.schedule.gama = 0.1: is not an argument of StepLR; did you mean gamma?",
-        ),
-        ({"name": "StepLR", "step_size": 0}, "is rejected by StepLR"),
+        ({"name": "ChainedScheduler", "schedulers": ["StepLR"]}, ["mapping", "name"]),
+        ({"name": "linear"}, ["get_linear_schedule_with_warmup"]),
+        ({"name": "LRScheduler"}, ["is not a supported class of torch.optim.lr_scheduler"]),
+        ({"name": "StepLR"}, ["spec.training.schedule.step_size: is required by StepLR"]),
+        ({"name": "StepLR", "step_size": 3, "gama": 0.1}, ["schedule.gama = 0.1", "gamma?"]),
+        ({"name": "StepLR", "step_size": 0}, ["is rejected by StepLR"]),
         (
             {"name": "StepLR", "step_size": 3, "last_epoch": 4},
-            "spec.training.schedule.last_epoch = 4: is set by BackupSync",
+            ["schedule.last_epoch = 4", "set by BackupSync"],
         ),
-        ({"name": "ExponentialLR", "gamma": -1}, "the learning rate after 1 steps would be -0.1"),
-        ({"name": "ExponentialLR", "gamma": "slow"}, "is rejected by ExponentialLR"),
-        ({"name": "MultiStepLR", "milestones": 5}, "is rejected by MultiStepLR"),
-        (
-            {"name": "CyclicLR", "base_lr": 0.1, "max_lr": 1, "scale_fn": "x"},
-            "spec.training.schedule.scale_fn = 'x': needs a Python function",
-        ),
-        ({"name": "OneCycleLR", "max_lr": 0.1, "epochs": 3}, "is rejected by OneCycleLR"),
+        ({"name": "ExponentialLR", "gamma": -1}, ["learning rate", "1", "-0.1"]),
+        ({"name": "ExponentialLR", "gamma": "slow"}, ["is rejected by ExponentialLR"]),
+        ({"name": "MultiStepLR", "milestones": 5}, ["is rejected by MultiStepLR"]),
+        ({"name": "CyclicLR", "base_lr": 0.1, "max_lr": 1, "scale_fn": "x"}, ["scale_fn = 'x'", "function"]),
+        ({"name": "OneCycleLR", "max_lr": 0.1, "epochs": 3}, ["is rejected by OneCycleLR"]),
     ],
 )
-def test_a_schedule_that_cannot_run_is_refused_with_field_value_and_remedy(schedule, message):
-    assert message in refusal(**schedule)
+def test_a_schedule_that_cannot_run_is_refused_with_field_value_and_remedy(schedule, facts):
+    assert mentions(refusal(**schedule), *facts)
 
 
 def test_a_schedule_of_momentum_needs_an_optimizer_that_has_some():

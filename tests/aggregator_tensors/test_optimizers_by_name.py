@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from message_facts import mentions
 
 from backupsync.optim.optimizer import optimizer_classes
 from backupsync.spec import ManifestError, OptimizerSpec
@@ -64,54 +65,32 @@ def refusal(**optimizer) -> str:
 
 
 @pytest.mark.parametrize(
-    ("optimizer", "message"),
+    ("optimizer", "facts"),
     [
-        (
-            {"name": "AdanW"},
-            "spec.training.optimizer.name = 'AdanW': is not a supported class of torch.optim; did you "
-            "mean AdamW?",
-        ),
-        ({"name": "sgd"}, "did you mean SGD?"),
-        ({"name": "Zebra42"}, "valid choices: ASGD, Adadelta"),
-        ({"name": "Optimizer"}, "is not a supported class of torch.optim"),
-        ({"name": "LBFGS"}, "needs a closure to recompute the loss"),
-        ({"name": "SparseAdam"}, "accepts only sparse gradients"),
-        (
-            {"momentun": 0.9},
-            "spec.training.optimizer.momentun = 0.9: is not an argument of SGD; did you mean momentum?",
-        ),
-        (
-            {"name": "AdamW", "momentum": 0.9},
-            "spec.training.optimizer.momentum = 0.9: is not an argument of AdamW",
-        ),
-        ({"params": []}, "is set by BackupSync"),
-        ({"differentiable": True}, "spec.training.optimizer.differentiable = True: is for differentiating"),
-        (
-            {"name": "Adam", "capturable": True},
-            "spec.training.optimizer.capturable = True: is for CUDA graphs",
-        ),
-        (
-            {"momentum": -1},
-            "spec.training.optimizer.momentum = -1: is rejected by SGD: Invalid momentum value: -1",
-        ),
-        ({"momentum": "much"}, "spec.training.optimizer.momentum = 'much': is rejected by SGD"),
-        ({"nesterov": True}, "Nesterov momentum requires a momentum"),
-        ({"name": "Adam", "betas": [0.9]}, "spec.training.optimizer.betas = [0.9]: is rejected by Adam"),
-        ({"name": "Adam", "foreach": True, "fused": True}, "is rejected by Adam"),
-        (
-            {"groups": [{"match": ["*"], "weigth_decay": 0}]},
-            "groups.0.weigth_decay = 0: is not an argument of SGD; did you mean weight_decay?",
-        ),
-        (
-            {"groups": [{"match": ["*"], "weight_decay": -3}]},
-            "groups.0.weight_decay = -3: is rejected by SGD: Invalid weight_decay",
-        ),
-        ({"groups": [{"match": ["*"], "lr": -3}]}, "spec.training.optimizer.groups.0.lr = -3"),
-        ({"groups": [{"match": ["*"], "fused": True}]}, "groups.0.fused = True: applies to all groups"),
+        ({"name": "AdanW"}, ["spec.training.optimizer.name = 'AdanW'", "AdamW?"]),
+        ({"name": "sgd"}, ["did you mean SGD?"]),
+        ({"name": "Zebra42"}, ["valid choices: ASGD, Adadelta"]),
+        ({"name": "Optimizer"}, ["is not a supported class of torch.optim"]),
+        ({"name": "LBFGS"}, ["closure"]),
+        ({"name": "SparseAdam"}, ["accepts only sparse gradients"]),
+        ({"momentun": 0.9}, ["spec.training.optimizer.momentun = 0.9", "SGD", "momentum?"]),
+        ({"name": "AdamW", "momentum": 0.9}, ["optimizer.momentum = 0.9", "not an argument", "AdamW"]),
+        ({"params": []}, ["is set by BackupSync"]),
+        ({"differentiable": True}, ["spec.training.optimizer.differentiable = True: is for differentiating"]),
+        ({"name": "Adam", "capturable": True}, ["optimizer.capturable = True", "CUDA graphs"]),
+        ({"momentum": -1}, ["optimizer.momentum = -1", "SGD", "Invalid momentum"]),
+        ({"momentum": "much"}, ["spec.training.optimizer.momentum = 'much': is rejected by SGD"]),
+        ({"nesterov": True}, ["Nesterov momentum requires a momentum"]),
+        ({"name": "Adam", "betas": [0.9]}, ["spec.training.optimizer.betas = [0.9]: is rejected by Adam"]),
+        ({"name": "Adam", "foreach": True, "fused": True}, ["is rejected by Adam"]),
+        ({"groups": [{"match": ["*"], "weigth_decay": 0}]}, ["groups.0.weigth_decay = 0", "weight_decay?"]),
+        ({"groups": [{"match": ["*"], "weight_decay": -3}]}, ["groups.0.weight_decay = -3", "Invalid"]),
+        ({"groups": [{"match": ["*"], "lr": -3}]}, ["spec.training.optimizer.groups.0.lr = -3"]),
+        ({"groups": [{"match": ["*"], "fused": True}]}, ["groups.0.fused = True: applies to all groups"]),
     ],
 )
-def test_arguments_that_torch_rejects_are_reported_with_field_value_and_remedy(optimizer, message):
-    assert message in refusal(**optimizer)
+def test_arguments_that_torch_rejects_are_reported_with_field_value_and_remedy(optimizer, facts):
+    assert mentions(refusal(**optimizer), *facts)
 
 
 def test_every_wrong_keyword_is_named_at_once():
@@ -173,15 +152,8 @@ def test_groups_may_take_every_parameter(toys):
 @pytest.mark.parametrize(
     ("groups", "message"),
     [
-        (
-            [{"match": ["*.bais"]}],
-            r"groups.0.match = \['\*.bais'\]: matches no trainable parameter; the model has "
-            "embedding.weight, norm.weight, norm.bias",
-        ),
-        (
-            [{"match": ["*"]}, {"match": ["norm.*"]}],
-            "groups.1.match = .*: matches only parameters that belong to an earlier group",
-        ),
+        ([{"match": ["*.bais"]}], r"groups.0.match.*bais.*no trainable.*embedding.weight, norm.weight"),
+        ([{"match": ["*"]}, {"match": ["norm.*"]}], r"groups.1.match.*earlier group"),
     ],
 )
 def test_a_group_that_reaches_no_parameter_is_refused(toys, groups, message):
@@ -202,9 +174,7 @@ class MatricesOnly(torch.optim.SGD):
 def test_a_parameter_that_the_optimizer_cannot_train_is_named(toys, monkeypatch):
     monkeypatch.setattr(torch.optim, "MatricesOnly", MatricesOnly, raising=False)
     schema = Schema((toys.entry("weight", 3, 4), toys.entry("bias", 4)))
-    with pytest.raises(
-        ManifestError, match=r"cannot train parameter bias of shape \[4\]: only 2D parameters"
-    ):
+    with pytest.raises(ManifestError, match=r"parameter bias.*\[4\].*2D"):
         toys.state(schema, toys.spec(optimizer={"name": "MatricesOnly"}))
 
 

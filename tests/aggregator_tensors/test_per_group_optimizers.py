@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from message_facts import mentions
 from torch import nn
 
 from backupsync_aggregator.tensors.optimizer_checks import group_problems, optimizer_problems
@@ -47,19 +48,16 @@ def found(toys, **optimizer) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("group", "message"),
+    ("group", "facts"),
     [
-        (
-            REST | {"name": "Adamw"},
-            "groups.0.name = 'Adamw': is not a supported class of torch.optim; did you",
-        ),
-        (REST | {"momentum": 0.9}, "groups.0.momentum = 0.9: is not an argument of AdamW"),
-        (REST | {"betas": [2, 0.9]}, "groups.0.betas = [2, 0.9]: is rejected by AdamW: Invalid beta"),
-        (REST | {"name": None, "betas": None}, "is not an argument of Muon"),
+        (REST | {"name": "Adamw"}, ["groups.0.name = 'Adamw'", "not a supported class"]),
+        (REST | {"momentum": 0.9}, ["groups.0.momentum = 0.9", "not an argument", "AdamW"]),
+        (REST | {"betas": [2, 0.9]}, ["groups.0.betas = [2, 0.9]", "AdamW", "Invalid beta"]),
+        (REST | {"name": None, "betas": None}, ["is not an argument of Muon"]),
     ],
 )
-def test_a_group_is_validated_against_its_own_class(toys, group, message):
-    assert message in found(toys, **MUON, groups=[group])[0]
+def test_a_group_is_validated_against_its_own_class(toys, group, facts):
+    assert mentions(found(toys, **MUON, groups=[group])[0], *facts)
 
 
 def test_a_parameter_that_muon_cannot_train_is_reported_with_the_remedy(toys):

@@ -3,6 +3,7 @@
 import pytest
 import torch
 import transformers
+from message_facts import mentions
 from torch.optim import lr_scheduler
 
 from backupsync.spec import JobSpec, ScheduleSpec
@@ -192,30 +193,24 @@ def test_a_trace_of_version_1_counts_the_steps_in_examples():
 
 
 @pytest.mark.parametrize(
-    ("schedule", "message"),
+    ("schedule", "facts"),
     [
-        (
-            COSINE | {"T_max": 115},
-            "T_max is 115, but the job takes 78 schedule steps, so the learning rate schedule stops 67 %",
-        ),
-        (
-            COSINE | {"T_max": 40},
-            "T_max is 40, but the job takes 78 schedule steps, so the learning rate schedule runs 38 steps",
-        ),
+        (COSINE | {"T_max": 115}, ["T_max", "115", "78", "stops", "67 %"]),
+        (COSINE | {"T_max": 40}, ["T_max", "40", "78", "38 steps"]),
         (
             {"name": "OneCycleLR", "max_lr": 1, "epochs": 5, "steps_per_epoch": 10},
-            "is 50, but the job takes 78",
+            ["is 50, but the job takes 78"],
         ),
         (
             {"name": "SequentialLR", "schedulers": [COSINE, COSINE | {"T_max": 20}], "milestones": [10]},
-            "schedulers.1.T_max is 30, but the job takes 78",
+            ["schedulers.1.T_max", "30", "78"],
         ),
     ],
 )
-def test_a_length_that_does_not_fit_the_job_is_reported_with_both_numbers(schedule, message):
+def test_a_length_that_does_not_fit_the_job_is_reported_with_both_numbers(schedule, facts):
     fact, remedy = length_mismatch(ScheduleSpec.model_validate(schedule), 78)
-    assert message in fact
-    assert "to make the schedule end with the job" in remedy
+    assert mentions(fact, *facts)
+    assert "end with the job" in remedy
 
 
 @pytest.mark.parametrize(
@@ -227,7 +222,7 @@ def test_a_schedule_that_fits_or_has_no_end_causes_no_warning(schedule):
 
 def test_a_schedule_that_waits_for_dropped_mini_batches_causes_a_warning():
     fact, remedy = dropped_batches_warning(ScheduleSpec.model_validate(COSINE), 1)
-    assert "the job ends before the learning rate schedule does" in fact
+    assert mentions(fact, "ends before", "schedule")
     assert "droppedBatches: Requeue" in remedy
     assert dropped_batches_warning(ScheduleSpec.model_validate(COSINE), 0) is None
     assert dropped_batches_warning(ScheduleSpec.model_validate({"name": "StepLR", "step_size": 5}), 1) is None

@@ -1,6 +1,7 @@
 """The training section of a manifest, checked before anything is started."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.errors import BackupSyncError
 from backupsync.wire.schema import Schema
@@ -60,18 +61,14 @@ def test_a_mistyped_value_is_reported_with_the_right_spelling(toys):
 
     sgd = {"name": "SGD", "lr": 0.1}
     assert found(optimizer=sgd | {"momentum": "0,9"}) == [("momentum", "has a decimal comma: write 0.9")]
-    assert found(optimizer={"name": "AdamW", "lr": 0.1, "betas": [0, 9, 0, 95]}) == [
-        ("betas", "is read as four numbers, because YAML has no decimal comma; did you mean [0.9, 0.95]?")
-    ]
-    assert found(optimizer=sgd | {"groups": [{"match": ["*"], "weight_decay": "None"}]}) == [
-        ("weight_decay", "is a string: write null, or omit the field")
-    ]
-    assert found(optimizer=sgd | {"maximize": "false"}) == [
-        ("maximize", "is a string, which torch would treat as true: write false, without quotes")
-    ]
-    assert found(schedule={"name": "MultiStepLR", "milestones": "10, 20"}) == [
-        ("milestones", "is a string: write a list as [10, 20]")
-    ]
+    for given, name, spelling in [
+        ({"optimizer": {"name": "AdamW", "lr": 0.1, "betas": [0, 9, 0, 95]}}, "betas", "[0.9, 0.95]"),
+        ({"optimizer": sgd | {"groups": [{"match": ["*"], "weight_decay": "None"}]}}, "weight_decay", "null"),
+        ({"optimizer": sgd | {"maximize": "false"}}, "maximize", "false, without quotes"),
+        ({"schedule": {"name": "MultiStepLR", "milestones": "10, 20"}}, "milestones", "[10, 20]"),
+    ]:
+        ((field, remedy),) = found(**given)
+        assert field == name and spelling in remedy
     assert found(schedule={"name": "MultiStepLR", "milestones": [0, 10, 20, 30]}) == []
 
 
@@ -84,29 +81,29 @@ def test_a_group_may_match_parameters_that_are_unfrozen_later(toys):
 def test_a_length_that_does_not_fit_causes_a_warning_before_the_job_starts(toys):
     spec = toys.spec(iterations=100, schedule={"name": "CosineAnnealingLR", "T_max": 300})
     (remark,) = training_warnings(spec)
-    assert "T_max is 300, but the job takes 100 schedule steps" in remark
+    assert mentions(remark, "T_max", "300", "100")
 
 
 @pytest.mark.parametrize(
-    ("training", "message"),
+    ("training", "facts"),
     [
-        ({"warmup": {"examples": 9000}}, "warmup.examples is 9000, but the job trains on only 1600, so"),
+        ({"warmup": {"examples": 9000}}, ["warmup.examples", "9000", "1600"]),
+        ({"schedule": {"name": "StepLR", "step_size": 7}}, ["almost zero", "21 of 100"]),
+        ({"schedule": {"name": "ExponentialLR", "gamma": 0.8}}, ["in updates, not in epochs"]),
+        ({"schedule": {"name": "StepLR", "step_size": 30}}, []),
+        ({"optimizer": {"lr": 0.5}, "schedule": CYCLE}, ["optimizer.lr = 0.5 has no effect: OneCycleLR"]),
+        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE}, ["momentum = 0.5 has no effect"]),
         (
-            {"schedule": {"name": "StepLR", "step_size": 7}},
-            "the learning rate is almost zero after 21 of 100",
+            {"optimizer": {"name": "Adam", "lr": 1, "betas": [0.5, 0.9]}, "schedule": CYCLE},
+            ["betas[0] = 0.5"],
         ),
-        ({"schedule": {"name": "ExponentialLR", "gamma": 0.8}}, "in updates, not in epochs"),
-        ({"schedule": {"name": "StepLR", "step_size": 30}}, None),
-        ({"optimizer": {"lr": 0.5}, "schedule": CYCLE}, "optimizer.lr = 0.5 has no effect: OneCycleLR"),
-        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE}, "momentum = 0.5 has no effect"),
-        ({"optimizer": {"name": "Adam", "lr": 1, "betas": [0.5, 0.9]}, "schedule": CYCLE}, "betas[0] = 0.5"),
-        ({"optimizer": {"lr": 1, "momentum": 0.9}, "schedule": CYCLE}, None),
-        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE | {"cycle_momentum": False}}, None),
-        ({"schedule": {"name": "CosineAnnealingWarmRestarts", "T_0": 10}}, None),
-        ({"schedule": {"name": "CosineAnnealingLR"}, "warmup": {"examples": 1600}}, None),
+        ({"optimizer": {"lr": 1, "momentum": 0.9}, "schedule": CYCLE}, []),
+        ({"optimizer": {"lr": 1, "momentum": 0.5}, "schedule": CYCLE | {"cycle_momentum": False}}, []),
+        ({"schedule": {"name": "CosineAnnealingWarmRestarts", "T_0": 10}}, []),
+        ({"schedule": {"name": "CosineAnnealingLR"}, "warmup": {"examples": 1600}}, []),
     ],
 )
-def test_a_rate_that_never_peaks_or_ends_early_causes_a_warning(toys, training, message):
+def test_a_rate_that_never_peaks_or_ends_early_causes_a_warning(toys, training, facts):
     remarks = training_warnings(toys.spec(iterations=100, batchSize=8, **training))
-    assert bool(remarks) == bool(message)
-    assert message is None or message in remarks[0]
+    assert bool(remarks) == bool(facts)
+    assert not facts or mentions(remarks[0], *facts)

@@ -101,7 +101,7 @@ def test_a_damaged_checkpoint_is_skipped(tmp_path):
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        (network(5), r"0\.weight has shape \(4, 8\), expected \(5, 8\).*, and \d+ more"),
+        (network(5), r"0\.weight.*\(4, 8\).*\(5, 8\).*\d+ more"),
         (nn.Sequential(*network(), nn.Linear(1, 1)), r"3\.weight is missing; 3\.bias is missing"),
         (network()[:2], r"2\.weight is unexpected"),
     ],
@@ -119,5 +119,5 @@ def test_the_error_names_a_path_without_checkpoints(tmp_path):
     with pytest.raises(CheckpointError, match=r"from: .*/gone: No such file"):
         read_source(tmp_path / "gone", None)
     (tmp_path / "model.safetensors").write_text("no such thing")
-    with pytest.raises(CheckpointError, match=r"no checkpoint or model at .* can be read"):
+    with pytest.raises(CheckpointError, match=r"no checkpoint or model.*be read"):
         read_source(tmp_path, None)

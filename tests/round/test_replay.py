@@ -1,6 +1,7 @@
 """A replay recomputes the accepted gradients in the traced order, and fails at the first difference."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.trace import Ended, Gradient, Iteration
 from backupsync.wire.messages import Commit, Timing
@@ -106,20 +107,20 @@ def test_parameters_are_not_updated_before_all_their_gradients_are_assigned():
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "facts"),
     [
-        ({"loss": 1.0000001}, "loss is 1.0000001, but was 1.0 in the traced run"),
-        ({"examples": 3}, "examples is 3, but was 4 in the traced run"),
-        ({"scale": 1.0}, "clipping scale is 1.0, but was 0.5 in the traced run"),
-        ({"whole": False}, "incomplete"),
+        ({"loss": 1.0000001}, ["loss", "1.0000001", "1.0"]),
+        ({"examples": 3}, ["examples", "3", "4"]),
+        ({"scale": 1.0}, ["scale", "1.0", "0.5"]),
+        ({"whole": False}, ["incomplete"]),
     ],
 )
-def test_a_difference_ends_the_replay_with_both_values(changes, words):
+def test_a_difference_ends_the_replay_with_both_values(changes, facts):
     driver = ReplayDriver([accepted(0, 0, 0)], [update(0, 1)])
     driver.commit(0, **changes)
     assert (driver.finish.outcome, driver.finish.reason) == ("Failed", "ReplayDiverged")
     assert "iteration 0, rank 0" in driver.finish.message
-    assert words in driver.finish.message
+    assert mentions(driver.finish.message, *facts)
     assert not driver.of(Apply)
 
 

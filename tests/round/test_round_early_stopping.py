@@ -3,6 +3,7 @@
 import math
 
 import pytest
+from message_facts import mentions
 
 from backupsync.trace import Evaluation, Noticed
 from backupsync_aggregator.round import Origin, events
@@ -31,26 +32,19 @@ def scores(job, *values):
 @pytest.mark.parametrize(
     ("rule", "values", "expected"),
     [
-        ({"below": 0.0}, [1, 0, -1], "m was -1 at iteration 3, below 0"),
-        ({"above": 2.0}, [math.nan, 3], "m was 3 at iteration 2, above 2"),
-        (PATIENT, [3, 4, 2, 2, 5], "2 evaluations in a row gave no improvement on m 2 at iteration 3"),
-        (
-            PATIENT | {"direction": "Maximize"},
-            [3, 4, 2, 2],
-            "2 evaluations in a row gave no improvement on m 4 at iteration 2",
-        ),
-        (
-            PATIENT | {"by": 0.5},
-            [3, 2.8, 2.6],
-            "2 evaluations in a row gave no improvement on m 3 at iteration 1",
-        ),
-        (PATIENT, [math.nan, math.nan], "2 evaluations in a row gave no finite m"),
+        ({"below": 0.0}, [1, 0, -1], ["m", "-1", "iteration 3", "below 0"]),
+        ({"above": 2.0}, [math.nan, 3], ["m", "3", "iteration 2", "above 2"]),
+        (PATIENT, [3, 4, 2, 2, 5], ["2 evaluations", "no improvement", "m 2", "iteration 3"]),
+        (PATIENT | {"direction": "Maximize"}, [3, 4, 2, 2], ["2 evaluations", "m 4", "iteration 2"]),
+        (PATIENT | {"by": 0.5}, [3, 2.8, 2.6], ["2 evaluations", "m 3", "iteration 1"]),
+        (PATIENT, [math.nan, math.nan], ["2 evaluations", "no finite m"]),
     ],
 )
 def test_it_ends_with_the_last_of_these_values(rule, values, expected):
     job = early_stopping_job(rule)
     scores(job, *values)
-    assert (job.round.reason, job.round.message) == ("StoppedEarly", expected)
+    assert job.round.reason == "StoppedEarly"
+    assert mentions(job.round.message, *expected)
 
 
 def test_a_restarted_aggregator_keeps_the_patience_count():

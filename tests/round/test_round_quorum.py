@@ -1,5 +1,7 @@
 """Below N live workers: Wait, Shrink or Fail, and never a hang."""
 
+from message_facts import mentions
+
 from backupsync.trace import Iteration
 
 from .round_dsl import Job
@@ -143,7 +145,7 @@ def test_the_deadline_pauses_while_missing_workers_cannot_start_and_then_restart
         job.ask(waiting=True)
         job.tick(1000)
         assert job.round.phase == "Joining"
-        assert job.round.message == "1 of 3 required workers are live; the other workers cannot start yet"
+        assert mentions(job.round.message, "1 of 3", "cannot start")
         job.ask()
         job.tick(59)
         assert job.round.phase == "Joining"

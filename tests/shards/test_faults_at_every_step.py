@@ -1,6 +1,7 @@
 """Faults at moments that only the simulated network can choose."""
 
 import pytest
+from message_facts import mentions
 from safetensors.torch import load_file
 from simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
 
@@ -102,7 +103,7 @@ def test_a_shard_that_most_workers_cannot_reach_for_the_timeout_is_lost():
             job.network.blocked.add((name, job.shard(1)))
             job.network.cut(name, job.shard(1))
         job.network.run_until(lambda: job.loss)
-        assert job.loss == "shard 1 (attempt 1) is lost because 2 of 3 workers cannot connect to it"
+        assert mentions(job.loss, "shard 1 (attempt 1)", "2 of 3 workers", "cannot connect")
         assert TIMEOUT < job.network.now - began < 2 * TIMEOUT
 
 

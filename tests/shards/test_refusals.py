@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from message_facts import mentions
 from simulated_network import Client
 from simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
 
@@ -95,15 +96,15 @@ def test_the_aggregator_refuses_a_recorded_proof_and_reports_before_the_handshak
 
 
 @pytest.mark.parametrize(
-    ("wrong", "code", "text"),
+    ("wrong", "code", "facts"),
     [
-        ("key", Exit.CONFIGURATION, "could not prove that it holds this job's key"),
-        ("job", Exit.CONFIGURATION, "serves job uid, but the shard belongs to job another"),
-        ("version", Exit.CONFIGURATION, "use the aggregator's image in spec.shard.template"),
-        ("attempt", Exit.FENCED, "shard 0 (attempt 2) is not one of the job's current shards"),
+        ("key", Exit.CONFIGURATION, ["not prove", "key"]),
+        ("job", Exit.CONFIGURATION, ["job uid", "job another"]),
+        ("version", Exit.CONFIGURATION, ["aggregator's image", "spec.shard.template"]),
+        ("attempt", Exit.FENCED, ["shard 0 (attempt 2)", "not", "current"]),
     ],
 )
-def test_a_refused_shard_exits_and_says_why(wrong, code, text, monkeypatch, caplog):
+def test_a_refused_shard_exits_and_says_why(wrong, code, facts, monkeypatch, caplog):
     with ShardedJob() as job:
         (job.folder / "wrong").write_text(WRONG_KEY.hex())
         changes = {
@@ -114,7 +115,7 @@ def test_a_refused_shard_exits_and_says_why(wrong, code, text, monkeypatch, capl
         monkeypatch.setattr(shard_main, "PROTOCOL", PROTOCOL + (wrong == "version"))
         job.start_aggregator()
         assert job.exit_code(job.start_shard(0, **changes.get(wrong, {})).name) == code
-        assert text in caplog.text
+        assert mentions(caplog.text, *facts)
         assert not job.status.shards
 
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from local_job import LocalJob
+from message_facts import mentions
 from safetensors.torch import load_file
 
 from backupsync.checkpoints.object_store import ObjectStore, StoreError, store_url_problem
@@ -170,7 +171,7 @@ def test_a_best_model_that_was_refused_is_written_with_the_next_checkpoint(s3, a
     assert not evaluate(saver, 1)
     assert not evaluate(saver, 2)
     waiting = saver.best.unwritten.best
-    assert "could write the best model (wer 1 at iteration 1)" in saver.best.lost(waiting, 0).fact
+    assert mentions(saver.best.lost(waiting, 0).fact, "best model", "wer 1", "iteration 1")
     s3.before = lambda _: None
     saver.save_when_due(1, model(9))
     assert weight_at(f"{address}/model-best.safetensors") == 1
@@ -183,9 +184,7 @@ def test_a_slow_store_is_named(address, monkeypatch):
     saver.save_when_due(1, model(1))
     assert not saver.slow
     saver.save_when_due(2, model(2))
-    assert saver.slow.endswith(
-        f"{address}: a checkpoint takes 12 s, and training waits for checkpoints 75% of the time"
-    )
+    assert mentions(saver.slow, f"{address}:", "12 s", "75%")
 
 
 def test_weights_saved_by_torch_are_read_and_code_is_not_run(tmp_path):

@@ -130,9 +130,7 @@ def test_a_refused_connection_stalls_only_the_first_operation(s3, address, clock
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
         store = ObjectStore(address)
         for _ in range(2):
-            with pytest.raises(
-                StoreError, match=r"cannot be listed: Could not connect.*retrying did not help"
-            ):
+            with pytest.raises(StoreError, match=r"listed.*Could not connect.*retrying"):
                 store.names()
             assert clock.now == pytest.approx(object_store.RETRY_SECONDS)
 

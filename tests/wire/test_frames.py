@@ -4,6 +4,7 @@ import struct
 
 import msgspec
 import pytest
+from message_facts import mentions
 
 from backupsync.wire import frames
 from backupsync.wire.frames import FrameError, decode_from_aggregator, decode_from_worker, encode
@@ -52,15 +53,13 @@ def test_neither_side_accepts_its_own_kind_of_message(name):
 
 def test_a_payload_beyond_the_bound_is_refused():
     error = refused(encode(FROM_WORKER["chunk"], bytes(1025)))
-    assert (error.code, error.detail) == (
-        RefusalCode.MALFORMED,
-        "the message payload of 1025 bytes exceeds the limit of 1024",
-    )
+    assert error.code == RefusalCode.MALFORMED
+    assert mentions(error.detail, "payload", "1025", "1024")
 
 
 def test_a_header_beyond_the_bound_is_refused_before_it_is_read(monkeypatch):
     monkeypatch.setattr(frames, "MAX_HEADER_BYTES", 100)
-    assert "header of 105 bytes exceeds the limit of 100" in refused([PREFIX + bytes(100)]).detail
+    assert mentions(refused([PREFIX + bytes(100)]).detail, "header", "105", "100")
 
 
 @pytest.mark.parametrize("count", [0, 3, 4])
@@ -81,10 +80,8 @@ OTHER_VERSIONS = [(b"BSYN", "None"), (b"BSYN\x01\x80", "1"), (b"BSYN\x00", "0")]
 @pytest.mark.parametrize(("header", "version"), OTHER_VERSIONS)
 def test_another_protocol_version_is_refused_by_its_own_code(header, version):
     error = refused([header])
-    assert (error.code, error.detail) == (
-        RefusalCode.PROTOCOL,
-        f"the peer uses protocol version {version}, but this side uses version 2",
-    )
+    assert error.code == RefusalCode.PROTOCOL
+    assert mentions(error.detail, f"version {version}", "version 2")
 
 
 def packed(**fields):

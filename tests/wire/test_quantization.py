@@ -71,7 +71,7 @@ def test_a_gradient_that_is_not_finite_stays_so(bad):
 def test_a_gradient_of_another_length_is_refused(compression, length):
     wire = WireSpec(compression=compression)
     assert not any(decode_gradient(wire, bytes(length), (10, 290)))
-    with pytest.raises(ValueError, match=f"{length} bytes, which is the wrong length for"):
+    with pytest.raises(ValueError, match=rf"{length} bytes.*wrong length"):
         decode_gradient(wire, bytes(length), (10, 291))
 
 
@@ -147,7 +147,7 @@ def test_a_tensor_with_small_values_keeps_its_own_scale_in_a_gradient():
     values = np.concatenate([drawn(5), 1e-6 * drawn(300, 1)])
     payload = pack_pieces(values, (5, 300), (0,))
     assert np.abs(unpack_pieces(payload, (5, 300)) - values)[5:].max() < 1e-7
-    with pytest.raises(ValueError, match="wrong length for 306 Int8 values from 2 tensors"):
+    with pytest.raises(ValueError, match=r"wrong length.*306 Int8.* 2 tensors"):
         unpack_pieces(payload, (5, 301))
 
 

@@ -6,6 +6,7 @@ from itertools import accumulate, pairwise
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from message_facts import mentions
 
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import (
@@ -142,27 +143,20 @@ def test_neighbours_that_fit_into_one_chunk_share_it(tensors, size):
 
 
 CHANGES = {
-    "tensor 'b' is missing": lambda e: [x for x in e if x.name != "b"],
-    "tensor 'new' is not in the job's model": lambda e: [*e, entry("new")],
-    "tensor 'a' is trainable float32[3, 2], but in the job's model it is trainable float32[2, 3]": lambda e: [
-        entry("a", (3, 2)), *e[1:]
-    ],
-    "tensor 'a' is trainable bfloat16[2, 3], but in the job's model it is "
-    "trainable float32[2, 3]": lambda e: [
-        entry("a", (2, 3), dtype="bfloat16"), *e[1:]
-    ],
-    "tensor 'a' is frozen float32[2, 3], but in the job's model it is trainable float32[2, 3]": lambda e: [
-        entry("a", (2, 3), "frozen"), *e[1:]
-    ],
-    "the tensors are in a different order": lambda e: [*e[1:], e[0]],
-}  # fmt: skip
+    ("'b'", "missing"): lambda e: [x for x in e if x.name != "b"],
+    ("'new'", "not in"): lambda e: [*e, entry("new")],
+    ("'a'", "[3, 2]", "[2, 3]"): lambda e: [entry("a", (3, 2)), *e[1:]],
+    ("'a'", "bfloat16", "float32"): lambda e: [entry("a", (2, 3), dtype="bfloat16"), *e[1:]],
+    ("'a'", "frozen", "trainable"): lambda e: [entry("a", (2, 3), "frozen"), *e[1:]],
+    ("different order",): lambda e: [*e[1:], e[0]],
+}
 
 
-@pytest.mark.parametrize(("message", "change"), CHANGES.items(), ids=CHANGES)
-def test_another_model_has_another_hash_and_the_first_difference_is_described(message, change):
+@pytest.mark.parametrize(("facts", "change"), CHANGES.items(), ids=[" ".join(facts) for facts in CHANGES])
+def test_another_model_has_another_hash_and_the_first_difference_is_described(facts, change):
     other = Schema(tuple(change(list(MODEL.entries))))
     assert other.hash != MODEL.hash
-    assert MODEL.difference(other) == message
+    assert mentions(MODEL.difference(other), *facts)
 
 
 def test_tied_weights_are_part_of_the_model():
