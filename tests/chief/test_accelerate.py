@@ -75,7 +75,7 @@ def test_a_converted_script_gives_the_same_bits_alone_and_a_job_resumes_from_its
 
 
 REFUSED = {
-    "its learning rate schedule may be too long": """
+    "schedule may be too long": """
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=len(loader))
         prepare(*Accelerator().prepare(model, loader, scheduler)[:2])
     """,

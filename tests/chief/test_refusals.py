@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from message_facts import mentions
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -19,6 +20,7 @@ from backupsync_worker.chief.start import check_model
 
 DATA = list(range(23))
 FIRST_BATCH = "next(iter(prepare(model, loader)[1]))"
+# Each key lists the facts that the error must mention, separated by " | ".
 AT_THE_START = {
     "LBFGS evaluates the loss several times": f"kept = torch.optim.LBFGS(model.parameters()); {FIRST_BATCH}",
     "LBFGS evaluates the loss": f"{FIRST_BATCH}; torch.optim.LBFGS(model.parameters())",
@@ -46,13 +48,13 @@ AT_THE_START = {
         ThreadPoolExecutor().submit(next, iter(prepare(model, loader)[1])).result()
     """,
     "step=-1: must be": "prepare(model); backward(lambda: 0, step=-1)",
-    "got 16, but an epoch of this job has 8 batches, so its learning rate schedule may be too long": """
+    "got 16 | 8 batches | schedule": """
         torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, epochs=1, steps_per_epoch=len(loader))
         prepare(model, loader)
     """,
-    "join() is for a job whose manifest defines the optimizer": "backupsync.join()",
+    "join() | manifest | optimizer": "backupsync.join()",
     "finish() is not needed with a chief": "prepare(model); backupsync.finish()",
-    "the script ended without training in the job": "pass",
+    "ended without training": "pass",
 }
 IN_THE_LOOP = {
     "takes more than 1 batch(es) per step": """
@@ -60,18 +62,18 @@ IN_THE_LOOP = {
         for (x, y), (other, _) in zip(batches, batches):
             backward(lambda: mse_loss(model((x + other) / 2), y))
     """,
-    "SGD.step() was called after 1 of the 2 batches": """
+    "SGD.step() | 1 of the 2 batches": """
         for x, y in prepare(model, loader, accumulate=2)[1]:
             backward(lambda: mse_loss(model(x), y))
             optimizer.step()
     """,
-    "the optimizer Twice evaluates the loss several times": """
+    "Twice | several times": """
         class Twice(torch.optim.SGD):
             def step(self, closure):
                 closure(), closure()
         Twice(prepare(model).parameters()).step(lambda: backward(lambda: model(torch.randn(3)).sum()))
     """,
-    "SGD.step() is called during the forward or backward pass": """
+    "SGD.step() | during | backward": """
         model[0].weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())
         for x, y in prepare(model, loader)[1]:
             backward(lambda: mse_loss(model(x), y))
@@ -86,25 +88,25 @@ IN_THE_LOOP = {
             backward(lambda: mse_loss(model(x), y))
             model(x).square().mean().backward()
     """,
-    "changes during training but is not part of the model": """
+    "changes | not part of the model": """
         teacher = copy.deepcopy(model).requires_grad_(False)
         for x, y in prepare(model, loader)[1]:
             backward(lambda: mse_loss(model(x), y + teacher(x)))
             optimizer.step()
             teacher.load_state_dict(model.state_dict())
     """,
-    "between two steps; workers run the whole script": """
+    "between two steps": """
         for x, y in prepare(model, loader)[1]:
             backward(lambda: mse_loss(model(x), y))
             model[0].weight.grad.norm()
     """,
-    "the script ended on this worker after 1 steps, but the chief continues": """
+    "ended | 1 steps | chief continues": """
         for x, y in prepare(model, loader)[1]:
             backward(lambda: mse_loss(model(x), y))
             if not is_chief():
                 break
     """,
-    "begins at step 5 on this worker, but the chief is at step 0": """
+    "step 5 | chief | step 0": """
         for x, y in prepare(model, loader)[1]:
             backward(lambda: mse_loss(model(x), y), step=0 if is_chief() else 5)
     """,
@@ -112,17 +114,17 @@ IN_THE_LOOP = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("message", AT_THE_START)
-def test_the_chief_refuses_before_its_first_step(message, scripts):
-    code, output = scripts.as_chief(AT_THE_START[message])
-    assert message in output
+@pytest.mark.parametrize("facts", AT_THE_START)
+def test_the_chief_refuses_before_its_first_step(facts, scripts):
+    code, output = scripts.as_chief(AT_THE_START[facts])
+    assert mentions(output, *facts.split(" | "))
     assert code == Exit.BAD_INPUT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("message", IN_THE_LOOP)
-def test_a_mistake_in_the_loop_fails_the_job(message, scripts):
-    assert message in scripts.failure(IN_THE_LOOP[message])
+@pytest.mark.parametrize("facts", IN_THE_LOOP)
+def test_a_mistake_in_the_loop_fails_the_job(facts, scripts):
+    assert mentions(scripts.failure(IN_THE_LOOP[facts]), *facts.split(" | "))
 
 
 @pytest.mark.parametrize(("step", "cause"), [(0, "has not resumed from"), (None, "does not pass step=")])

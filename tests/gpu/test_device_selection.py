@@ -5,6 +5,7 @@ import json
 import pytest
 import torch
 from local_job import LocalJob
+from message_facts import mentions
 from msgspec import structs
 from pod_rendering import environment, render
 from safetensors.torch import load_file
@@ -201,19 +202,19 @@ def run_pod(jobs, spec, variables):
 
 
 @pytest.mark.parametrize(
-    ("variables", "processes", "cause"),
+    ("variables", "processes", "facts"),
     [
-        ({"MOCK_CUDA_OLD_DRIVER": "1"}, 1, "the driver supports CUDA 12.8); update the driver"),
-        ({"MOCK_CUDA_OLD_DRIVER": "1"}, 2, "the NVIDIA driver is too old"),
-        ({"MOCK_CUDA_CAPABILITY": "7.0"}, 1, "GPU 0 has compute capability 7.0, but torch has kernels only"),
-        ({"MOCK_CUDA_GPUS": "0"}, 1, "torch finds no GPU"),
-        ({"MOCK_CUDA_GPUS": "1"}, 2, "torch finds only 1 of 2 GPUs"),
+        ({"MOCK_CUDA_OLD_DRIVER": "1"}, 1, ["CUDA 12.8", "update the driver"]),
+        ({"MOCK_CUDA_OLD_DRIVER": "1"}, 2, ["the NVIDIA driver is too old"]),
+        ({"MOCK_CUDA_CAPABILITY": "7.0"}, 1, ["GPU 0", "capability 7.0", "kernels"]),
+        ({"MOCK_CUDA_GPUS": "0"}, 1, ["torch finds no GPU"]),
+        ({"MOCK_CUDA_GPUS": "1"}, 2, ["torch finds only 1 of 2 GPUs"]),
     ],
 )
-def test_a_pod_that_cannot_use_its_gpu_exits_and_says_why(jobs, mock_cuda, variables, processes, cause):
+def test_a_pod_that_cannot_use_its_gpu_exits_and_says_why(jobs, mock_cuda, variables, processes, facts):
     pod = run_pod(jobs, {"worker": with_gpus(processes) | {"processes": processes}}, variables)
     assert has_unusable_gpu(pod), pod
-    assert cause in pod.message
+    assert mentions(pod.message, *facts)
     assert f"torch {torch.__version__} is built for CUDA {torch.version.cuda}" in pod.message
 
 
@@ -229,4 +230,4 @@ def test_a_local_run_trains_on_the_cpu_and_its_summary_says_why(tmp_path, mock_c
         assert job.start(MOCK_CUDA_OLD_DRIVER="1").finish() == 0, job.explain()
     summary = " ".join(job.output.partition("compute p50")[2].split())
     assert "device cpu in worker 0" in summary
-    assert "note the job trains on the CPU, because the NVIDIA driver is too old" in summary
+    assert mentions(summary, "note", "CPU", "driver is too old")

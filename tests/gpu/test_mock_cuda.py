@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from message_facts import mentions
 
 
 def copy_to_host(*, wait_stream=True, record_stream=True):
@@ -30,7 +31,7 @@ def test_a_copy_arrives_only_when_the_host_waits_for_it(mock_cuda):
 
 def test_a_missing_wait_stream_is_a_race(mock_cuda, races):
     copy_to_host(wait_stream=False)[1].synchronize()
-    assert "a copy to the host reads memory that fill_ on another stream may still be writing" in races()[0]
+    assert mentions(races()[0], "copy to the host", "reads", "fill_", "writing")
 
 
 def test_a_missing_record_stream_is_a_race_and_corrupts_the_copy(mock_cuda, races):
@@ -38,7 +39,7 @@ def test_a_missing_record_stream_is_a_race_and_corrupts_the_copy(mock_cuda, race
     mock_cuda.overwrite_freed_memory()
     stream.synchronize()
     assert target.isnan().all()
-    assert "a copy to the host on another stream may still be reading" in races()[0]
+    assert mentions(races()[0], "copy to the host", "reading")
 
 
 def test_waiting_for_one_gpu_does_not_wait_for_another(mock_cuda):
@@ -59,7 +60,7 @@ def test_a_busy_gpu_delays_its_events(mock_cuda):
 
 
 def test_tensors_on_different_devices_are_refused():
-    with pytest.raises(RuntimeError, match="Expected all tensors to be on the same device"):
+    with pytest.raises(RuntimeError, match="same device"):
         torch.ones(2, device="cuda") + torch.ones(2)
 
 

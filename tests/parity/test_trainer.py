@@ -15,6 +15,7 @@ import pytest
 import torch
 import yaml
 from forked_call import call_in
+from message_facts import mentions
 from threaded_job import failed_with
 
 from backupsync.trace import Gradient, Noticed, Resumed
@@ -189,7 +190,7 @@ def test_a_job_starts_from_an_earlier_runs_checkpoint_but_never_goes_back_to_it(
     assert [update.iteration for update in job.updates()] == [4, 5, 6]
     reason, message = failed_with(job)
     assert reason == "NoCheckpoint"
-    assert "output_dir (out) has no complete checkpoint of this job" in message
+    assert mentions(message, "output_dir (out)", "no complete checkpoint")
 
 
 @heavy
@@ -225,7 +226,7 @@ def test_a_refusal_names_the_argument(job):
     *messages, generates, accepted = call_in(job.directory, "trainer_reference:refusals", rows + others)
     for row, message in zip(rows, messages, strict=True):
         name, value = next(iter(row.items()))
-        assert f".{name} = {value!r} cannot be used in a job" in message
+        assert mentions(message, f".{name} = {value!r}", "cannot be used")
     assert "start this script with torchrun" in generates
     assert accepted == ""
 

@@ -304,3 +304,9 @@ def gate():
     made = Gate()
     yield made
     made.open()
+
+
+@pytest.fixture
+def line():
+    torch.manual_seed(0)
+    return torch.nn.Linear(2, 1)

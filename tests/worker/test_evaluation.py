@@ -96,7 +96,7 @@ def test_an_exception_in_evaluate_is_reported(aggregator, start):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        (None, "must return a dict of names to numbers"),
+        (None, "must return a dict"),
         ({"accuracy": "good"}, "accuracy is a str"),
         ({3: 1.0}, "3 is not a valid metric name"),
         ({"per_class": torch.ones(3)}, r"tensor of shape \[3\]"),

@@ -13,12 +13,6 @@ FINAL = torch.tensor([5.0, 6.0])
 
 
 @pytest.fixture
-def line():
-    torch.manual_seed(0)
-    return torch.nn.Linear(2, 1)
-
-
-@pytest.fixture
 def moving():
     """The section that holds `FINAL` as the weight."""
     return FINAL.numpy().tobytes() + bytes(120)

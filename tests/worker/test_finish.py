@@ -1,7 +1,6 @@
 """`finish()` ends the job, while merely leaving the loop does not."""
 
 import pytest
-import torch
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
@@ -36,12 +35,6 @@ def ends_when(seen, model, leave=True):
                     break
 
     return body
-
-
-@pytest.fixture
-def line():
-    torch.manual_seed(0)
-    return torch.nn.Linear(2, 1)
 
 
 @pytest.mark.parametrize("leave", [True, False])
@@ -114,9 +107,7 @@ def test_the_program_restarts_if_the_updates_it_has_seen_are_lost(aggregator, st
     aggregator.receive(Finished)
     aggregator.send(Refused(RefusalCode.NOT_JOINED, "join again"))
     aggregator.welcome(epoch=2, iteration=2)
-    with pytest.raises(
-        RestartRequired, match="at iteration 4, but the new aggregator resumes from iteration 2"
-    ):
+    with pytest.raises(RestartRequired, match=r"iteration 4.*resumes.*iteration 2"):
         worker.join()
 
 

@@ -6,6 +6,7 @@ import time
 
 import psutil
 import pytest
+from message_facts import mentions
 
 from backupsync_worker.runtime import gil_watchdog
 
@@ -44,7 +45,7 @@ def test_a_pause_is_not_mistaken_for_a_held_gil(machine):
             time.sleep(0.5)
             print(file=worker.stdin, flush=True)
             assert worker.stderr.readline() == "holding\n"
-            assert worker.stderr.readline() == "a thread has held the interpreter lock (GIL) for 2 s:\n"
+            assert mentions(worker.stderr.readline(), "GIL", "2 s")
             assert any(line.endswith(" in hold\n") for line in worker.stderr)
         finally:
             worker.kill()

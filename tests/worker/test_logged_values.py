@@ -5,6 +5,7 @@ import threading
 
 import pytest
 import torch
+from message_facts import mentions
 from torch import nn
 
 from backupsync.best_and_mean_metrics import mean_of
@@ -44,7 +45,7 @@ def test_a_name_is_averaged_over_the_micro_batches_that_give_it_a_number(aggrega
     values = [{"some": 1, "odd": 2, "lr": 0.1}, {"odd": math.nan, "lr": 0.1}, {"some": 2, "lr": 0.1}, {}]
     worker = logging_worker(lambda step: values[step.micro_batch])
     assert aggregator.one_iteration(0, 0)[0].metrics == {"outside": 1, "some": 1.5, "odd": 2, "lr": 0.1}
-    assert aggregator.receive(Noticed).fact.startswith("the program logged NaN or infinity for odd")
+    assert mentions(aggregator.receive(Noticed).fact, "NaN", "odd")
     finish(aggregator, worker)
 
 

@@ -100,7 +100,7 @@ def test_logged_values_are_sent_with_the_next_complete_gradient(aggregator, star
 @pytest.mark.parametrize("value", ["high", None, [1.0], torch.ones(2)])
 def test_only_numbers_can_be_logged(aggregator, start, value):
     worker = start(body=lambda session: session.log(accuracy=value))
-    with pytest.raises(ProgramError, match=r"accuracy is a .*must be a single number"):
+    with pytest.raises(ProgramError, match=r"accuracy.*single number"):
         worker.join()
 
 

@@ -14,12 +14,6 @@ from backupsync.wire.messages import Abandoned, Ready, Stale
 from .line_training import TRAINING, finish, line_data, square
 
 
-@pytest.fixture
-def line():
-    torch.manual_seed(0)
-    return torch.nn.Linear(2, 1)
-
-
 def pushes(session, model):
     session.push(square(model, session.batch()))
 

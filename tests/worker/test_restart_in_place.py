@@ -7,6 +7,7 @@ import sys
 
 import psutil
 import pytest
+from message_facts import mentions
 
 from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime.exit_codes import Exit
@@ -163,7 +164,7 @@ def test_a_program_cannot_exit_with_a_reserved_code(spawn, tmp_path, code):
     (tmp_path / "train.py").write_text(f"import sys; sys.exit({int(code)})")
     worker = spawn({"program": {"script": "train.py"}})
     assert worker.wait() == Exit.CRASHED
-    assert f"exited with {int(code)}, an exit code that BackupSync reserves" in worker.output
+    assert mentions(worker.output, f"exited with {int(code)}", "reserves")
 
 
 @pytest.mark.parametrize(

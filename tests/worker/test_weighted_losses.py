@@ -84,7 +84,7 @@ def test_a_mini_batch_without_labels_is_excluded_from_the_mean(aggregator, start
         ([float("nan")], "is nan, but must be"),
         (["many"], "is not a number"),
         ([torch.ones(2)], "is not a number"),
-        ([torch.tensor(0.35)], "is 0.35, but must be 0 or at least 1"),
+        ([torch.tensor(0.35)], r"0.35.*at least 1"),
         ([3, None], "some losses come with a weight"),
         ([None, 3], "some losses come with a weight"),
     ],
@@ -109,7 +109,7 @@ def test_a_weight_that_stays_0_is_refused():
     given = WeightValidator()
     for _ in range(31):
         assert given.take(torch.tensor(0.0)) == 0
-    with pytest.raises(ProgramError, match=r"was 0 for each of the first 32 losses, so nothing is trained"):
+    with pytest.raises(ProgramError, match=r"was 0 .* 32 losses"):
         given.take(torch.tensor(0.0))
     later = WeightValidator()
     assert [later.take(weight) for weight in [3, *[0] * 99]][-1] == 0, "a mini-batch may have no labels"

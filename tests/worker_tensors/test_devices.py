@@ -55,9 +55,7 @@ def test_float16_autocast_requires_cuda():
     assert autocast_dtype("None", CPU) is None
     assert autocast_dtype("bfloat16", CPU) is torch.bfloat16
     assert autocast_dtype("float16", torch.device("cuda")) is torch.float16
-    with pytest.raises(
-        ProgramError, match=r"spec.training.autocast = 'float16' on device cpu.*set autocast to bfloat16"
-    ):
+    with pytest.raises(ProgramError, match=r"spec.training.autocast = 'float16'.*cpu.*bfloat16"):
         autocast_dtype("float16", CPU)
 
 

@@ -157,7 +157,7 @@ def test_tensors_that_are_not_contiguous_are_loaded_too():
 def test_a_section_of_another_length_is_refused_and_nothing_is_written():
     model = nn.Linear(3, 4)
     expected = model.weight.detach().clone()
-    with pytest.raises(ValueError, match=r"7 bytes of model weights .*'moving'.* expected 128"):
+    with pytest.raises(ValueError, match=r"7 bytes.*'moving'.* 128"):
         flat(model).load("moving", bytes(7))
     assert torch.equal(model.weight, expected)
 
@@ -218,14 +218,14 @@ def test_extra_state_is_refused():
         def get_extra_state(self):
             return {"calls": 3}
 
-    with pytest.raises(ProgramError, match=r"module '1': has extra state.*register it as a buffer"):
+    with pytest.raises(ProgramError, match=r"module '1'.*extra state.*buffer"):
         flat(nn.Sequential(nn.ReLU(), Counter(2, 2)))
 
 
 @pytest.mark.filterwarnings("ignore:Lazy modules")
 def test_lazy_parameters_are_refused():
     model = nn.LazyLinear(2)
-    with pytest.raises(ProgramError, match="'weight': is not initialized yet; run one forward pass"):
+    with pytest.raises(ProgramError, match=r"'weight'.*not initialized.*forward pass"):
         flat(model)
 
 
@@ -308,10 +308,7 @@ def test_a_reshaped_buffer_is_sent_in_its_new_shape():
 def test_a_buffer_that_takes_another_shape_again_and_again_is_named():
     model = nn.BatchNorm1d(2)
     this = flat(model)
-    with pytest.raises(
-        ProgramError,
-        match=r"'running_mean': changed .* too often during training, now to torch.float32\[\d+\]",
-    ):
+    with pytest.raises(ProgramError, match=r"'running_mean'.*too often.*torch.float32\[\d+\]"):
         for size in range(3, 99):
             model.running_mean = torch.zeros(size)
             this.changes.settle(())

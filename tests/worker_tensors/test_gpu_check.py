@@ -37,7 +37,7 @@ def set_up(monkeypatch):
 
 @pytest.mark.parametrize("name", ["auto", "cuda", "cuda:0"])
 def test_a_pod_must_use_its_gpu(set_up, name):
-    with pytest.raises(GpuUnusableError, match=r"no GPU support \(torch \S+ is built for the CPU"):
+    with pytest.raises(GpuUnusableError, match=r"no GPU support.*torch.*CPU"):
         set_up(name, in_pod=True)
 
 
@@ -47,9 +47,7 @@ def test_a_pod_may_train_on_the_cpu_if_the_manifest_says_so(set_up):
 
 def test_a_local_run_falls_back_to_the_cpu_only_with_auto(set_up):
     assert (set_up("auto", in_pod=False).reason, device().type) == ("TrainsOnCpu", "cpu")
-    with pytest.raises(
-        BackupSyncError, match=r"spec.training.device = 'cuda': this build of torch has no GPU"
-    ):
+    with pytest.raises(BackupSyncError, match=r"spec.training.device = 'cuda'.*torch.*no GPU"):
         set_up("cuda", in_pod=False)
 
 

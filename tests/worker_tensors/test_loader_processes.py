@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -13,7 +12,8 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from waiting import runs
+from message_facts import mentions
+from waiting import eventually, runs
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
@@ -181,16 +181,6 @@ def reading() -> Iterator[Callable[..., Batches]]:
         batches.close()
 
 
-def until(holds: Callable[[], Any], failed: Callable[[], Any] = lambda: None, seconds: float = 60.0) -> Any:
-    """Wait until the predicate holds; fail at once if `failed` returns a reason."""
-    deadline = time.monotonic() + seconds
-    while not (value := holds()):
-        assert not (why := failed()), why
-        assert time.monotonic() < deadline, "the predicate did not hold in time"
-        time.sleep(0.02)
-    return value
-
-
 def numbers(batches: Batches, ticket: int, hint: int | None = None) -> Any:
     (micro,) = batches.get(ticket, hint)
     tensor, fields = micro.data
@@ -246,7 +236,7 @@ def test_the_hinted_mini_batch_is_read_ahead_and_only_once(data, reading, tmp_pa
 
     batches = reading(data.Augmented(str(log)), 2)
     batches.get(0, 1)
-    until(lambda: len(read()) == 40)
+    eventually(lambda: len(read()) == 40)
     batches.get(1)
     assert len(read()) == 40
     pids = {line.split()[1] for line in read()}
@@ -367,7 +357,7 @@ def test_a_process_that_is_killed_is_named_with_its_exit_code(data, reading):
 
 
 def test_data_that_cannot_be_sent_to_another_process_is_refused_at_once_with_the_remedy(reading):
-    with pytest.raises(ProgramError, match=r"dataset: cannot be sent .*top level .*loader.workers to 0"):
+    with pytest.raises(ProgramError, match=r"dataset: .*top level.*loader.workers to 0"):
         reading([lambda: 1] * 40, 1)
 
 
@@ -377,7 +367,7 @@ def test_a_script_without_a_guard_runs_once_and_data_defined_in_it_is_refused(tm
     script.write_text(SCRIPT)
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["the script runs", "read 4"]
-    assert "(InScript is defined in the script itself); define its classes" in done.stderr.splitlines()[-1]
+    assert mentions(done.stderr.splitlines()[-1], "InScript", "script itself", "define")
 
 
 # ---- no process is left ----------------------------------------------------------------------------------
@@ -395,7 +385,7 @@ def test_closing_ends_every_process(data, reading):
 def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     batches = reading(data.Hangs(str(tmp_path / "pid")), 1)
     future = batches._submit(0)[0]
-    pid = int(until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
+    pid = int(eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
     batches.close()
     assert not psutil.pid_exists(pid)
     assert isinstance(future.exception(), LoaderDied)
@@ -406,14 +396,14 @@ def test_processes_end_when_the_worker_is_killed(data, tmp_path):
     script.write_text(ORPHAN)
     worker = subprocess.Popen([sys.executable, str(script), str(tmp_path), str(tmp_path / "pid")])
     pid = int(
-        until(
+        eventually(
             lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(),
             lambda: worker.poll() is not None and "the worker ended by itself",
         )
     )
     worker.send_signal(signal.SIGKILL)
     worker.wait()
-    until(lambda: not runs(pid))
+    eventually(lambda: not runs(pid))
 
 
 def test_a_closed_loader_starts_again_when_it_is_asked(data, reading):

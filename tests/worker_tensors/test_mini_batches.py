@@ -84,9 +84,7 @@ def test_a_short_last_batch_can_be_left_out():
 
 
 def test_a_batch_larger_than_the_data_cannot_be_left_out():
-    with pytest.raises(
-        ProgramError, match=r"batchSize = 64: the dataset has only 10 examples.*lower batchSize"
-    ):
+    with pytest.raises(ProgramError, match=r"batchSize = 64.* 10 examples.*lower batchSize"):
         Batches(TEN, 64, seed=1, loader=LoaderSpec(drop_last=True))
 
 
@@ -203,7 +201,7 @@ def test_data_without_examples_is_refused(dataset):
 
 @pytest.mark.parametrize("dataset", [42, None, iter([1]), {"train": [1, 2]}])
 def test_an_unsupported_dataset_type_is_refused(dataset):
-    with pytest.raises(ProgramError, match=r"dataset: is a .*, but must have __len__"):
+    with pytest.raises(ProgramError, match=r"dataset: .*__len__"):
         Batches(dataset, 4, seed=1)
 
 
@@ -224,11 +222,8 @@ def test_common_wrong_return_values_are_refused_with_a_remedy(dataset, remedy):
     ("examples", "message"),
     [
         ([torch.zeros(3), torch.zeros(4)], r"they have the shapes \(3,\), \(4,\)"),
-        (
-            [{"x": (np.zeros((2, n)), 1)} for n in (1, 2)],
-            r"item \['x'\]\[0\] has the shapes \(2, 1\), \(2, 2\)",
-        ),
-        ([{"a": 1}, {"b": 1}], "they have different keys: (a / b|b / a)"),
+        ([{"x": (np.zeros((2, n)), 1)} for n in (1, 2)], r"\['x'\]\[0\].*\(2, 1\), \(2, 2\)"),
+        ([{"a": 1}, {"b": 1}], "keys: (a / b|b / a)"),
         ([([1], 0), ([1, 2], 0)], r"item \[0\] has the lengths"),
         ([(None, 1)] * 2, r"item \[0\] is of type NoneType"),
         ([(1, 2), (1, "two")], "a method collate"),

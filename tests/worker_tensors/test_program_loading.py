@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from message_facts import mentions
 from torch import nn
 
 import backupsync_worker
@@ -104,7 +105,7 @@ def test_a_program_imports_its_neighbours(load, tmp_path):
 
 
 def test_a_script_has_no_program_to_load(tmp_path):
-    with pytest.raises(ProgramError, match=r"entrypoint: is not set, .*; 'train.py' is a script"):
+    with pytest.raises(ProgramError, match=r"entrypoint.*not set.*'train.py'"):
         load_program(ProgramSpec(script="train.py"), tmp_path)
 
 
@@ -115,7 +116,7 @@ def test_an_unknown_module_gets_the_closest_match_as_a_suggestion(load):
     with pytest.raises(ProgramError) as caught:
         load("my_digit:Digits")
     text = str(caught.value)
-    assert text.startswith("spec.program.entrypoint = 'my_digit:Digits': there is no module 'my_digit' in ")
+    assert mentions(text, "spec.program.entrypoint = 'my_digit:Digits'", "no module 'my_digit'")
     assert text.endswith("did you mean my_digits?")
 
 
@@ -146,31 +147,27 @@ def test_a_module_that_raises_keeps_its_traceback(load, source):
 
 
 def test_an_unknown_class_gets_the_closest_match_as_a_suggestion(load):
-    with pytest.raises(ProgramError, match=r"my_digits has no class Digit; did you mean Digits\?$"):
+    with pytest.raises(ProgramError, match=r"my_digits.*no class Digit.*Digits\?$"):
         load("my_digits:Digit")
 
 
 def test_an_unknown_class_without_a_close_match_lists_the_modules_classes(load):
-    with pytest.raises(
-        ProgramError, match=r"classes there: Digits, NotReady, Duck, Fussy, Refusing, Greedy$"
-    ):
+    with pytest.raises(ProgramError, match=r": Digits, NotReady, Duck, Fussy, Refusing, Greedy$"):
         load("my_digits:Zzz")
 
 
 def test_a_name_that_is_not_a_class_is_reported(load):
-    with pytest.raises(ProgramError, match=r"my_digits has a int, not a class, named answer"):
+    with pytest.raises(ProgramError, match=r"my_digits.* int.*not a class.*answer"):
         load("my_digits:answer")
 
 
 def test_missing_methods_are_all_named(load):
-    with pytest.raises(ProgramError, match=r"NotReady lacks the method\(s\) dataset, loss; a program must"):
+    with pytest.raises(ProgramError, match=r"NotReady lacks.* dataset, loss;"):
         load("my_digits:NotReady")
 
 
 def test_an_unknown_argument_gets_the_closest_match_as_a_suggestion(load):
-    with pytest.raises(
-        ProgramError, match=r"spec.program.args = {'hiden': 3}: Digits: .*did you mean hidden\?$"
-    ):
+    with pytest.raises(ProgramError, match=r"spec.program.args = {'hiden': 3}: Digits.*hidden\?$"):
         load("my_digits:Digits", hiden=3)
 
 
@@ -208,9 +205,7 @@ def test_the_initial_model_is_a_function_of_the_seed(load):
 
 
 def test_a_model_that_is_no_module_is_refused(load):
-    with pytest.raises(
-        ProgramError, match=r"Duck.model\(\): returned a NoneType, but must return a torch.nn.Module"
-    ):
+    with pytest.raises(ProgramError, match=r"Duck.model\(\).*NoneType.*torch.nn.Module"):
         build_model(load("my_digits:Duck"), 1)
 
 

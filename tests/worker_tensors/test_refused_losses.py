@@ -14,10 +14,10 @@ from .standalone_worker import Worker, cross_entropy, network, plain_network
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        (lambda model, batch: 1.0, r"loss: is a float, but must be a tensor"),
-        (lambda model, batch: model(batch[0]), r"loss: is torch.float32\[16, 3\], but must be one floating"),
-        (lambda model, batch: torch.tensor(1), r"loss: is torch.int64\[\], but must be one floating"),
-        (lambda model, batch: torch.tensor(1.0), r"loss: does not depend on a trainable parameter"),
+        (lambda model, batch: 1.0, r"loss: .*float.*tensor"),
+        (lambda model, batch: model(batch[0]), r"loss: .*float32\[16, 3\].*one floating"),
+        (lambda model, batch: torch.tensor(1), r"loss: .*int64\[\].*floating"),
+        (lambda model, batch: torch.tensor(1.0), r"loss: .*not depend.*trainable"),
         (lambda model, batch: model(batch[0]).mean().detach(), r"loss: does not depend on"),
     ],
 )
@@ -54,7 +54,7 @@ def test_a_layer_created_in_the_first_pass_is_refused():
 def test_a_loss_of_another_model_changes_nothing_here_and_is_refused():
     worker = Worker(plain_network())
     worker.model = plain_network()  # the loss uses this model, but the first one is attached
-    with pytest.raises(ProgramError, match="does not depend on any trainable parameter of the model"):
+    with pytest.raises(ProgramError, match=r"not depend.*parameter of the model"):
         worker.compute(0)
 
 

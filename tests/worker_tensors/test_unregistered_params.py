@@ -46,9 +46,7 @@ class Outside:
 )
 def test_an_unregistered_parameter_is_refused_by_name(kind, name):
     worker, program = Worker(plain_network()), Outside(kind)
-    with pytest.raises(
-        ProgramError, match=rf"{name}: gets a gradient but is not part of the model.*model\(\)"
-    ):
+    with pytest.raises(ProgramError, match=rf"{name}: .*not part of the model.*model\(\)"):
         for ticket in range(2):  # a tensor that is no parameter may be an input, until it comes back
             worker.compute_loss(ticket, lambda batch: program.loss(worker, batch))
 

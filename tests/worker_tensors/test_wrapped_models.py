@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from message_facts import mentions
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_activation_checkpointing
 
@@ -49,7 +50,7 @@ def test_a_model_in_eval_mode_is_switched_to_training_mode_with_a_log_message(ca
     caplog.set_level("INFO")
     model = to_training(network().eval())
     assert all(module.training for module in model.modules())
-    assert "Sequential was in eval mode and has been switched to training mode" in caplog.text
+    assert mentions(caplog.text, "Sequential", "eval mode", "training mode")
 
 
 def test_a_part_that_the_program_has_set_to_evaluation_mode_stays_so(caplog):

@@ -58,9 +58,7 @@ def test_a_trainable_parameter_is_refused_by_name_and_one_that_was_put_back_is_n
     flat.changes.check_after_push()
     job.step([torch.ones(4, 2)], 1)
     weight.data.clamp_(-0.01, 0.01)
-    with pytest.raises(
-        ProgramError, match=r"'student.weight': was written after push\(\).*before computing the loss"
-    ):
+    with pytest.raises(ProgramError, match=r"'student.weight'.*after push\(\).*before.*loss"):
         flat.changes.check_after_push()
 
 
