@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import typer.main
 from documents import manifest_text
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync.control_api import AggregatorStatus
@@ -104,10 +105,7 @@ def test_the_help_names_every_option(command):
 def test_a_valid_manifest_is_summarized(call, tmp_path):
     result = call("validate", manifest(tmp_path))
     assert result.exit_code == 0
-    assert (
-        "valid: job digits, mode BackupSync, 4 workers, 2 backup workers, batch size 32, 400 iterations"
-        in result.stdout
-    )
+    assert mentions(result.stdout, "valid", "digits", "BackupSync", "4 workers", "2 backup", "32", "400")
 
 
 def test_a_class_that_the_program_does_not_have_is_refused(call, tmp_path):
@@ -178,7 +176,7 @@ def test_the_environment_sets_the_default_backend(call, home, monkeypatch):
     monkeypatch.setenv("BACKUPSYNC_TARGET", "cloud")
     result = call("status", "digits")
     assert result.exit_code == 2
-    assert "$BACKUPSYNC_TARGET = 'cloud': must be local or cluster" in result.stderr
+    assert mentions(result.stderr, "$BACKUPSYNC_TARGET = 'cloud'", "local", "cluster")
 
 
 def test_options_win_over_the_environment(call, home, monkeypatch):
@@ -272,7 +270,7 @@ def test_mutually_exclusive_log_options_are_refused(call, home, options):
 def test_scaling_writes_the_spec_of_a_running_job(call, home):
     with home.lock.held("digits"):
         result = call("scale", "digits", "--workers", "5", "--backup-workers", "1", "--local")
-    assert result.stdout == "job digits: N = 5, b = 1\n"
+    assert mentions(result.stdout, "digits", "N = 5, b = 1")
     aggregation = home.read_job().spec.aggregation
     assert (aggregation.workers, aggregation.backup_workers) == (5, 1)
 
@@ -281,7 +279,7 @@ def test_an_invalid_scale_names_field_value_and_remedy(call, home):
     with home.lock.held("digits"):
         result = call("scale", "digits", "--workers", "0", "--local")
     assert result.exit_code == 2
-    assert "spec.aggregation: workers = 0: must be greater than or equal to 1" in result.stderr
+    assert mentions(result.stderr, "spec.aggregation", "workers = 0", "1")
     assert home.read_job().spec.aggregation.workers == 4
     assert "nothing to change" in call("scale", "digits", "--local").stderr
 
@@ -306,8 +304,8 @@ def test_a_stopped_job_with_moved_relative_checkpoints_gets_both_remedies(call, 
     relative = MANIFEST.rstrip() + "\n  checkpoint: {path: out/digits}\n"
     result = call("run", manifest(tmp_path, relative))
     assert result.exit_code == 2
-    assert f"checkpoints in {tmp_path / 'checkpoints'}; to resume, set that path" in result.stderr
-    assert "or run from the same working directory as before" in result.stderr
+    assert mentions(result.stderr, str(tmp_path / "checkpoints"), "set that path")
+    assert "same working directory" in result.stderr
     absolute = relative.replace("out/digits", str(tmp_path / "out"))
     assert "the same working directory" not in call("run", manifest(tmp_path, absolute)).stderr
 

@@ -5,14 +5,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from typer.testing import CliRunner
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import parse_manifest
 from backupsync.spec.overrides import Overrides
-from backupsync_client.cli.app import app
 from backupsync_client.cli.ddp_notes import local_rank_warning
 from backupsync_client.cli.job_source import ddp_fields, job_source
 from backupsync_client.cli.script_rerun import reason_to_replace
@@ -20,6 +18,8 @@ from backupsync_client.formatting import with_option
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
 from backupsync_client.local.launch_config import Gpus
 from backupsync_client.local.state_directory import JobDirectory
+
+from .command_line import call, printed
 
 
 @pytest.fixture(autouse=True)
@@ -39,16 +39,6 @@ def stopped(tmp_path):
     progress = AggregatorStatus(job="train", uid="u", epoch=1, phase="Suspended", iteration=7)
     directory.write_status(JobStatus(phase="Suspended", progress=progress))
     return directory
-
-
-def call(line):
-    return CliRunner().invoke(app, shlex.split(line))
-
-
-def printed(line):
-    result = call(line)
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 def job_of(arguments, command="run"):

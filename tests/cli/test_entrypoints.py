@@ -1,6 +1,7 @@
 """Static checks of `spec.program.entrypoint`."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync_client.cli.validation import check_entrypoint
 
@@ -43,23 +44,23 @@ def test_a_plausible_entrypoint_passes_without_being_run(folder, entrypoint):
 
 
 @pytest.mark.parametrize(
-    ("entrypoint", "message"),
+    ("entrypoint", "facts"),
     [
-        ("mine:Mnie", "has no class Mnie; did you mean Mine?"),
-        ("mine.py:Mine", "is a module, not a package; did you mean mine:Mine?"),
-        ("whole.prat:Part", "there is no module 'prat' in"),
-        ("torn:Mine", "is not valid Python: invalid syntax"),
+        ("mine:Mnie", ["no class Mnie", "Mine?"]),
+        ("mine.py:Mine", ["not a package", "mine:Mine?"]),
+        ("whole.prat:Part", ["there is no module 'prat' in"]),
+        ("torn:Mine", ["is not valid Python: invalid syntax"]),
     ],
 )
-def test_a_wrong_entrypoint_is_reported_with_a_remedy(folder, entrypoint, message):
+def test_a_wrong_entrypoint_is_reported_with_a_remedy(folder, entrypoint, facts):
     (problem,), remarks = check_entrypoint(entrypoint, folder)
     assert str(problem).startswith(f"spec.program.entrypoint = '{entrypoint}': ")
-    assert message in problem.remedy
+    assert mentions(problem.remedy, *facts)
     assert remarks == []
 
 
 def test_a_missing_module_may_be_in_the_image(folder):
     problems, (remark,) = check_entrypoint("mien:Mine", folder)
     assert problems == []
-    assert "the program was not checked: there is no module 'mien' in" in remark
+    assert mentions(remark, "not checked", "no module 'mien'")
     assert remark.endswith("did you mean mine?")

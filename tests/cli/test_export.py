@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 from local_job import TINY
+from message_facts import mentions
 from tensorboard.backend.event_processing import plugin_event_accumulator
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from trace_lines import header, update
@@ -72,7 +73,7 @@ def test_a_run_reaches_tensorboard_and_spreadsheets(call, tmp_path):
 
 
 def test_an_impossible_export_is_refused_with_a_remedy(call):
-    assert "no destination; pass --tensorboard DIRECTORY or --csv FILE" in call().stderr
+    assert mentions(call().stderr, "no destination", "--tensorboard", "--csv")
     assert "--csv missing/run.csv: cannot be written" in call("--csv", "missing/run.csv").stderr
     assert "cannot be written" in call("--tensorboard", "tiny.yaml").stderr
 

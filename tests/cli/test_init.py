@@ -1,7 +1,6 @@
 """`backupsync init`: the files that it writes, the commands that it prints, and that its templates train."""
 
 import os
-import shlex
 import subprocess
 import sys
 import tomllib
@@ -11,11 +10,11 @@ from pathlib import Path
 import pytest
 import yaml
 from tools import ROOT
-from typer.testing import CliRunner
 
 from backupsync.spec import load_manifest
-from backupsync_client.cli.app import app
 from backupsync_client.cli.commands.init import Template
+
+from .command_line import call
 
 
 @pytest.fixture(autouse=True)
@@ -23,10 +22,6 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "no-cluster"))
     monkeypatch.chdir(tmp_path)
-
-
-def call(line):
-    return CliRunner().invoke(app, shlex.split(line))
 
 
 def commands_after(line):

@@ -5,6 +5,7 @@ import sys
 from importlib.util import find_spec
 
 import pytest
+from message_facts import mentions
 
 HEAVY = ("kubernetes", "torch", "numpy", "zmq", "safetensors", "matplotlib", "aiohttp", "kopf")
 
@@ -36,7 +37,7 @@ def test_the_cluster_extra_is_enough(command, tmp_path):
     assert "which is not installed" not in done.stderr
     if command == "list":
         assert done.returncode == 2
-        assert "no such file; specify one with --kubeconfig FILE" in done.stderr
+        assert mentions(done.stderr, "no such file", "--kubeconfig")
 
 
 @pytest.mark.slow

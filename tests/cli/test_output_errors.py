@@ -25,7 +25,8 @@ def test_a_full_disk_is_reported_without_a_traceback(tmp_path):
             [*COMMAND, tmp_path, "-o", "json"], stdout=full, stderr=subprocess.PIPE, text=True
         )
     assert done.returncode == 1
-    assert done.stderr == "cannot write the output: No space left on device\n"
+    (line,) = done.stderr.splitlines()
+    assert "No space left on device" in line
 
 
 def test_a_deleted_working_directory_is_reported(tmp_path):

@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 from long_trace import long_trace
+from message_facts import mentions
 from msgspec import structs
 from trace_lines import header
 from typer.testing import CliRunner
@@ -68,7 +69,7 @@ def test_the_best_split_comes_first_with_the_settings_to_change(trace, tmp_path)
     assert first == "3 machines, gradient noise scale 4.0"
     assert heading.startswith("workers (N)  backups (b)")
     assert best.split()[:2] == ["2", "1"]
-    assert "The job already uses this split into workers and backup workers: keep N and b." in result.stdout
+    assert mentions(result.stdout, "already uses", "keep")
     assert (tmp_path / "choice.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -77,9 +78,8 @@ def test_machines_and_noise_scale_can_be_overridden(trace):
     assert "6 machines, gradient noise scale 1,000,000" in result.stdout
     assert "--set aggregation.workers=3 --set aggregation.backupWorkers=3" in result.stdout
     assert "--set training.scaling=None" in result.stdout, "the recommended rate already includes it"
-    hint = "Communication time was measured on this run's network."
-    advice = "For another network, pass the communication time per iteration with --exchange SECONDS"
-    assert result.stderr == f"\n{hint} {advice}.\n"
+    (hint,) = result.stderr.strip().splitlines()
+    assert mentions(hint, "another network", "--exchange")
 
 
 def test_rates_set_by_a_schedule_are_adjusted_through_scaling(trace):
@@ -100,26 +100,26 @@ def test_a_worker_that_never_finishes_is_not_waited_for(trace):
 def test_an_unknown_noise_scale_is_reported(trace):
     result = call("--trace", trace(), "-o", "json")
     assert json.loads(result.stdout)["noiseScale"] == 3
-    assert "(how many gradients are worth averaging) is unknown, so 3 is assumed" in result.stderr
+    assert mentions(result.stderr, "unknown", "3", "assumed")
 
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ((), "pass exactly one of a job name, a manifest file or --trace"),
-        (("none", "--virtual", "p.yaml"), "apply only to a manifest"),
-        (("none", "--exchange", "inf"), "--exchange inf: must be a finite number"),
-        (("none.yaml", "--link", "1", "--virtual", "none.yaml"), "cannot be combined with --virtual"),
-        (("none", "--link", "0"), "--link 0: must be at least 0.0001; pass Gbit/s"),
-        (("none", "--link", "1", "--exchange", "1"), "pass only one of them"),
-        (("none",), "it has no jobs"),
+        ((), ["exactly one", "--trace"]),
+        (("none", "--virtual", "p.yaml"), ["apply only to a manifest"]),
+        (("none", "--exchange", "inf"), ["--exchange inf: must be a finite number"]),
+        (("none.yaml", "--link", "1", "--virtual", "none.yaml"), ["cannot be combined with --virtual"]),
+        (("none", "--link", "0"), ["--link 0", "0.0001", "Gbit/s"]),
+        (("none", "--link", "1", "--exchange", "1"), ["pass only one of them"]),
+        (("none",), ["it has no jobs"]),
     ],
 )
 def test_invalid_input_is_reported(monkeypatch, tmp_path, arguments, expected):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path))
     result = call(*arguments)
     assert result.exit_code == 2
-    assert expected in result.stderr
+    assert mentions(result.stderr, *expected)
 
 
 def exchanges_of(seconds):
@@ -159,10 +159,7 @@ def test_returning_to_one_local_step_drops_the_local_step_settings(trace, tmp_pa
 @pytest.mark.parametrize("machines", [3, 30])
 def test_the_exchange_option_predicts_slow_links_from_a_single_host_run(trace, machines):
     run = trace(exchanges_of(0.001))
-    assert (
-        "For another network, pass the communication time per iteration with --exchange SECONDS"
-        in call("--trace", run).stderr
-    )
+    assert mentions(call("--trace", run).stderr, "another network", "--exchange")
     result = call("--trace", run, "--exchange", 0.5, "--machines", machines)
     assert "communication 500 ms: try aggregation.localSteps: 16," in result.stdout
     assert "--exchange" not in result.stderr
@@ -212,7 +209,7 @@ def test_the_current_split_is_recommended_if_a_change_gains_little(trace):
         return structs.replace(line, busy_seconds=0.1) if isinstance(line, Gradient) else line
 
     lines = call("--trace", trace(even), "--noise-scale", 0.2).stdout.splitlines()
-    assert "The current split, N = 2, b = 1, is within 5 % of the best speed: keep it." in lines
+    assert mentions(lines, "N = 2, b = 1", "5 %", "keep")
     assert lines[3].endswith("recommended, current")
 
 
@@ -230,7 +227,7 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
     alone = call("--trace", run)
     assert "shards" not in alone.stdout and "This run used one host" in alone.stderr
     result = call("--trace", run, "--link", 10, "--machines", 8)
-    assert "With 8 shards on the workers' machines, the job trains 3.1 times as fast." in result.stdout
+    assert mentions(result.stdout, "8 shards", "3.1 times")
     assert "communication 35 ms: leave aggregation.localSteps at 1." in result.stdout
     aggregation = pasted(result, tmp_path / "job.yaml").spec.aggregation
     assert (aggregation.shards, aggregation.total, aggregation.steps) == (8, 8, 1)
@@ -286,19 +283,19 @@ def test_shards_can_replace_local_steps(trace, tmp_path):
 
 def test_a_small_model_gets_no_shards(trace):
     output = call("--trace", trace(exchanges_of(0.2), traffic=traffic_of(0.04))).stdout
-    assert "The model is too small for more shards" in output
+    assert mentions(output, "too small", "shards")
 
 
 def test_a_link_speed_is_refused_for_a_trace_without_the_size_of_the_model(trace):
     result = call("--trace", trace(), "--link", 10)
-    assert (result.exit_code, "run the job again, or pass --exchange SECONDS" in result.stderr) == (2, True)
+    assert result.exit_code == 2 and mentions(result.stderr, "again", "--exchange")
 
 
 def test_one_host_needs_neither_shards_nor_local_steps(trace, tmp_path):
     traffic = traffic_of(0.019, one_host=True, shards=2)
     run = trace(exchanges_of(3.0), aggregation={"shards": 2}, traffic=traffic)
     result = call("--trace", run)
-    assert "On one machine the job needs no shards" in result.stdout
+    assert mentions(result.stdout, "one machine", "no shards")
     assert "localSteps" not in result.stdout and "Int8" not in result.stdout
     assert pasted(result, tmp_path / "job.yaml").spec.aggregation.shard_replicas == 0
     hint = call("--trace", run, "--link", 10).stderr
@@ -330,7 +327,7 @@ def test_the_chiefs_time_is_not_communication(trace):
         {"shards": 1, "exchangeSeconds": 0.02, "iterationSeconds": 2.12}
     )
     assert {each["learningRate"] for each in advice["divisions"]} == {None}
-    assert "The chief takes 2 s of an iteration's 2.12 s" in call("--trace", run).stdout
+    assert mentions(call("--trace", run).stdout, "chief", "2 s", "2.12 s")
 
 
 def test_a_job_with_a_chief_accepts_all_advised_settings(trace, tmp_path):

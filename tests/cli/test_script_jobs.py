@@ -6,19 +6,19 @@ from pathlib import Path
 import pytest
 import yaml
 from documents import manifest_text
-from typer.testing import CliRunner
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import parse_manifest
 from backupsync.spec.overrides import Overrides
-from backupsync_client.cli.app import app
 from backupsync_client.cli.job_source import aggregation_fields, job_source
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cluster.submission import read_submission
 from backupsync_client.formatting import with_option
 from backupsync_client.local.state_directory import JobDirectory, RunSettings
+
+from .command_line import call, printed
 
 
 @pytest.fixture(autouse=True)
@@ -28,16 +28,6 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("print(1)\n")
     Path("job.yaml").write_text(manifest_text("workers: 4, backupWorkers: 2"))
-
-
-def call(line):
-    return CliRunner().invoke(app, shlex.split(line))
-
-
-def printed(line):
-    result = call(line)
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 def write(files):

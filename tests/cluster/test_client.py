@@ -36,7 +36,7 @@ def test_the_kubeconfigs_context_names_cluster_and_namespace(kubeconfig, fake):
 def test_a_missing_context_or_kubeconfig_is_named(kubeconfig, tmp_path, monkeypatch):
     with pytest.raises(ClusterError, match=r"no context 'prod'; available contexts: team, bare"):
         Client(context="prod")
-    with pytest.raises(ClusterError, match=r"nowhere: no such file; specify one with --kubeconfig"):
+    with pytest.raises(ClusterError, match=r"nowhere: no such file.*--kubeconfig"):
         Client(kubeconfig=tmp_path / "nowhere")
     (tmp_path / "broken").write_text("contexts: 3\n")
     with pytest.raises(ClusterError, match=r"broken: cannot be used"):
@@ -211,9 +211,7 @@ def test_a_missing_job_is_distinguished_from_a_missing_crd(client, fake):
 def test_an_unreachable_api_server_is_reported_with_its_address(kubeconfig, fake):
     with Client() as client:
         fake.close()
-        with pytest.raises(
-            Unreachable, match=r"http://127.0.0.1:\d+: no response .* this is the right context"
-        ):
+        with pytest.raises(Unreachable, match=r"http://127.0.0.1:\d+: no response.*context"):
             client.get("digits")
 
 

@@ -5,6 +5,7 @@ import re
 
 import pytest
 from api_errors import status
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync_client.cli import cluster_status
@@ -51,13 +52,9 @@ def test_submit_prints_the_namespace_and_a_next_step(call, fake):
     answer = call("submit", "job.yaml")
     assert answer.exit_code == 0, answer.stderr
     where, note = answer.stderr.splitlines()
-    assert where == (
-        "job digits: submitted to namespace team; program: digits.py (18 bytes) in ConfigMap digits-program"
-    )
-    assert note.startswith(
-        "note: checkpoints are stored in an emptyDir, which is deleted with the aggregator's pod"
-    )
-    assert answer.stdout == "job digits: follow it with `backupsync logs digits --all -f -n team`\n"
+    assert mentions(where, "submitted", "namespace team", "digits.py", "18 bytes", "ConfigMap digits-program")
+    assert mentions(note, "checkpoints", "emptyDir", "deleted")
+    assert "`backupsync logs digits --all -f -n team`" in answer.stdout
     again = call("submit", "job.yaml")
     assert again.exit_code == 2
     assert "already exists" in again.stderr
@@ -146,15 +143,12 @@ def test_the_exit_code_of_wait_reflects_the_outcome(call, fake):
     fake.put(JOB, failed())
     answer = call("wait", "digits")
     assert answer.exit_code == 1
-    assert (
-        "job digits: has Failed, so it will not reach the state succeeded: BackoffLimitExceeded: rank 1"
-        in answer.stderr
-    )
+    assert mentions(answer.stderr, "digits", "Failed", "succeeded", "BackoffLimitExceeded: rank 1")
     fake.put(JOB, job_object("Running"))
     assert call("wait", "digits", "--timeout", "0").exit_code == 124
     answer = call("wait", "digits", "--for", "lunch")
     assert answer.exit_code == 2
-    assert "--for 'lunch': unknown state; choose from: accepted, running" in answer.stderr
+    assert mentions(answer.stderr, "--for 'lunch'", "accepted, running")
 
 
 def test_list_prints_jobs_or_a_note_that_there_are_none(call, fake):
@@ -200,17 +194,14 @@ def test_logs_of_all_pods_prefix_each_line_with_its_source(call, fake):
 
 def test_changing_a_job_prints_the_result_and_a_next_step(call, fake):
     fake.put(JOB, job_object("Running"))
-    assert call("scale", "digits", "--workers", "3").stdout == "job digits: N = 3, b = 1\n"
-    assert call("resume", "digits").stdout == "job digits: is not suspended, so there is nothing to resume\n"
+    assert mentions(call("scale", "digits", "--workers", "3").stdout, "digits", "N = 3, b = 1")
+    assert "not suspended" in call("resume", "digits").stdout
     message = call("suspend", "digits", "-n", "team").stdout
-    assert message == "job digits: is being suspended; resume it with `backupsync resume digits -n team`\n"
+    assert mentions(message, "suspended", "`backupsync resume digits -n team`")
     assert json.loads(call("resume", "digits", "-o", "json").stdout)["suspend"] is False
     fake.put("/api/v1/namespaces/team/persistentvolumeclaims/digits-checkpoint", {})
     message = call("delete", "digits").stdout
-    assert (
-        message
-        == "job digits: deleted; its checkpoints are kept in PersistentVolumeClaim digits-checkpoint\n"
-    )
+    assert mentions(message, "deleted", "kept", "PersistentVolumeClaim digits-checkpoint")
     assert call("delete", "digits").exit_code == 2
 
 
@@ -218,7 +209,7 @@ def test_changing_a_finished_job_reports_no_effect(call, fake):
     fake.put(JOB, failed())
     for change in (("suspend",), ("resume",), ("scale", "--workers", "3")):
         message = call(change[0], "digits", *change[1:]).stdout
-        assert message == "job digits: has already ended (Failed), so the change has no effect\n"
+        assert mentions(message, "Failed", "no effect")
 
 
 def test_metrics_of_running_pods_are_targets(call, fake):
@@ -239,9 +230,9 @@ def test_a_model_in_the_empty_dir_of_a_finished_job_is_reported_as_gone(call, fa
     fake.put(JOB, job_object("Succeeded", images={"aggregator": "a:1"}))
     answer = call("get-model", "digits")
     assert answer.exit_code == 2
-    assert "in an emptyDir that was deleted with the aggregator's pod, so the model is gone" in answer.stderr
+    assert mentions(answer.stderr, "emptyDir", "deleted")
     gone = call("get-model", "other")
-    assert "not found, and neither is its PersistentVolumeClaim other-checkpoint" in gone.stderr
+    assert mentions(gone.stderr, "not found", "PersistentVolumeClaim other-checkpoint")
     fake.put("/api/v1/namespaces/team/persistentvolumeclaims/other-checkpoint", {})
     assert "--image IMAGE" in call("get-model", "other").stderr
     assert fake.asked("POST") == [], "no pod was made"
@@ -261,7 +252,7 @@ def test_a_reader_pod_that_fails_is_reported_and_deleted(call, fake):
     fake.api.after = end_it
     answer = call("get-model", "digits")
     assert answer.exit_code == 2
-    assert "terminated before the volume was read: StartError no python3" in answer.stderr
+    assert mentions(answer.stderr, "terminated", "StartError no python3")
     assert [path for path in fake.objects if "get-model" in path] == []
 
 

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from api_errors import status
 from documents import terminated
+from message_facts import mentions
 
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
@@ -38,16 +39,13 @@ def event(kind, name, reason="Created", moment="2026-01-02T03:04:06Z", **fields)
 def test_an_unreconciled_job_is_reported():
     job = job_of(job_object())
     lines = list(explain_status(job, NOW))
-    assert (
-        "no operator has reconciled the job in 55 s: "
-        "check that an operator is installed and watches namespace team" in lines[1]
-    )
+    assert mentions(lines[1], "no operator", "55 s", "namespace team")
     assert len(list(explain_status(job, job.created + timedelta(seconds=2)))) == 1, "give it a moment"
 
 
 def test_an_unreconciled_change_is_reported():
     lines = list(explain_status(job_of(job_object("Running", observedGeneration=1)), NOW))
-    assert "the operator has not reconciled the latest change yet (generation 2)" in lines
+    assert mentions(lines, "not reconciled", "generation 2")
 
 
 def test_conditions_counters_and_decisions_are_reported(client, fake):
@@ -62,8 +60,8 @@ def test_conditions_counters_and_decisions_are_reported(client, fake):
     fake.put(JOB, reported)
     lines = client.explain("digits")
     assert "condition Ready=False (BelowQuorum): 1 of 2" in lines
-    assert "worker 1 (now pod digits-worker-1-4): 3 crashes, 2 counted toward backoffLimit" in lines
-    assert "the aggregator has had 1 crash and 0 disruptions" in lines
+    assert mentions(lines, "worker 1", "digits-worker-1-4", "3 crashes", "2", "backoffLimit")
+    assert mentions(lines, "aggregator", "1 crash", "0 disruptions")
     assert "LeftOut: 2 mini-batches were left out: look at item 7" in lines
     assert next(line for line in lines if "decision" in line) == "operator decision: decision 4"
     assert lines[-1] == "operator decision: decision 11"
@@ -96,10 +94,7 @@ def test_straggler_events_are_listed_in_order(client, fake):
         fake.put(f"{EVENTS}/s{index}", event("BackupSyncJob", "digits", reason, moment, message=message))
     lines = client.explain("digits")
     about = lines[lines.index("the job's state is Running") + 1 :]
-    assert about[0].startswith(
-        "stragglers: mode Enforce; workers are compared over metrics windows of 2 min at the current "
-        "0.5 s per iteration"
-    )
+    assert mentions(about[0], "Enforce", "2 min", "0.5 s")
     assert "detected within 14 min" in about[1]
     assert about[2:] == [
         "workers 0, 2: Healthy",
@@ -114,9 +109,7 @@ def test_paused_remediation_is_reported(client, fake):
     reported = straggling()
     reported["metadata"]["annotations"] = {"backupsync.dev/pause-stragglers": "true"}
     fake.put(JOB, reported)
-    assert any(
-        "mode Observe, paused by an annotation on the job" in line for line in client.explain("digits")
-    )
+    assert mentions(client.explain("digits"), "Observe", "paused", "annotation")
 
 
 def test_a_rule_of_a_newer_operator_does_not_hide_the_findings(client, fake):

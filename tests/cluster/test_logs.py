@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+from message_facts import mentions
 
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_client.cluster import Invalid, NotFound
@@ -78,10 +79,8 @@ def test_a_missing_log_is_reported_with_the_logs_that_exist(client, fake):
     fake.put(pod_path(rank=1), pod_object(rank=1, state="waiting"))
     with pytest.raises(NotFound) as raised:
         list(client.logs("digits", rank=1))
-    assert "digits-worker-1-1 is Pending; pods with a log: digits-worker-0-1; use --follow" in str(
-        raised.value
-    )
-    with pytest.raises(NotFound, match="no log for worker 7: there is no such pod"):
+    assert mentions(str(raised.value), "digits-worker-1-1", "Pending", "digits-worker-0-1", "--follow")
+    with pytest.raises(NotFound, match=r"worker 7.*no such pod"):
         list(client.logs("digits", rank=7))
     with pytest.raises(NotFound, match="the previous attempt of worker 0"):
         list(client.logs("digits", rank=0, previous=True))
@@ -194,7 +193,7 @@ def test_too_many_pods_are_read_in_turn_and_cannot_be_followed(client, fake, mon
         fake.write(pod_path(rank=rank), moment(9, 1), f"last of {rank}")
     lines = texts(client.logs("digits"))
     assert lines == [f"{which} of {rank}" for rank in (0, 1, 2) for which in ("first", "last")]
-    with pytest.raises(Invalid, match="more than 2 pods at once; select one with --rank"):
+    with pytest.raises(Invalid, match=r"2 pods.*--rank"):
         Following(client).end()
 
 

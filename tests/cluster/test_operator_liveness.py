@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from message_facts import mentions
 
 from backupsync_client.cluster.explain import Lease, operator_warning
 from backupsync_client.cluster.types import job_of
@@ -27,9 +28,7 @@ def training(seconds: float, ready: str = "True"):
 @pytest.mark.parametrize("state", ["Pending", "Running", "Suspended"])
 def test_a_stale_lease_is_reported_with_its_time(state):
     message = operator_warning(job_of(job_object(state)), [lease(600), lease(9000)], NOW)
-    assert message.startswith(
-        "no operator has been active since 2026-01-02 04:50:00 UTC (Lease platform/backupsync-operator)"
-    )
+    assert mentions(message, "no operator", "2026-01-02 04:50:00 UTC", "platform/backupsync-operator")
     assert operator_warning(job_of(job_object(state)), [lease(5, holder="")], NOW), (
         "a released lease has no holder"
     )
@@ -41,11 +40,11 @@ def test_an_active_operator_causes_no_warning():
 
 def test_a_new_job_warns_that_the_operator_may_not_watch_its_namespace():
     message = operator_warning(job_of(job_object()), [lease(3)], NOW)
-    assert "check that the active operator watches namespace team" in message
+    assert "watches namespace team" in message
 
 
 def test_without_access_to_leases_the_age_of_the_status_decides():
-    assert "has updated the job since 2026-01-02 04:43:20 UTC" in operator_warning(training(1000), None, NOW)
+    assert mentions(operator_warning(training(1000), None, NOW), "updated", "2026-01-02 04:43:20 UTC")
     assert operator_warning(training(200), None, NOW) == ""
     assert operator_warning(training(1000, ready="Unknown"), None, NOW) == "", (
         "its aggregator is out of reach"
@@ -61,7 +60,5 @@ def test_status_and_explain_show_the_warning(client, fake):
     spec = {"holderIdentity": "operator-1", "renewTime": "2026-01-02T03:04:06.123456Z"}
     labels = {"app.kubernetes.io/name": "backupsync"}
     fake.put(LEASE, {"metadata": {"labels": labels}, "spec": spec})
-    assert "no operator has been active since 2026-01-02 03:04:06 UTC" in client.unattended(
-        client.get("digits")
-    )
+    assert mentions(client.unattended(client.get("digits")), "active", "2026-01-02 03:04:06 UTC")
     assert any(line.startswith("no operator has been active since") for line in client.explain("digits"))

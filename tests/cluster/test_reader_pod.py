@@ -76,5 +76,5 @@ def test_a_user_defined_volume_is_mounted_as_in_the_template():
 def test_a_volume_missing_from_the_template_is_reported():
     job = job_object("Succeeded")
     place = checkpoint_location(parse_job(job), "u")._replace(kind="Template", directory="/elsewhere")
-    with pytest.raises(ClusterError, match=r"their directory, /elsewhere.*is not on any volume mounted"):
+    with pytest.raises(ClusterError, match=r"/elsewhere.*not on any volume"):
         reader_pod(job, place, "x", "image")

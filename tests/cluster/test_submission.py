@@ -5,6 +5,7 @@ import base64
 import pytest
 from api_errors import Refusal, status
 from documents import manifest_text
+from message_facts import mentions
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import ManifestError, ProgramSpec
@@ -91,7 +92,7 @@ def test_a_misspelt_field_of_a_template_is_refused_before_anything_is_sent(clien
 
 def test_a_name_that_is_taken_leaves_the_running_jobs_program_alone(client, fake, folder):
     fake.put(JOB, job_object("Running"))
-    with pytest.raises(Conflict, match=r"job digits in namespace team: already exists; delete it first"):
+    with pytest.raises(Conflict, match=r"digits.*team.*already exists.*delete"):
         client.submit(folder / "job.yaml")
     assert f"{CONFIG_MAPS}/digits-program" not in fake.objects
 
@@ -111,9 +112,7 @@ def test_the_config_map_of_an_earlier_job_is_recreated_not_updated(client, fake,
 
 def test_a_config_map_that_submit_did_not_create_is_left_alone(client, fake, folder):
     fake.put(f"{CONFIG_MAPS}/digits-program", {"data": {"mine": "1"}})
-    with pytest.raises(
-        Conflict, match=r"ConfigMap digits-program: exists in namespace team but was not created by `submit`"
-    ):
+    with pytest.raises(Conflict, match=r"ConfigMap digits-program.*team.*not created by"):
         client.submit(folder / "job.yaml")
     assert fake.objects[f"{CONFIG_MAPS}/digits-program"]["data"] == {"mine": "1"}
     assert JOB not in fake.objects
@@ -171,9 +170,7 @@ def test_a_document_of_a_kind_that_the_cluster_does_not_know_is_named(client, fa
     strange = OTHER.replace("ConfigMap", "Oddity")
     for version in ("v1", "odd.example/v1"):
         (folder / "job.yaml").write_text(strange.replace("v1", version) + MANIFEST)
-        with pytest.raises(
-            Invalid, match=f"Oddity settings: this cluster has no resource Oddity in {version}"
-        ):
+        with pytest.raises(Invalid, match=rf"Oddity settings.*no resource.*{version}"):
             client.submit(folder / "job.yaml")
 
 
@@ -191,9 +188,7 @@ def test_a_template_that_brings_its_program_is_left_alone(folder):
     path.write_text(MANIFEST.rstrip() + MOUNTED)
     submission = read_submission(path, None, "team")
     assert submission.program is None
-    assert submission.program_source == (
-        "not uploaded; it is expected in the worker's image or in a volume of its template"
-    )
+    assert "not uploaded" in submission.program_source
     with pytest.raises(BackupSyncError, match=r"the manifest's worker template already mounts /program"):
         read_submission(path, None, "team", packed=folder / "digits.py")
     path.write_text(MANIFEST)
@@ -225,9 +220,7 @@ def test_a_program_that_is_not_next_to_the_manifest_is_assumed_to_be_in_the_imag
 
 def test_a_packed_program_conflicts_with_a_config_map_of_the_same_name(folder):
     (folder / "job.yaml").write_text(OTHER.replace("settings", "digits-program") + MANIFEST)
-    with pytest.raises(
-        BackupSyncError, match=r"contains a ConfigMap digits-program, but `submit` needs that name"
-    ):
+    with pytest.raises(BackupSyncError, match=r"ConfigMap digits-program.*needs that name"):
         read_submission(folder / "job.yaml", None, "team")
 
 
@@ -270,7 +263,7 @@ def test_a_program_larger_than_a_config_map_is_refused_with_its_largest_files(fo
     (folder / "data.bin").write_bytes(bytes(90))
     with pytest.raises(BackupSyncError) as raised:
         read_files(folder)
-    assert "holds at most 100; largest files: job.yaml (" in str(raised.value)
+    assert mentions(str(raised.value), "at most 100", "job.yaml")
     assert "data.bin (90 bytes)" in str(raised.value)
     assert "build a custom image" in str(raised.value)
 

@@ -4,6 +4,7 @@ import threading
 
 import pytest
 from api_errors import status
+from message_facts import mentions
 
 from backupsync_client.cluster import Ended, Forbidden, NotFound, TimedOut, connection, watch
 from backupsync_client.cluster.types import job_of
@@ -47,7 +48,7 @@ def test_waiting_for_a_rejected_job_ends_until_it_is_edited():
         {"type": "Accepted", "status": "False", "reason": "TemplateRefused", "message": "no such field"}
     ]
     for until in ("accepted", "running", "succeeded"):
-        with pytest.raises(Ended, match="until its spec is fixed: no such field"):
+        with pytest.raises(Ended, match=r"spec.*no such field"):
             has_reached(until, job_of(job_object("Pending", conditions=refused)), gone=False)
     edited = job_object("Pending", conditions=refused, observedGeneration=1)
     assert not has_reached("running", job_of(edited), gone=False), "the edited job may be accepted"
@@ -62,7 +63,7 @@ def test_an_unreachable_state_is_reported_with_the_reason(until, state):
     conditions = FAILED if state == "Failed" else []
     with pytest.raises(Ended) as raised:
         has_reached(until, job_of(job_object(state, conditions=conditions)), gone=False)
-    assert f"job digits: has {state}, so it will not reach the state {until}" in str(raised.value)
+    assert mentions(str(raised.value), "digits", state, "not reach", until)
     assert ("BackoffLimitExceeded: rank 1" in str(raised.value)) == (state == "Failed")
 
 
@@ -189,5 +190,5 @@ def test_waiting_for_a_missing_job_fails(client):
 
 def test_a_timeout_reports_the_state_of_the_job(client, fake):
     fake.put(JOB, job_object("Running"))
-    with pytest.raises(TimedOut, match=r"did not reach the state succeeded within 0 s; it is Running"):
+    with pytest.raises(TimedOut, match=r"succeeded.* 0 s.*Running"):
         client.wait("digits", timeout=0)

@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import msgspec
 import pytest
+from waiting import eventually
 
 from backupsync.control_api import AggregatorStatus, Desired
 from backupsync_client.local.aggregator_client import (
@@ -100,13 +101,6 @@ def poller(tmp_path):
 
 def desired(generation):
     return Desired(term=0, generation=generation, members=(), workers=1, backup_workers=0)
-
-
-def eventually(predicate, seconds=20.0):
-    deadline = time.monotonic() + seconds
-    while not predicate():
-        assert time.monotonic() < deadline, "did not happen in time"
-        time.sleep(0.01)
 
 
 def test_the_latest_status_is_kept(scripted, poller):

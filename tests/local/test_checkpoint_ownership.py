@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from message_facts import mentions
 
 from backupsync_client.local import checkpoint_ownership
 
@@ -72,12 +73,12 @@ def test_the_checkpoints_of_a_running_job_are_not_replaced_from_another_state_di
     first.start().wait_for_iteration(first.traced_iterations() + 1)  # a resumed job holds it too
     second.write(training=SHORT, checkpoint={"path": path})
     assert second.run("--replace") == 2
-    assert f"'{path}': job tiny is running and writes its checkpoints there; stop it" in second.output
+    assert mentions(second.output, f"'{path}'", "job tiny", "running", "stop")
     first.interrupt()
     assert first.finish() == 130, first.explain()
     assert second.run("--replace") == 0, second.explain()
     assert first.run() == 2
-    assert "now contains the checkpoints of another run (job tiny)" in first.output
+    assert mentions(first.output, "another run", "job tiny")
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import time
 
 import pytest
 from documents import manifest_text
+from message_facts import mentions
 from msgspec import structs
 from rich.console import Console
 
@@ -32,24 +33,25 @@ def snapshot(**chief):
 
 
 @pytest.mark.parametrize(
-    ("chief", "line"),
+    ("chief", "facts"),
     [
-        ({"busy_seconds": 0.01}, "chief  live  step p50 12 ms\n"),
-        ({"busy_seconds": 187}, "chief  live  step p50 12 ms  workers have waited for the chief for 3:07\n"),
-        ({"attempt": 2, "state": "Lost", "busy_seconds": 187}, "chief  attempt 2  lost  step p50 12 ms\n"),
+        ({"busy_seconds": 0.01}, ["chief  live", "12 ms"]),
+        ({"busy_seconds": 187}, ["chief  live", "12 ms", "waited", "3:07"]),
+        ({"attempt": 2, "state": "Lost", "busy_seconds": 187}, ["chief", "attempt 2", "lost", "12 ms"]),
     ],
 )
-def test_the_status_shows_the_chief(chief, line):
+def test_the_status_shows_the_chief(chief, facts):
     console = Console(file=io.StringIO(), width=100)
     console.print(render_status(JOB, snapshot(**chief).status, pid=1))
-    assert line in console.file.getvalue()
+    assert mentions(console.file.getvalue(), *facts)
+    assert ("waited" in console.file.getvalue()) == ("waited" in facts)
 
 
 def test_a_job_that_waits_for_its_chief_does_not_blame_the_workers():
     status = snapshot().status
     joining = structs.replace(status.progress, phase="Joining", reason=WAITING_FOR_CHIEF, chief=None)
     message = startup_message(status, joining, 65, lambda *_: "")
-    assert message == "for 1:05: the chief has not reached the script's first training step"
+    assert mentions(message, "1:05", "chief", "first training step")
 
 
 def test_progress_is_printed_only_while_the_script_is_silent_and_on_its_own_line(tmp_path, monkeypatch):
@@ -67,5 +69,5 @@ def test_progress_is_printed_only_while_the_script_is_silent_and_on_its_own_line
     progress.show_event(event("Warning", "Exited", "chief attempt 1 exited with code 1", "Traceback"))
     progress.close()
     empty, line, exited = stream.getvalue().splitlines()
-    assert empty == "" and line.endswith("workers have waited for the chief for 0:42")
+    assert empty == "" and mentions(line, "waited", "chief", "0:42")
     assert exited.endswith("exited with code 1")

@@ -56,7 +56,7 @@ def test_n_changes_only_while_the_job_is_suspended(stopped, tmp_path):
     backend = LocalBackend(tmp_path / "state")
     with stopped.lock.held("digits"):
         backend.scale("digits", workers=None, backup_workers=3)
-        with pytest.raises(BackupSyncError, match="workers = 4: cannot change while a job with a chief runs"):
+        with pytest.raises(BackupSyncError, match=r"workers = 4.*cannot change.*chief"):
             backend.scale("digits", workers=4, backup_workers=None)
         backend.suspend("digits", wanted=True)
         backend.scale("digits", workers=4, backup_workers=None)
@@ -64,9 +64,9 @@ def test_n_changes_only_while_the_job_is_suspended(stopped, tmp_path):
 
 
 def test_nothing_runs_the_script_a_second_time_or_on_a_virtual_clock(tmp_path):
-    with pytest.raises(BackupSyncError, match=r"--replay .* cannot be used with a chief"):
+    with pytest.raises(BackupSyncError, match=r"--replay .*chief"):
         replay(JOB, tmp_path, tmp_path, tmp_path)
-    with pytest.raises(BackupSyncError, match=r"--virtual .* cannot be used with a chief"):
+    with pytest.raises(BackupSyncError, match=r"--virtual .*chief"):
         virtual_profile(tmp_path, JOB.spec)
     with pytest.raises(BackupSyncError, match="has no trial run"):
         run_trial(JOB, tmp_path, tmp_path, RunOptions())

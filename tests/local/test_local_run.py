@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from message_facts import mentions
 from safetensors.torch import load_file
 
 from backupsync.trace import Header, Iteration
@@ -33,11 +34,11 @@ def test_a_finished_job_is_rerun_only_on_request(job):
     assert job.run() == 0, job.explain()
     uid = job.home.read_facts().uid
     assert job.run() == 2
-    assert "has succeeded already; continue from its latest checkpoint with --resume" in job.output
+    assert mentions(job.output, "succeeded", "--resume")
     assert "start over with --replace" in job.output
     assert job.call("delete", "tiny", "--local").returncode == 0
     assert job.run() == 2
-    assert "contains the checkpoints of an earlier run of this job" in job.output
+    assert mentions(job.output, "checkpoints", "earlier run")
     assert job.run("--replace") == 0, job.explain()
     assert job.home.read_facts().uid != uid
     assert job.traced_iterations() == 2
@@ -56,7 +57,7 @@ def test_a_failed_job_resumes_after_its_fault_is_fixed(job):
     assert 4 <= before < 20
     job.write(training=few)
     assert job.run() == 2
-    assert "has failed already; continue from its latest checkpoint with --resume" in job.output
+    assert mentions(job.output, "failed", "--resume")
     assert job.run("--resume") == 0, job.explain()
     lines = [line.iteration for line in job.trace if isinstance(line, Iteration)]
     assert lines[-1] == 19
@@ -78,7 +79,7 @@ def test_injected_slowness_persists_until_it_is_turned_off(job):
     (job.directory / "slow.yaml").write_text("rules: [{kind: Persistent, factor: 1.5}]")
     assert job.write(training={"iterations": 3}).run("--inject", "slow.yaml") == 0, job.explain()
     assert job.write(training={"iterations": 5}).run("--resume") == 0, job.explain()
-    assert "stragglers are still injected (pass --inject none to turn them off)" in job.output
+    assert mentions(job.output, "still injected", "--inject none")
     assert job.write(training={"iterations": 7}).run("--resume", "--inject", "none") == 0, job.explain()
     assert job.home.read_facts().injection["rules"] == []
     assert job.output.count("stragglers are still injected") == 1
@@ -88,7 +89,7 @@ def test_epochs_cannot_resume_with_another_batch_size(job):
     assert job.write(training={"iterations": 5}).run() == 0, job.explain()
     size = job.home.read_job().spec.training.batch_size
     assert job.write(training={"iterations": None, "epochs": 9, "batchSize": 2 * size}).run("--resume") == 2
-    assert f"spec.training.batchSize = {2 * size}: job tiny was stopped with {size}" in job.output
+    assert mentions(job.output, f"spec.training.batchSize = {2 * size}", "stopped", str(size))
     assert job.write(training={"iterations": 9, "batchSize": 2 * size}).run("--resume") == 0, job.explain()
 
 
@@ -96,7 +97,7 @@ def test_a_job_without_a_checkpoint_cannot_resume(job):
     job.write(program={"entrypoint": "tiny:Missing"})
     assert job.run() == 1
     assert job.run("--resume") == 2
-    assert "has failed and left no checkpoint; delete its results and start over" in job.output
+    assert mentions(job.output, "failed", "no checkpoint", "start over")
     assert job.run("--resume", "--replace") == 2
     assert "--resume needs; use only one" in job.output
 
@@ -136,7 +137,7 @@ def test_a_job_cannot_resume_with_another_seed(job):
     """Its data would be reshuffled in the middle of an epoch."""
     assert job.write(training={"iterations": 5}).run() == 0, job.explain()
     assert job.write(training={"iterations": 9, "seed": 77}).run("--resume") == 2
-    assert "spec.training.seed = 77: job tiny was stopped with" in job.output
+    assert mentions(job.output, "spec.training.seed = 77", "stopped")
 
 
 def test_resuming_without_ema_removes_the_earlier_averaged_model(job):

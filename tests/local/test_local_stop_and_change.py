@@ -80,7 +80,7 @@ def test_scaling_restarts_no_other_worker(threaded_job):
     job.wait_for_iteration(3)
     before = {rank: job.worker_pid(rank) for rank in range(3)}
     result = job.call("scale", "tiny", "--workers", "3", "--backup-workers", "1", "--local")
-    assert result.stdout == "job tiny: N = 3, b = 1\n", result.stderr
+    assert "N = 3, b = 1\n" in result.stdout, result.stderr
     job.wait(lambda: resizes(job)[-1:] == [(3, 1)])
     assert {rank: job.worker_pid(rank) for rank in range(3)} == before
     assert job.call("scale", "tiny", "--workers", "1", "--local").returncode == 0

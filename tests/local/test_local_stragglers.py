@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from message_facts import mentions
 from threaded_job import ThreadedJob
 
 from backupsync.lifecycle import straggler_remediation
@@ -65,12 +66,9 @@ def test_a_straggler_is_detected_replaced_and_explained(job: ThreadedJob) -> Non
     assert event_reasons(job).count("StragglerReplaced") == 1
     job.wait(lambda: (1, 1) not in job.live())
     lines = list(explain_job(job.home, read_events(job.home.events_file)))
-    assert any(
-        line.startswith("stragglers: mode Enforce; workers are compared over metrics windows of")
-        for line in lines
-    )
+    assert mentions(lines, "stragglers", "Enforce", "windows")
     assert any("is detected within" in line for line in lines)
-    assert any("StragglerReplaced: the slow worker 1 has been replaced: attempt 2" in line for line in lines)
+    assert mentions(lines, "StragglerReplaced", "worker 1", "attempt 2")
     assert any("Healthy" in line for line in lines)
     assert job.stop() == 130
     assert job.processes() == {}

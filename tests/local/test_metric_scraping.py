@@ -2,14 +2,14 @@
 
 import json
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 from metrics_page import BUSY, page
+from waiting import eventually
 
 from backupsync.spec import StragglerSpec
 from backupsync_client.local.aggregator_client import SampleReader
@@ -50,13 +50,6 @@ def endpoint(tmp_path: Path) -> Iterator[Page]:
     made = Page(tmp_path)
     yield made
     made.close()
-
-
-def eventually(predicate: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30.0
-    while not predicate():
-        assert time.monotonic() < deadline, "did not happen in time"
-        time.sleep(0.01)
 
 
 def test_scraping_continues_after_the_port_file_is_deleted(endpoint: Page) -> None:

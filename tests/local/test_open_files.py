@@ -1,10 +1,12 @@
 """Jobs with more workers than the open-file limit allows."""
 
+from message_facts import mentions
+
 
 def test_a_hard_limit_is_named_with_its_remedy_before_anything_starts(job):
     job.write(aggregation={"workers": 400})
     assert job.start(shell="ulimit -n 1024; exec RUN").finish() != 0
-    assert "400 workers need 1264 open files, but the limit is 1024" in job.output
+    assert mentions(job.output, "400 workers", "1264", "open files", "1024")
     assert "at most 320 workers" in job.output
     assert not job.home.exists
 

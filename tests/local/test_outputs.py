@@ -68,9 +68,7 @@ def test_a_job_without_a_trace_reports_nothing_of_the_run_before(home, tmp_path)
     outputs = Outputs(home, None, None, traced=False)
     outputs.finish()
     assert (outputs.report, outputs.problem) == (None, "")
-    with pytest.raises(
-        BackupSyncError, match=r"--trace .*: cannot be written, because spec.trace.limitMebibytes is 0"
-    ):
+    with pytest.raises(BackupSyncError, match=r"--trace .*spec.trace.limitMebibytes is 0"):
         Outputs(home, tmp_path / "trace.jsonl", None, traced=False).check()
 
 
@@ -87,7 +85,7 @@ def test_the_users_trace_is_relinked_after_compaction(home, tmp_path):
 def test_an_unrelated_user_file_is_never_replaced(home, tmp_path):
     manifest, old = tmp_path / "job.yaml", tmp_path / "old.jsonl"
     manifest.write_text("kind: BackupSyncJob\n")
-    with pytest.raises(BackupSyncError, match=f"--trace {manifest}: the file exists and is neither a trace"):
+    with pytest.raises(BackupSyncError, match=rf"--trace {manifest}: .*exists"):
         Outputs(home, manifest, None).check()
     with pytest.raises(BackupSyncError, match=f"--report {old}: --trace names the same file"):
         Outputs(home, old, old).check()

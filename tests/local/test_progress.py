@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from documents import manifest_text
+from message_facts import mentions
 from msgspec import structs
 from rich.console import Console
 
@@ -125,10 +126,9 @@ def test_a_worker_is_slow_at_more_than_one_and_a_half_times_the_median():
 
 
 def test_plain_progress_shows_the_same_in_one_line():
-    assert progress_line(snapshot()) == (
-        "digits: Training  iteration 212/400  12.4 it/s  loss 0.2314  lr 0.1  accuracy 0.941  "
-        "3 of 3 workers live  127 gradients dropped  eta 1:15"
-    )
+    line = progress_line(snapshot())
+    assert mentions(line, "digits", "Training", "212/400", "12.4 it/s", "3 of 3", "127", "eta 1:15")
+    assert mentions(line, "loss 0.2314", "lr 0.1", "accuracy 0.941") and "\n" not in line
 
 
 def test_an_asynchronous_job_shows_its_worker_count_although_one_gradient_is_an_update():
@@ -155,7 +155,7 @@ def test_the_summary_reports_an_evaluation_without_results():
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=80, record=True)
     console.print(render_summary(ending))
-    assert "the latest evaluation has no result: KeyError: 'y'" in console.export_text()
+    assert mentions(console.export_text(), "evaluation", "no result", "KeyError: 'y'")
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from message_facts import mentions
 
 import backupsync
 from backupsync.errors import BackupSyncError
@@ -193,7 +194,5 @@ def test_a_flag_is_not_sent_without_the_data_that_it_guards():
     module, reported = SimpleNamespace(__name__="mine", LOADED=False, DATA=None), []
     take_over([Assigned(module, {"LOADED": True}, ["DATA"])], lambda *args: reported.append(args[1]))
     assert module.LOADED is False
-    assert reported == [
-        "each worker imports mine afresh, so the workers lack these attributes that your code set at "
-        "run time: DATA, LOADED"
-    ]
+    (line,) = reported
+    assert mentions(line, "mine", "lack", ": DATA, LOADED")

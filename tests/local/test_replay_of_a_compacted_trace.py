@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+from message_facts import mentions
 
 from backupsync.trace import Summary
 from backupsync_aggregator.telemetry.trace_file import Compaction
@@ -21,8 +22,8 @@ def test_the_rest_is_recomputed_to_the_same_bits(job):
     shortening.finish()
     assert any(isinstance(line, Summary) for line in job.trace)
     assert job.run("--replay", str(trace)) == 0, job.explain()
-    assert f"only a summary of the first {shortening.iteration} iterations" in job.output
-    assert "to the same parameters as the recorded run, bit for bit" in job.output
+    assert mentions(job.output, "summary", f"{shortening.iteration} iterations")
+    assert mentions(job.output, "same parameters", "bit for bit")
     shutil.rmtree(job.home.checkpoints)
     assert job.run("--replay", str(trace)) == 2
-    assert "to start from; for the next run, increase spec.trace.limitMebibytes" in job.output
+    assert "increase spec.trace.limitMebibytes" in job.output

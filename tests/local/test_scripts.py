@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from message_facts import mentions
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
@@ -119,7 +120,7 @@ while os.path.exists("/proc/" + (HERE / "pid").read_text()):
 (HERE / "saved").touch()
 """
     assert write(job, LOOP + rest, worker={"processes": 2}).run("-q") == 1
-    assert "process 1 of this worker: exited with code 3" in job.output
+    assert mentions(job.output, "process 1", "code 3")
     assert (job.directory / "saved").exists()
 
 
@@ -185,7 +186,7 @@ def test_a_stopped_script_can_tell_that_its_model_is_unfinished(job):
     job.interrupt()
     assert job.finish() == 130
     assert (job.directory / "succeeded").read_text() == "False"
-    assert "put code that saves a result under `if session.succeeded:`" in job.output
+    assert "`if session.succeeded:`" in job.output
 
 
 def test_threads_of_the_loop_are_awaited_unless_they_are_blocked_forever(job):

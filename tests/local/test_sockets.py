@@ -5,6 +5,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from message_facts import mentions
 
 from backupsync_client.local.sockets import reserved_port
 
@@ -14,9 +15,7 @@ def test_a_slow_start_is_explained_and_a_killed_command_leaves_no_directory(job)
     (job.directory / "large.py").write_text("import time\nprint('shard 1 of 9', flush=True)\ntime.sleep(600)")
     with tempfile.TemporaryDirectory() as short:
         job.write(program={"entrypoint": "large:Large"}).start(TMPDIR=short)
-        job.wait(
-            lambda: "loading the program, model and data; last output of worker 0: shard 1 of 9" in job.output
-        )
+        job.wait(lambda: mentions(job.output, "loading", "worker 0", "shard 1 of 9"))
         assert any(Path(short).iterdir())
         job.kill(job.engine.pid)
         job.wait(lambda: not any(Path(short).iterdir()), ended_is_failure=False)

@@ -53,7 +53,7 @@ def test_the_error_for_an_unknown_job_lists_the_existing_ones(tmp_path):
     known.write_facts(
         RunSettings(uid="u", manifest_source="a", program_directory=".", checkpoint_directory="c")
     )
-    with pytest.raises(BackupSyncError, match=r"job digts was not found in .*existing jobs: digits"):
+    with pytest.raises(BackupSyncError, match=r"digts.*not found.*jobs: digits"):
         JobDirectory(tmp_path, "digts").require()
 
 

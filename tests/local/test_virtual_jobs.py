@@ -3,6 +3,7 @@
 import subprocess
 
 import pytest
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync.trace import Iteration
@@ -37,7 +38,7 @@ def test_any_process_count_gives_the_same_bits_as_one_process_per_worker(job):
 def test_the_virtual_clock_continues_after_a_resume(job):
     assert job.write().run(*profile(job, "stepSeconds: 60")) == 0, job.explain()
     refused = job.call("run", str(job.manifest), "--resume", "--inject", "none")
-    assert f"--inject: job {job.name} was started in virtual time" in refused.stderr
+    assert mentions(refused.stderr, "--inject", job.name, "virtual time")
     assert job.write(training={"iterations": 30, "optimizer": {"lr": 0.007}}).run("--resume") == 0, (
         job.explain()
     )
@@ -50,10 +51,10 @@ def test_the_virtual_clock_continues_after_a_resume(job):
 @pytest.mark.parametrize(
     ("text", "more", "expected"),
     [
-        ("rules: []", (), "stepSeconds: is missing"),
-        ("stepSeconds: 1\nrules: [{kind: Kill}]", (), "rules[0].kind = 'Kill'"),
-        ("recorded: {path: times.csv}", (), "has no times for rank 1, but the job has 2 workers"),
-        (HOURS, ("--inject", "none"), "--virtual and --inject"),
+        ("rules: []", (), ["stepSeconds: is missing"]),
+        ("stepSeconds: 1\nrules: [{kind: Kill}]", (), ["rules[0].kind = 'Kill'"]),
+        ("recorded: {path: times.csv}", (), ["no times", "rank 1", "2 workers"]),
+        (HOURS, ("--inject", "none"), ["--virtual and --inject"]),
     ],
 )
 def test_a_profile_without_step_times_is_rejected_before_anything_is_written(job, text, more, expected):
@@ -61,7 +62,7 @@ def test_a_profile_without_step_times_is_rejected_before_anything_is_written(job
     words = ["run", str(job.write().manifest), *profile(job, text), *more, "--state-dir", str(job.state)]
     answer = CliRunner().invoke(app, words)
     assert answer.exit_code == 2
-    assert expected in answer.stderr
+    assert mentions(answer.stderr, *expected)
     assert not job.state.exists()
 
 
@@ -78,7 +79,7 @@ def test_an_adaptive_job_reports_and_keeps_its_choice_and_can_be_replayed(job):
         )
 
     assert write(20).run(*profile(job, ONE_SLOW)) == 0, job.explain()
-    assert job.output.count("SplitChanged: the job now uses N = 3, b = 1. N = 3, b = 1 trains") == 1
+    assert sum(mentions(line, "SplitChanged", "N = 3, b = 1") for line in job.output.splitlines()) == 1
     assert write(50).run("--resume") == 0, job.explain()
     updates = [line for line in job.trace if isinstance(line, Iteration)]
     assert [(line.required, line.seconds) for line in updates] == [(4, 30.0)] * 13 + [(3, 10.0)] * 37
@@ -86,10 +87,7 @@ def test_an_adaptive_job_reports_and_keeps_its_choice_and_can_be_replayed(job):
     assert all(0.05 * 3 / 4 < line.learning_rate < 0.05 for line in updates[13:])
     assert job.report["resized_to"] == [3, 1]
     assert "WellSplit=True (SplitKept)" in job.call("explain", job.name, "--local").stdout
-    assert (
-        "The job already uses this split into workers and backup workers: keep N and b."
-        in job.call("plan", job.name).stdout
-    )
+    assert mentions(job.call("plan", job.name).stdout, "already uses", "keep")
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
 
 

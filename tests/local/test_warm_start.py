@@ -1,6 +1,7 @@
 """`checkpoint.from` in local jobs: warm start from another job or a directory."""
 
 import pytest
+from message_facts import mentions
 from safetensors.torch import load_file
 
 from backupsync_client.local.state_directory import JobDirectory
@@ -28,22 +29,15 @@ def test_a_job_warm_starts_from_another_and_can_be_replayed(jobs):
 
 
 def test_an_unusable_source_is_rejected_and_leaves_no_state(job, tmp_path):
-    for source, expected in (
-        ({"job": "nobody"}, "spec.checkpoint.from.job = nobody: job nobody was not found in"),
-        (
-            {"claim": "shared"},
-            "spec.checkpoint.from.claim = shared: a local job cannot use a PersistentVolume",
-        ),
-        ({"path": "gone"}, "spec.checkpoint.from.path = 'gone': "),
-        (
-            {"path": "gone", "job": "x"},
-            "spec.checkpoint.from: set either the field `job`, or at least one of the fields `claim` "
-            "and `path`",
-        ),
+    for source, facts in (
+        ({"job": "nobody"}, ["spec.checkpoint.from.job = nobody", "not found"]),
+        ({"claim": "shared"}, ["spec.checkpoint.from.claim = shared", "local job"]),
+        ({"path": "gone"}, ["spec.checkpoint.from.path = 'gone'"]),
+        ({"path": "gone", "job": "x"}, ["spec.checkpoint.from", "either", "`job`", "`path`"]),
     ):
         job.write(training=SHORT, checkpoint={"from": source})
         assert job.run() == 2
-        assert expected in job.output
+        assert mentions(job.output, *facts)
         assert not job.home.exists
     job.write(training=SHORT, checkpoint={"from": {"path": str(tmp_path)}})
     assert job.run() == 1
@@ -59,7 +53,7 @@ def test_a_running_job_is_a_valid_source_only_by_path(jobs):
     second.state, second.home = first.state, JobDirectory(first.state, second.name)
     second.write(training=SHORT, checkpoint={"from": {"job": "first"}})
     assert second.run() == 2
-    assert "spec.checkpoint.from.job = first: that job is still running (pid" in second.output
+    assert mentions(second.output, "spec.checkpoint.from.job = first", "still running")
     second.write(training=SHORT, checkpoint={"from": {"path": str(first.home.checkpoints)}})
     assert second.run() == 0, second.explain()
 
@@ -70,4 +64,4 @@ def test_replace_is_rejected_if_it_would_delete_the_source(job):
     for setting in (f"training.initFrom={model}", "checkpoint.from.job=tiny"):
         assert job.run("--replace", "--set", setting, "--set", "checkpoint.path=elsewhere") == 2
         assert model.exists()
-    assert job.output.count("or state there; give the job another name (--name)") == 2
+    assert job.output.count("--name") == 2

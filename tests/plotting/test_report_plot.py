@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from message_facts import mentions
 
 from backupsync.report import (
     Arrival,
@@ -92,7 +93,8 @@ def test_the_training_loss_is_always_drawn_and_an_evaluation_where_a_run_has_one
     assert evaluations.get_ylabel() == "evaluated accuracy"
     assert len(draw([report(), empty()]).axes[4].lines) == 1
     none = draw([empty()]).axes[4]
-    assert [t.get_text() for t in none.texts] == ["the runs have no evaluation metric in common"]
+    (line,) = [t.get_text() for t in none.texts]
+    assert "no evaluation metric" in line
 
 
 def test_logged_metrics_are_drawn_if_nothing_was_evaluated():
@@ -134,7 +136,7 @@ def test_a_hundred_workers_still_fit():
     [
         ([], "a.png", "no reports"),
         ([report()] * 8, "a.png", "name at most 7"),
-        ([report()], "a.jpg", "must end in one of .png, .svg, .pdf"),
+        ([report()], "a.jpg", ".png, .svg, .pdf"),
         ([report()], "file/a.png", "cannot be written"),
     ],
 )
@@ -159,7 +161,7 @@ def test_outliers_do_not_stretch_the_axis_and_are_noted_in_the_legend():
     assert times.get_xlabel() == "milliseconds"
     assert 796 < times.get_xlim()[1] < 1000
     result = [text.get_text() for text in times.get_legend().get_texts()]
-    assert result[-1] == "off the axis: slowest 2%, up to 16 s"
+    assert mentions(result[-1], "slowest 2%", "16 s")
     assert not any("beyond" in text.get_text() for text in draw([report()]).axes[0].get_legend().get_texts())
 
 

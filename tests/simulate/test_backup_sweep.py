@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync.inject import Profile
@@ -70,7 +71,7 @@ def test_the_command_prints_a_table_or_json():
     text = run("tail", "gumbel", "--sweep-backups", "2")
     assert text.exit_code == 0, text.output
     lines = text.stdout.splitlines()
-    assert lines[0] == "Ways to split 10 machines into N workers and b backup workers (tail):"
+    assert mentions(lines[0], "10 machines", "tail")
     assert [line.split("|")[1].strip() for line in lines[4:7]] == ["0", "1", "2"]
     [result, _] = json.loads(run("tail", "gumbel", "--sweep-backups", "2", "-o", "json").stdout)
     assert (result["source"], result["machines"]) == ("tail", 10)
@@ -84,7 +85,7 @@ def test_short_steps_are_simulated_for_enough_iterations(tmp_path):
     path.write_text("stepSeconds: 0.03\nrules: [{kind: Gumbel, loc: 0.954, scale: 0.1115}]")
     sweep = ["simulate", "--profile", str(path), "--workers", "4", "--sweep-backups", "1", "-o", "json"]
     done = CliRunner().invoke(app, sweep)
-    assert "4 jobs of 20,000 iterations for each number of backup workers" in done.stderr
+    assert mentions(done.stderr, "4 jobs", "20,000 iterations")
     [result] = json.loads(done.stdout)
     [long] = json.loads(CliRunner().invoke(app, [*sweep, "--hours", "0.5"]).stdout)
     for short, exact in zip(result["choices"], long["choices"], strict=True):

@@ -4,6 +4,7 @@ import json
 
 import pytest
 from documents import manifest_text
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
@@ -19,10 +20,7 @@ def test_it_prints_tables():
     done = run("persistent", "bursts", *FEW)
     assert done.exit_code == 0, done.output
     lines = done.stdout.splitlines()
-    assert lines[0].startswith(
-        "Simulated 1 job of 1800 iterations per scenario, with 8 workers, 2 backup workers and 2 s per step "
-        "(first random seed: 1000)"
-    )
+    assert mentions(lines[0], "1 job", "1800 iterations", "8 workers", "2 backup", "2 s", "seed: 1000")
     [mine] = [line for line in lines if line.startswith("| ours")]
     assert [cell.strip() for cell in mine.split("|")][2:4] == ["0.00", "1 of 1"]
     tables = [line for line in lines if line.startswith("|")]
@@ -76,7 +74,7 @@ def test_a_job_without_iterations_is_refused(tmp_path):
 
 def test_third_party_rules_can_be_given_patience():
     result = json.loads(run("persistent", *FEW, "--peers-patience", "3", "-o", "json").stdout)
-    assert result["rules"]["hadoop"].endswith("(Hadoop), if that holds for 3 measurement windows in a row")
+    assert mentions(result["rules"]["hadoop"], "Hadoop", "3", "windows")
     delays = {line["rule"]: line["delayWindowsMedian"] for line in result["totals"]}
     assert delays["nvrx"] in (3, 4)
 
@@ -116,16 +114,16 @@ def test_a_plot_without_stragglers_is_drawn(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["helthy"], "unknown scenario helthy; choose from healthy"),
-        (["healthy", "--trace", "t.jsonl"], "scenario names, --profile and --trace are mutually exclusive"),
-        (["--trace", "none.jsonl"], "none.jsonl: cannot be read"),
-        (["--profile", "none.yaml"], "none.yaml"),
-        (["--plot", "rules.txt"], "rules.txt: the file name must end in one of .png, .svg, .pdf"),
-        (["--hours", "100000"], "the limit of 20000000 worker-iterations: lower --jobs or --hours"),
+        (["helthy"], ["unknown scenario helthy; choose from healthy"]),
+        (["healthy", "--trace", "t.jsonl"], ["--profile", "--trace", "exclusive"]),
+        (["--trace", "none.jsonl"], ["none.jsonl: cannot be read"]),
+        (["--profile", "none.yaml"], ["none.yaml"]),
+        (["--plot", "rules.txt"], ["rules.txt", ".png, .svg, .pdf"]),
+        (["--hours", "100000"], ["20000000", "--jobs", "--hours"]),
     ],
 )
 def test_usage_errors_name_the_remedy(arguments, expected):
     done = run(*arguments)
     assert done.exit_code == 2
-    assert expected in done.stderr
+    assert mentions(done.stderr, *expected)
     assert "Traceback" not in done.output

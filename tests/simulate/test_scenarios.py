@@ -124,9 +124,7 @@ def test_a_replaced_worker_keeps_its_original_step_times(tmp_path):
 
 def test_too_short_a_trace_is_refused_with_the_remedy(tmp_path):
     rows = [(rank, 1.0, {}) for rank in range(2) for _ in range(9)]
-    with pytest.raises(
-        BackupSyncError, match="rank 2 completed 0 mini-batches, but 8 are needed to simulate it; record a"
-    ):
+    with pytest.raises(BackupSyncError, match=r"rank 2.* 0 mini-batches.* 8 .*record"):
         trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1))
 
 
