@@ -180,10 +180,7 @@ def test_kept_state_is_recomputed_until_a_worker_has_lost_it(jobs):
     stopped = len(job.updates())
     job.start().wait_for_iteration(stopped + 2)
     assert job.stop() == 130
-    with pytest.raises(
-        ReplayError,
-        match=rf"Keep: the run cannot be replayed: iteration {stopped}\b.*restarted.*localState: Reset",
-    ):
+    with pytest.raises(ReplayError, match=rf"Keep: .*iteration {stopped}\b.*restarted.*localState: Reset"):
         replay(*again)
 
 

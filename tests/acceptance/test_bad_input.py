@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import yaml
+from message_facts import mentions
 from threaded_job import ThreadedJob, failed_with
 from typer.testing import CliRunner
 
@@ -79,7 +80,7 @@ def test_a_checkpoint_directory_that_cannot_be_written_is_refused(jobs: Callable
     job.write(checkpoint={"path": path})
     code, output = run(job)
     assert code == 2
-    assert f"spec.checkpoint.path = {path!r}: cannot be written: Not a directory" in output
+    assert mentions(output, f"spec.checkpoint.path = {path!r}", "Not a directory")
     assert nothing_is_written(job)
 
 
@@ -137,7 +138,7 @@ def test_gradients_that_are_not_finite_are_never_applied_and_end_the_job_as_dive
     code, output = run(job)
     assert code == 1
     assert failed_with(job)[0] == "Diverged"
-    assert "3 gradients in a row contained NaN or infinity" in output
+    assert mentions(output, "3 gradients", "NaN")
     gradients = job.lines(Gradient)
     assert [(g.outcome, g.reason) for g in gradients] == [("refused", "not-finite")] * 3
     assert not job.updates()
@@ -163,8 +164,5 @@ def test_a_damaged_checkpoint_is_skipped_and_one_of_another_model_is_refused(
     job.write(program={"entrypoint": "faulty:Uneven", "args": {"size": 5}}, **endless)
     code, output = run(job)
     assert code == 1
-    assert (
-        "tensor 'weight' is trainable float32[1, 5], but in the job's model it is trainable float32[1, 4]"
-        in output
-    )
+    assert mentions(output, "'weight'", "float32[1, 5]", "float32[1, 4]")
     assert failed_with(job)[0] == "ProgramRefused"

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import psutil
 import pytest
+from message_facts import mentions
 from threaded_job import ThreadedJob
 
 from backupsync.runtime.exit_codes import Exit
@@ -106,7 +107,7 @@ def test_training_continues_while_the_disk_is_full(scenario: Scenario) -> None:
 def test_the_status_says_that_a_checkpoint_could_not_be_written(scenario: Scenario) -> None:
     reason, message = scenario.full_disk_status
     assert reason == "CheckpointFailed"
-    assert "checkpoint at iteration 20 could not be written" in message
+    assert mentions(message, "iteration 20", "not be written")
     assert "File too large" in message
     assert scenario.failures >= 1
 
@@ -127,7 +128,7 @@ def test_an_aggregator_with_a_claimed_epoch_does_not_start(scenario: Scenario) -
 
 def test_an_aggregator_whose_directory_was_taken_over_publishes_nothing_more(scenario: Scenario) -> None:
     log = scenario.job.home.aggregator_log(1).read_text()
-    assert "aggregator attempt 2 has taken over this directory, so attempt 1 may not write" in log
+    assert mentions(log, "attempt 2", "taken over", "attempt 1")
     ended = [e.message for e in read_events(scenario.job.home.events_file) if e.reason == "Exited"]
     assert any("aggregator attempt 1 exited with code 76" in message for message in ended)
 

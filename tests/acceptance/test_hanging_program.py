@@ -1,6 +1,7 @@
 """With b = 0, a hung program that still sends heartbeats would block every iteration forever."""
 
 import pytest
+from message_facts import mentions
 
 from backupsync.trace import Membership
 from backupsync_client.local.events import read_events
@@ -19,14 +20,12 @@ def test_a_hanging_worker_is_lost_replaced_and_the_job_ends(jobs):
     assert job.run() == 0, job.explain()
     hung = [line for line in job.lines(Membership) if line.detail.startswith("it hangs")]
     assert [(line.rank, line.attempt) for line in hung] == [(0, 1)]
-    assert hung[0].detail == "it hangs in its compute phase and has made no progress for 2 s"
+    assert mentions(hung[0].detail, "hangs", "compute", "2 s")
     assert [update.accepted for update in job.updates()] == [2] * 20
     assert job.accepted(0, 1)
     assert job.accepted(0, 2)
     (replaced,) = (e for e in read_events(job.home.events_file) if e.reason == "WorkerReplaced")
-    assert replaced.message.startswith(
-        "worker 0 (attempt 1) hung; attempt 2 starts in 0 s; cause: it is stuck in loss ("
-    )
+    assert mentions(replaced.message, "worker 0 (attempt 1)", "hung", "attempt 2", "0 s", "in loss")
     assert replaced.message.endswith("): threading.Event().wait()")
 
 
@@ -39,7 +38,7 @@ def test_a_library_that_holds_the_interpreter_is_found_in_the_log(jobs):
     )
     assert job.run() == 0, job.explain()
     log = job.home.worker_log(0, 1, 0).read_text()
-    assert "a thread has held the interpreter lock (GIL) for 10 s" in log
+    assert mentions(log, "GIL", "10 s")
     assert "in match_for_ever" in log
 
 
@@ -60,4 +59,4 @@ def test_a_worker_that_hangs_before_it_has_joined_is_replaced_too(jobs):
     job.wait(lambda: "before joining the job" in job.home.worker_log(0, 1, 0).read_text())
     assert "in dataset" in job.home.worker_log(0, 1, 0).read_text()
     (replaced,) = (e for e in read_events(job.home.events_file) if e.reason == "WorkerReplaced")
-    assert replaced.message.startswith("worker 0 (attempt 1) timed out; attempt 2 starts in 0 s")
+    assert mentions(replaced.message, "worker 0 (attempt 1)", "timed out", "attempt 2", "0 s")

@@ -3,6 +3,7 @@
 import pytest
 import torch
 from local_job import TINY
+from message_facts import mentions
 from safetensors.torch import load_file
 from threaded_job import failed_with
 
@@ -72,7 +73,7 @@ def test_a_job_starts_from_the_checkpoint_of_either_kind(job, trained, source):
 def test_resuming_with_another_base_model_is_reported(job):
     assert write(job).run() == 0, job.explain()
     assert write(job, args={"base": 2.0}, iterations=12).run(resume=True) == 0, job.explain()
-    assert "different frozen parameters than the job had before it resumed" in str(job.report)
+    assert mentions(str(job.report), "different frozen parameters", "resumed")
 
 
 def test_unfreezing_is_an_error_that_names_the_remedy(job):

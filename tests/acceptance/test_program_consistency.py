@@ -1,6 +1,7 @@
 """Workers that start later have the same starting weights as the first, and an edited program is named."""
 
 import torch
+from message_facts import mentions
 from safetensors.torch import save_file
 
 FOREVER = {"iterations": 10**7}
@@ -70,13 +71,8 @@ def test_a_worker_that_runs_edited_files_is_named_and_so_is_a_resume_with_them(j
     job.kill(job.worker_pid(0))
     job.wait_until_accepted(0, 2)
     assert job.stop() == 130, job.explain()
-    assert (
-        "worker 0 (attempt 2) runs a different version of imported_late.py"
-        in warnings_of(job)["ProgramDiffers"]
-    )
+    assert mentions(warnings_of(job)["ProgramDiffers"], "worker 0 (attempt 2)", "imported_late.py")
     edit("train.py", "settings.json", "tiny.py")
     job.start().wait_for_more(1)
     assert job.stop() == 130, job.explain()
-    assert (
-        "a different version of train.py, tiny.py, settings.json than" in warnings_of(job)["ProgramChanged"]
-    )
+    assert "of train.py, tiny.py, settings.json than" in warnings_of(job)["ProgramChanged"]

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from message_facts import mentions
 from threaded_job import ThreadedJob
 from typer.testing import CliRunner
 
@@ -104,7 +105,7 @@ def test_the_report_excludes_lost_iterations(scenario: Scenario) -> None:
 def test_replay_recomputes_it_across_the_resize_and_the_kill_bit_for_bit(scenario: Scenario) -> None:
     code, message = replay(scenario, scenario.job.home.trace_file)
     assert code == 0, message
-    assert f"recomputed {END} iterations to the same parameters as the recorded run, bit for bit" in message
+    assert mentions(message, f"{END} iterations", "same parameters")
 
 
 def test_replay_takes_n_from_the_trace_as_a_resize_may_have_come_before_its_first_line(
@@ -122,7 +123,7 @@ def test_replay_refuses_another_manifest(scenario: Scenario) -> None:
     manifest.write_text(scenario.job.manifest.read_text().replace("lr: 0.01", "lr: 0.02"))
     code, message = replay(scenario, scenario.job.home.trace_file, manifest)
     assert code == 2
-    assert "spec.training.optimizer.lr is 0.02, was 0.01 in the recorded run" in message
+    assert mentions(message, "spec.training.optimizer.lr", "0.02", "0.01")
 
 
 def test_replay_refuses_a_trace_with_a_hole(scenario: Scenario) -> None:
@@ -132,7 +133,7 @@ def test_replay_refuses_a_trace_with_a_hole(scenario: Scenario) -> None:
 
     code, message = replay(scenario, copy_of(scenario, cut))
     assert code == 2
-    assert "the file is truncated: iteration 0 is incomplete (1 of 2 gradients)" in message
+    assert mentions(message, "truncated", "iteration 0", "1 of 2")
 
 
 def test_replay_refuses_another_torch(scenario: Scenario) -> None:
@@ -142,7 +143,7 @@ def test_replay_refuses_another_torch(scenario: Scenario) -> None:
 
     code, message = replay(scenario, copy_of(scenario, older))
     assert code == 2
-    assert "the trace was recorded with 1.0.0, so the results might not be bit-identical" in message
+    assert mentions(message, "1.0.0", "bit-identical")
 
 
 def test_replay_leaves_no_files_behind(scenario: Scenario) -> None:

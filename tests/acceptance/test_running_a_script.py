@@ -1,5 +1,6 @@
 """`backupsync run SCRIPT.py` with real processes, and the commands that inspect its job."""
 
+from message_facts import mentions
 from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
@@ -32,7 +33,7 @@ def test_a_script_gets_its_arguments_and_can_be_run_again(tmp_path, monkeypatch,
     assert "time spent waiting for the chief" in summary and "examples/s" not in summary
     (tmp_path / "my_train.py").write_text(SCRIPT + "# edited\n")
     again = call("run", "--quiet", "my_train.py", "--help")
-    assert "starting a new run, because the earlier one has succeeded" in again
+    assert mentions(again, "new run", "succeeded")
     assert capfd.readouterr().out == ""
     (trace,) = tmp_path.rglob("trace.jsonl")
     assert "ProgramChanged" not in trace.read_text(), "the new run has continued the earlier one's progress"

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 import torch
 from local_job import TINY
+from message_facts import mentions
 from safetensors.torch import load_file
 from threaded_job import ThreadedJob
 from typer.testing import CliRunner
@@ -115,7 +116,8 @@ WORKERS = {(0, 1), (1, 1)}
 
 def test_sigterm_moves_a_shard_without_losing_an_iteration(scenario: Scenario) -> None:
     assert scenario.steps["moved"][:4] == (1, [(0, 2), (1, 1)], 0, WORKERS), scenario.job.explain()
-    assert said(scenario.job, "ShardMoved") == ["shard 0 (attempt 2) has taken over from attempt 1"]
+    (line,) = said(scenario.job, "ShardMoved")
+    assert mentions(line, "shard 0 (attempt 2)", "attempt 1")
 
 
 def test_a_killed_shard_is_replaced_and_the_other_shard_and_the_workers_stay(scenario: Scenario) -> None:

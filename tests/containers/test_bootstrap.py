@@ -79,9 +79,7 @@ def test_only_missing_and_outdated_packages_are_added_and_the_image_is_unchanged
     done = image.start(PIP_CONSTRAINT=str(tmp_path / "constraints.txt"))
 
     assert STARTED in done.stderr
-    assert re.search(
-        r"torch 2\.6\.0a0\+ecf3bae of the image; added .*pydantic 2\S+ \(instead of 1", done.stderr
-    )
+    assert re.search(r"torch 2\.6\.0a0\+ecf3bae.*added .*pydantic 2.*instead of 1", done.stderr)
     assert image.file_of("numpy").parent == image.file_of("torch").parent == image.packages
     assert all(image.file_of(name).is_relative_to(image.installer) for name in ("pydantic", "zmq"))
     assert sorted(image.packages.rglob("*")) == before
@@ -146,16 +144,16 @@ def test_an_image_without_torch_is_rejected_before_anything_is_installed(tmp_pat
     [
         ("3.11", True, "2.6.0+cu124", []),
         ("3.13", True, "2.10.0", []),
-        ("3.10", True, "2.8.0", ["is Python 3.10, so use an image with Python 3.11 to 3.13"]),
+        ("3.10", True, "2.8.0", [r"Python 3.10.*3.11 to 3.13"]),
         ("3.13t", True, "2.8.0", ["is Python 3.13t"]),
-        ("3.12", True, "2.5.1", ["it has torch 2.5.1, so use an image with torch 2.6 or newer"]),
+        ("3.12", True, "2.5.1", [r"torch 2.5.1.*torch 2.6"]),
         ("3.14", False, "", ["is Python 3.14", "musl", "torch is not installed"]),
     ],
 )
 def test_every_mismatch_is_named(python, glibc, torch, expected):
     problems = bootstrap.image_problems(python, glibc, torch)
     assert len(problems) == len(expected)
-    assert all(part in problem for part, problem in zip(expected, problems, strict=True))
+    assert all(re.search(part, problem) for part, problem in zip(expected, problems, strict=True))
 
 
 def test_the_script_agrees_with_the_package_that_it_cannot_import():

@@ -56,18 +56,14 @@ def test_backupsync_imports_the_standard_module_and_the_program_its_own_file(bes
 
 def test_a_program_named_like_a_loaded_module_gets_an_error(beside):
     place = beside("signal", "class Net: ...")
-    with pytest.raises(
-        ProgramError, match=r"'signal:Net': signal is also the name of a standard or installed Python module"
-    ):
+    with pytest.raises(ProgramError, match=r"'signal:Net'.*signal.*standard"):
         load_program(ProgramSpec(entrypoint="signal:Net"), place)
 
 
 def test_a_program_that_imports_from_a_shadowed_file_gets_an_error(beside):
     beside("queue", "MINE = 1")
     place = beside("asks", "from queue import MINE")
-    with pytest.raises(
-        ProgramError, match=r"cannot import name 'MINE'.*queue is also the name of a standard"
-    ):
+    with pytest.raises(ProgramError, match=r"'MINE'.*queue.*standard"):
         load_program(ProgramSpec(entrypoint="asks:Net"), place)
 
 

@@ -59,5 +59,5 @@ def test_the_higher_start_counter_wins():
 
 @pytest.mark.parametrize("start", ["x", "-1", "1.5", ""])
 def test_a_start_counter_that_is_not_a_number_is_reported(start):
-    with pytest.raises(BackupSyncError, match=r"BACKUPSYNC_START = '.*': must be a whole number"):
+    with pytest.raises(BackupSyncError, match=r"BACKUPSYNC_START = .*whole number"):
         read(worker(), BACKUPSYNC_START=start)

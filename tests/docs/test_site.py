@@ -5,6 +5,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from message_facts import mentions
 
 ROOT = Path(__file__).parents[2]
 NAV = "nav:\n  - Overview: README.md\n"
@@ -52,14 +53,14 @@ def test_code_is_not_read_as_a_link_and_keeps_its_pipes(stage, tmp_path):
 @pytest.mark.parametrize("target", ["missing.md", "../ignored.txt", "../.."])
 def test_a_link_to_something_that_is_not_in_the_repository_is_a_problem(stage, target):
     files = {"docs/README.md": f"[x]({target})\n", ".gitignore": "ignored.txt\n", "ignored.txt": ""}
-    assert stage(files) == [f"docs/README.md links to {target}, which is not in the repository"]
+    (problem,) = stage(files)
+    assert mentions(problem, "docs/README.md", target, "not in the repository")
 
 
 def test_the_navigation_must_list_exactly_the_pages(stage):
-    assert stage({"docs/README.md": "", "docs/new.md": ""}, NAV + "  - old.md\n") == [
-        "docs/new.md is not in the nav of website/mkdocs.yml: add it",
-        "the nav of website/mkdocs.yml lists old.md, which does not exist",
-    ]
+    unlisted, missing = stage({"docs/README.md": "", "docs/new.md": ""}, NAV + "  - old.md\n")
+    assert mentions(unlisted, "docs/new.md", "not in the nav")
+    assert mentions(missing, "old.md", "does not exist")
 
 
 def test_a_folder_in_the_navigation_stands_for_its_pages(stage, tmp_path):

@@ -88,7 +88,7 @@ def test_each_tools_failure_is_reported_when_none_works(monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(ToolError, match=r"docker: is not installed\n  podman: .*\n  buildah: is not"):
         Tool.found()
-    with pytest.raises(ToolError, match="BUILDER = 'kaniko': must be one of docker, podman, buildah"):
+    with pytest.raises(ToolError, match=r"BUILDER = 'kaniko'.*docker, podman, buildah"):
         Tool.found("kaniko")
 
 

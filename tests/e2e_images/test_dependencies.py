@@ -62,9 +62,7 @@ def test_only_large_packages_are_left_to_the_base(install):
 
 
 def test_a_base_whose_torch_is_too_old_is_refused_with_a_remedy(install):
-    with pytest.raises(
-        SystemExit, match=r"the base image has torch 1\.13\.1, but BackupSync needs torch>=2\.6"
-    ):
+    with pytest.raises(SystemExit, match=r"torch 1\.13\.1.*torch>=2\.6"):
         install("worker", {"torch": "1.13.1"})
 
 

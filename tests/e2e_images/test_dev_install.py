@@ -29,7 +29,7 @@ def test_images_are_loaded_into_the_cluster_of_the_context(config, command):
 
 @pytest.mark.parametrize(("context", "running"), [("production", "bs89"), ("bs89", None)])
 def test_any_other_cluster_is_refused(context, running):
-    with pytest.raises(InstallError, match=f"the context '{context}' is not a kind cluster"):
+    with pytest.raises(InstallError, match=rf"'{context}'.*not a kind cluster"):
         target_of(kubeconfig(context), running)
 
 

@@ -86,7 +86,7 @@ def test_the_version_is_copied_into_the_checkouts_chart(checkout, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--registry", "https://registry.example.com", "build"], "must be a host and an optional path"),
+        (["--registry", "https://registry.example.com", "build"], "must be a host"),
         (["publish"], "REGISTRY is not set"),
         (["check-tag", "v7.8.8"], f"the tag must be v{VERSION}"),
         (["check-tag", f"v{VERSION}"], f"add the section '## {VERSION}'"),

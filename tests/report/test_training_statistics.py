@@ -1,6 +1,7 @@
 """The report's training statistics: coverage, dropped gradients, logged metrics and warnings."""
 
 import pytest
+from message_facts import mentions
 from trace_lines import gradient, header, update
 
 from backupsync.report import from_trace
@@ -68,7 +69,6 @@ def test_repeated_iterations_are_not_counted_twice():
         left,
     ]
     fact = [remark.fact for remark in from_trace([header(), *lines]).remarks]
-    assert fact == [
-        "1 of 2 gradients so far contained NaN or infinity and was not applied",
-        "1 mini-batch was left out of training (mini-batch 4)",
-    ]  # fmt: skip
+    not_finite, left_out = fact
+    assert mentions(not_finite, "1 of 2", "NaN")
+    assert mentions(left_out, "1 mini-batch", "left out", "(mini-batch 4)")

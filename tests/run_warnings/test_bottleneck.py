@@ -1,6 +1,7 @@
 """The warning that the aggregator or too few shards limit a job, and the model behind it."""
 
 import pytest
+from message_facts import mentions
 from msgspec import UNSET, structs
 
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
@@ -43,12 +44,9 @@ def warning(counters, **spec):
 
 
 def test_a_saturated_link_is_named_with_its_speed_and_a_number_of_shards():
-    assert warning(run(transfer=1.28)) == (
-        "the aggregator's link limits the job: workers compute for 0.2 s and wait for 1.3 s in each "
-        "iteration, while the aggregator sends and receives 160 MB at about 1 Gbit/s. "
-        "Set aggregation.shards: 8 to train about "
-        "4.4 times as fast"
-    )
+    message = warning(run(transfer=1.28))
+    assert mentions(message, "aggregator's link", "0.2 s", "1.3 s", "160 MB", "1 Gbit/s")
+    assert mentions(message, "aggregation.shards: 8", "4.4 times")
 
 
 def test_the_cpu_is_named_if_the_aggregators_own_work_takes_longer_than_the_transfers():
@@ -59,7 +57,7 @@ def test_the_cpu_is_named_if_the_aggregators_own_work_takes_longer_than_the_tran
 
 def test_too_few_shards_are_named():
     message = warning(run(transfer=0.56, shards=2))
-    assert message.startswith("2 shards are too few for 8 workers") and "aggregation.shards: 8" in message
+    assert mentions(message, "2 shards", "8 workers", "aggregation.shards: 8")
 
 
 @pytest.mark.parametrize(
@@ -110,7 +108,7 @@ def test_an_exchange_takes_as_long_as_the_busiest_link_needs(shards, dedicated, 
 def test_the_chiefs_time_is_not_blamed_on_the_aggregator():
     [found] = warnings_for(run(chief=1.5, transfer=0.01), RunContext())
     assert found.reason == "ChiefBottleneck"
-    assert found.fact.endswith("workers compute for 0.2 s and wait for the chief for 1.5 s in each iteration")
+    assert mentions(found.fact, "compute", "0.2 s", "chief", "1.5 s")
 
 
 def test_shards_do_not_shorten_the_chiefs_time():

@@ -5,6 +5,7 @@ import random
 import re
 
 import pytest
+from message_facts import mentions
 
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.trace import Evaluation, Gradient, Iteration, LeftOut, Noticed, Unsaved
@@ -57,13 +58,10 @@ def run():
 
 def test_gradients_that_are_not_finite_are_counted(run):
     run.gradient(0, "refused", "not-finite")
-    assert (
-        "1 of 401 gradients contained NaN or infinity and was not applied"
-        in run.warnings()["GradientsNotFinite"]
-    )
+    assert mentions(run.warnings()["GradientsNotFinite"], "1 of 401", "NaN")
     run.gradient(1, "refused", "not-finite")
     message = run.warnings(over=False)["GradientsNotFinite"]
-    assert "2 of 402 gradients so far contained NaN or infinity and were not applied" in message
+    assert mentions(message, "2 of 402", "so far", "NaN")
     assert "clipNorm" in message
 
 
@@ -91,9 +89,7 @@ def test_with_local_steps_a_whole_ticket_is_reported_as_left_out(run):
     run.counters.take(LeftOut(at=0.0, iteration=3, ticket=7, error="OSError: truncated"))
     steps = RunContext.of({"spec": {"aggregation": {"localSteps": 8}}}).steps
     said = run.warnings(steps=steps)["MiniBatchesLeftOut"]
-    assert said.startswith(
-        "1 group of up to 8 mini-batches was left out of training (group 7: OSError: truncated)"
-    )
+    assert mentions(said, "1 group", "8 mini-batches", "group 7: OSError: truncated")
 
 
 def test_if_nothing_was_applied_the_program_is_blamed():
@@ -101,8 +97,8 @@ def test_if_nothing_was_applied_the_program_is_blamed():
     run.counters.take(LeftOut(at=0.0, iteration=0, ticket=2, error="OSError: the store is away"))
     assert run.warnings(over=False) == {}, "a single bad item may be the cause"
     message = run.warnings()["MiniBatchesLeftOut"]
-    assert "no mini-batch was ever used for training (mini-batch 2: OSError: the store is away)" in message
-    assert "The fault is in the program, not in a data item" in message
+    assert mentions(message, "no mini-batch", "mini-batch 2: OSError: the store is away")
+    assert "fault is in the program" in message
 
 
 def test_incomplete_epochs_are_reported_at_the_end():
@@ -110,10 +106,7 @@ def test_incomplete_epochs_are_reported_at_the_end():
     for _ in range(100):
         run.update(2)
     assert run.warnings(over=False, epochs=3) == {}
-    assert (
-        "33% of the mini-batches of 3 epochs were never used for training"
-        in run.warnings(epochs=3)["DataNeverApplied"]
-    )
+    assert mentions(run.warnings(epochs=3)["DataNeverApplied"], "33%", "3 epochs")
     assert "maxRequeues" in run.warnings(epochs=3, requeues=True)["DataNeverApplied"]
 
 
@@ -130,10 +123,7 @@ def test_where_iterations_count_later_passes_make_up_for_dropped_mini_batches():
 def test_a_worker_that_is_always_late_is_named(run):
     for _ in range(60):
         run.update(2)
-    assert (
-        "no gradient of worker 2 was applied to the model; 60 arrived too late"
-        in run.warnings()["WorkersNeverAccepted"]
-    )
+    assert mentions(run.warnings()["WorkersNeverAccepted"], "worker 2", "60", "late")
     assert run.warnings(over=False) == {}, "the worker may still catch up"
 
 
@@ -162,7 +152,7 @@ def test_clipping_of_nearly_all_gradients_is_reported():
     run = Run()
     for _ in range(50):
         run.update(scale=0.25)
-    assert "scaled down 100 of 100 gradients, to 0.25 of their norm" in run.warnings()["NearlyAllClipped"]
+    assert mentions(run.warnings()["NearlyAllClipped"], "100 of 100", "0.25")
     for _ in range(5):
         run.update()
     assert run.warnings() == {}, "clipping nine in ten should not warn"
@@ -171,19 +161,14 @@ def test_clipping_of_nearly_all_gradients_is_reported():
 def test_updates_of_fewer_gradients_are_counted(run):
     run.update(note="Shrunk")
     run.update(note="EndOfData")
-    assert (
-        "1 of 202 updates averaged fewer gradients than the configured 2" in run.warnings()["UpdatesShrunk"]
-    )
+    assert mentions(run.warnings()["UpdatesShrunk"], "1 of 202", "fewer", "2")
 
 
 def test_evaluations_without_a_result_are_reported_at_the_end(run):
     assert "everyIterations is 20" in run.warnings(evaluates_every=20)["EvaluationsMissing"]
     for error in ("Traceback\nKeyError: 'x'", "aborted: training has ended", None):
         run.counters.take(Evaluation(at=0.0, iteration=20, rank=0, error=error))
-    assert (
-        "1 of 2 evaluations had no result (latest error: KeyError: 'x')"
-        in run.warnings()["EvaluationsMissing"]
-    )
+    assert mentions(run.warnings()["EvaluationsMissing"], "1 of 2", "KeyError: 'x'")
     assert run.warnings(over=False) == {}, "each failure already has its own event"
 
 

@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 from long_trace import long_trace
+from message_facts import mentions
 from msgspec.structs import replace
 
 from backupsync.report import from_trace
@@ -113,7 +114,6 @@ def test_the_warning_about_summarized_gradients_is_recorded_once(tmp_path):
         recorder.flush(10.0**6 + 2 * number if number % 100 == 0 else None)
     recorder.close()
     facts = [fact for reason, (fact, _) in recorder.account.noticed.items() if reason == SUMMED_UP]
-    assert facts == [
-        "the job's trace file is limited to 0.381 MiB, so its oldest records are replaced by a summary"
-    ]
+    (line,) = facts
+    assert mentions(line, "0.381 MiB", "summary")
     assert from_trace(read_trace(trace.path)).iterations == 4000

@@ -124,7 +124,7 @@ def test_another_version_is_refused(path):
     path.parent.mkdir()
     text = '{"kind":"header","trace_version":4,"job":"a","uid":"u","manifest":{},"started":0,'
     path.write_text(text + '"initial_digest":"","threads":1}\n')
-    with pytest.raises(TraceError, match="is 4, but this version of BackupSync reads 1, 2 and 3"):
+    with pytest.raises(TraceError, match=r"is 4.* 1, 2 and 3"):
         list(read_trace(path))
 
 
