@@ -89,20 +89,32 @@ def _run_worker(launch: WorkerLaunch) -> int:
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
             PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
-        if spec.has_chief:
-            if not launch.chief:
-                seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
-            path = _prepare_script(launch, program)
-            MISSING_JOIN_CHECK.watch(path, HOW_TO_JOIN)
-            return run_with_chief(launch, spec, partial(_run, path))
-        ignored_training_code.install_torch_hooks()
-        seed_loaders_per_process(launch, spec, _loader_check, _between_tickets, local_rank)
-        if program.script is None:
-            return run_program(launch, program)
-        seed_script(spec.training.seed)
-        return _run_script_and_wait(launch, spec)
+        run = _run_with_own_optimizer if spec.has_chief else _run_with_manifest_optimizer
+        return run(launch, spec, local_rank)
     except BaseException as error:
         return _exit_code_for_error(error)
+
+
+def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
+    if not launch.chief:
+        seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
+    path = _prepare_script(launch, spec.program)
+    MISSING_JOIN_CHECK.watch(path, HOW_TO_JOIN)
+    return run_with_chief(launch, spec, partial(_run, path))
+
+
+def _run_with_manifest_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
+    ignored_training_code.install_torch_hooks()
+    seed_loaders_per_process(launch, spec, _loader_check, _between_tickets, local_rank)
+    if spec.program.script is None:
+        return run_program(launch, spec.program)
+    seed_script(spec.training.seed)
+    report_thread_errors(lambda: (session := current()) is not None and session.succeeded)
+    code = run_script(launch, spec.program)
+    if (session := current()) is not None and session.succeeded:
+        finish_background_work(spec, session.training_threads)
+        session.checks.arguments.check_at_end()
+    return code
 
 
 def _loader_check() -> DataLoaderCheck | None:
@@ -178,19 +190,9 @@ def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     if session is None:
         raise ProgramError(
             f"spec.program.script = {spec.script!r}: the script never joined the job; it must call "
-            f"backupsync_worker.join(); {USE_DDP_MODE}" + _last_output()
+            f"backupsync_worker.join(); {USE_DDP_MODE}" + STARTUP_OUTPUT.suffix
         )
     return _exit_code_after_return(session)
-
-
-def _run_script_and_wait(launch: WorkerLaunch, spec: JobSpec) -> int:
-    """Run the script and, if training succeeded, wait for its background work."""
-    report_thread_errors(lambda: (session := current()) is not None and session.succeeded)
-    code = run_script(launch, spec.program)
-    if (session := current()) is not None and session.succeeded:
-        finish_background_work(spec, session.training_threads)
-        session.checks.arguments.check_at_end()
-    return code
 
 
 def _run(path: Path) -> None:
@@ -209,7 +211,7 @@ def _exit_code_after_return(session: Session) -> int:
             Exit.BAD_INPUT,
             "the program ended before the job did; keep iterating over the session until its loop ends "
             '(spec.training sets the length), or end the job early with session.finish("reason")'
-            + _last_output(),
+            + STARTUP_OUTPUT.suffix,
         )
     return session.exit_code
 
@@ -257,7 +259,7 @@ def _exit_code_for_system_exit(error: SystemExit) -> int:
     message = f"the program exited with code {error.code}" if isinstance(error.code, int) else str(error.code)
     if (session is None or not session.attached) and is_rejection(error):
         advice = "check its command-line arguments in spec.program.argv"
-        return _fail(Exit.BAD_INPUT, f"{message} before it joined the job; {advice}{_last_output()}")
+        return _fail(Exit.BAD_INPUT, f"{message} before it joined the job; {advice}{STARTUP_OUTPUT.suffix}")
     if not isinstance(error.code, int):
         return _fail(Exit.CRASHED, message)
     if error.code in _RESERVED_CODES and (session is None or session.exit_code != error.code):
@@ -266,12 +268,7 @@ def _exit_code_for_system_exit(error: SystemExit) -> int:
             f"the program exited with {error.code}, an exit code that BackupSync reserves for itself; "
             "use another code",
         )
-    return _fail(error.code, message + _last_output())
-
-
-def _last_output() -> str:
-    """Return the last output of a program that exited before joining, as a message suffix."""
-    return f"; it printed:\n{STARTUP_OUTPUT.text}" if STARTUP_OUTPUT.text else ""
+    return _fail(error.code, message + STARTUP_OUTPUT.suffix)
 
 
 def _fail(code: int, message: str, cause: BaseException | None = None) -> int:

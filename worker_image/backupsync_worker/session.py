@@ -38,6 +38,7 @@ from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.tensors.starting_weights import load_starting_weights, warn_of_missing_weights
 from backupsync_worker.training.evaluation import Evaluator
 from backupsync_worker.training.step_runner import Iteration, StepRunner, outside_loop_error
+from backupsync_worker.training.ticket_setup import TicketSetup
 from backupsync_worker.training.worker_loop import WorkerLoop
 
 __all__ = ["Iteration", "Session", "current", "finish", "join", "log"]
@@ -220,10 +221,13 @@ class Session:
         evaluator = (
             Evaluator(flat, evaluate, self._spec) if evaluate is not None and not self._process else None
         )
-        given = self._launch, self._spec, self._member, flat, evaluator, collate
+        given = self._launch, self._spec, self._member, flat, evaluator, collate, self._create_setup(flat)
         self._loop = loop = create_worker_loop(self._group, self.notice, *given)
         self._steps = StepRunner(self._spec, self._member, flat, loop, self._logged)
         return loop
+
+    def _create_setup(self, flat: FlatModel) -> TicketSetup:
+        return TicketSetup(self._spec, flat)
 
     def _join(self) -> None:
         assert self._loop is not None

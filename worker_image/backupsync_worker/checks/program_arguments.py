@@ -81,9 +81,9 @@ class StartupOutput:
         self._streams: list[Any] = []
 
     @property
-    def text(self) -> str:
-        """The last recorded lines."""
-        return tail(self._text, _SHOWN_BYTES)
+    def suffix(self) -> str:
+        """The last recorded lines, for the end of an error message."""
+        return f"; it printed:\n{text}" if (text := tail(self._text, _SHOWN_BYTES)) else ""
 
     def record(self, spec: ProgramSpec) -> None:
         """Start recording stderr, and also stdout if the command line asks for help."""

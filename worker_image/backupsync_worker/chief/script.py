@@ -122,8 +122,7 @@ def _dismissal() -> Exit | None:
 
 
 def _never_trained(spec: JobSpec) -> ProgramError:
-    printed = f"; it printed:\n{STARTUP_OUTPUT.text}" if STARTUP_OUTPUT.text else ""
     return ProgramError(
         f"spec.program.script = {spec.program.script!r}: the script ended without training in the job; "
-        f"{HOW_TO_JOIN}; {USE_DDP_MODE}{printed}"
+        f"{HOW_TO_JOIN}; {USE_DDP_MODE}{STARTUP_OUTPUT.suffix}"
     )

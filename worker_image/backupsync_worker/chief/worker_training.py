@@ -24,9 +24,11 @@ from backupsync_worker.chief.training import UNKNOWN_LOSS, Forward, Loss, StepRe
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.data.forked_loader_pool import ForkedLoaderPool
 from backupsync_worker.session import Session, register
+from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.seeding import stream_seed
 from backupsync_worker.training.gradient_task import GradientTask
+from backupsync_worker.training.ticket_setup import DeferredSetup
 
 _MAX_LOADER_PROCESSES: Final = 64
 _MAX_OUTPUT_BYTES: Final = 1 << 16
@@ -46,6 +48,10 @@ class _ScriptSession(Session):
         self.use(data)
         self._join()
 
+    def _create_setup(self, flat: FlatModel) -> DeferredSetup:
+        self.setup = DeferredSetup(self._spec, flat)
+        return self.setup
+
     def use(self, data: TrainingData | None) -> None:
         """Read the tickets' examples from `data`."""
         assert self._loop is not None
@@ -55,8 +61,7 @@ class _ScriptSession(Session):
 
     def set_step(self, step: int) -> None:
         """Record the script's step, and that it has made progress."""
-        assert self._loop is not None
-        self._loop.script_step = step
+        self.setup.script_step = step
         self._member.progress += 1
 
 
@@ -164,13 +169,14 @@ class WorkerTraining(Training):
 
     def _begin(self) -> bool:
         """Load the parameters if the worker gets a ticket for the script's step; return whether it does."""
-        while self._ticket().assign.iteration == self.steps_done:
+        while (task := self._ticket()).assign.iteration == self.steps_done:
             if self.script_holds_batch and self._not_finite_at == self.steps_done:
                 raise RestartRequired(
                     f"this worker's gradient for step {self.steps_done} was not finite, and its script "
                     "cannot go back to take another mini-batch, so the worker restarts"
                 )
-            if self._session.steps.start():
+            if not self._session.steps.end_if_late():
+                self._session.setup.start(task)
                 return True
         return False
 

@@ -93,10 +93,10 @@ class FollowerLoop(WorkerLoop):
             self._schema = Schema(published.entries)
         flat, schema, memory = self._flat, self._schema, self._group.memory
         if other := schema.hash != flat.schema.hash:
-            self._adopt(schema)
+            self.setup.adopt(schema)
         if (other or published.entries is not None) and schema.frozen:
-            self._put("frozen", [memory.frozen.view(schema.section_bytes(schema.frozen))])
-        self._put("moving", [memory.moving.view(schema.section_bytes(schema.moving))])
+            self.setup.load("frozen", [memory.frozen.view(schema.section_bytes(schema.frozen))])
+        self.setup.load("moving", [memory.moving.view(schema.section_bytes(schema.moving))])
 
 
 class LeaderLoop(WorkerLoop):

@@ -71,7 +71,6 @@ class GradientTask:
         """Where it was read from."""
         self._member, self._attempt, self._injected = member, attempt, injected
         self._training, self._steps = spec.training, spec.aggregation.steps
-        self._has_chief = spec.has_chief
         self._parts = spec.training.accumulate
         """Micro-batches per mini-batch."""
         self._accumulation: Accumulation | None = None
@@ -103,8 +102,6 @@ class GradientTask:
         assert flat.changes is not None
         flat.changes.on_schema_change = self._report_roles
         flat.changes.notice = self._member.notice
-        if not self._has_chief:  # with a chief, a worker runs the script's code for the steps that it skips
-            flat.changes.before_ticket()
         flat.gradient.write_into(self._member.gradient_memory)
         flat.gradient.encode = self._quantize if self._member.quantizes(self.assign) else None
         self._accumulation = self._create_accumulation(flat)

@@ -20,7 +20,6 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.data.batches import EndOfData, MicroBatch
 from backupsync_worker.telemetry.logged_values import LoggedValues
-from backupsync_worker.tensors.accumulation import autocast_context
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.training.gradient_task import GradientTask
 from backupsync_worker.training.loss_weights import WeightValidator
@@ -48,7 +47,7 @@ class StepRunner:
     ) -> None:
         assert flat.changes is not None
         self._spec, self._member, self._loop, self._logged = spec, member, loop, logged
-        self._device, self._changes = flat.device, flat.changes
+        self._changes = flat.changes
         self.step: Iteration | None = None
         """The step that has begun and not ended."""
         self.computed = False
@@ -66,25 +65,19 @@ class StepRunner:
         task = self._task if self._continues else self._next_task()
         if task is None:
             return None
-        if not self._spec.has_chief:  # then the script has its own
-            self._autocast.enter_context(autocast_context(self._spec.training.autocast, self._device))
+        self._autocast.enter_context(self._loop.setup.autocast())
         self._task, self._continues = task, False
         self._logged.begin_pass(first=not task.pushed)
         self.step = Iteration(task.assign.iteration, task.assign.ticket, task.pushed)
         return self.step
 
-    def start(self) -> bool:
-        """With a chief, load the parameters of a step that has begun. If it is late by now, end it instead.
-
-        Returns whether the step goes on.
-        """
-        task = self.current_task("start")
-        if not task.is_needed():
+    def end_if_late(self) -> bool:
+        """End the step that has begun if its gradient would be late by now; return whether it has ended."""
+        task = self.current_task("end_if_late")
+        if late := not task.is_needed():
             self._send_ready(custom_loop=False)
             self._release(task)
-            return False
-        self._loop.start(task)
-        return True
+        return late
 
     def batch(self, dataset: Any = None) -> Any:
         """Return the data of the current step."""

@@ -1,7 +1,6 @@
 """The worker's loop between gradients: waits for work, loads parameters and data, evaluates, and finishes."""
 
 import logging
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -27,7 +26,7 @@ from backupsync.wire.messages import (
     Finished,
     Leave,
 )
-from backupsync.wire.schema import Schema, Section
+from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
@@ -42,6 +41,7 @@ from backupsync_worker.tensors.local_optimizer import InnerState
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
 from backupsync_worker.training.gradient_task import GradientTask, LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
+from backupsync_worker.training.ticket_setup import TicketSetup
 
 _MAX_REASON: Final = 2000
 _EXITS = {"restart": Exit.RESTART, "fenced": Exit.FENCED}
@@ -101,7 +101,9 @@ class WorkerLoop:
         flat: FlatModel,
         evaluator: Evaluator | None,
         collate: Callable[[list[Any]], Any] | None,
+        setup: TicketSetup | None = None,
     ) -> None:
+        self.setup = setup or TicketSetup(spec, flat)
         self._launch, self._spec, self._member = launch, spec, member
         self._flat, self._evaluator, self._collate = flat, evaluator, collate
         self._steps = spec.aggregation.steps
@@ -125,10 +127,6 @@ class WorkerLoop:
         self.exit_code: Exit | None = None
         """The process's exit code, or None while the job is running."""
         self._succeeded = False
-        self.script_step = 0
-        """With a chief, the step that this worker's script is at. It cannot go back."""
-        self._unloaded: dict[Section, Sequence[Buffer]] = {}
-        """With a chief, the parameters that `start` will load."""
 
     @property
     def succeeded(self) -> bool:
@@ -172,11 +170,11 @@ class WorkerLoop:
             training.seed,
             collate or self._collate,
             training.loader,
-            self._flat.device if self._steps == 1 and not self._spec.has_chief else None,
+            self.setup.batch_device,
             training.accumulate,
             rank,
             max(self._spec.aggregation.total, rank + 1),
-            passes=sys.maxsize if self._spec.has_chief else training.epochs or 1,
+            passes=self.setup.epochs,
             progress=self._on_reading,
             notice=self._member.notice,
             reading="all" if launch.virtual else "first" if first else "again",
@@ -283,19 +281,19 @@ class WorkerLoop:
             self._load(assign.iteration)  # the reply implies that older parameters are no longer in use
             self._member.send(Abandoned(assign.iteration, assign.ticket))
             self._member.ready(at_once=True)
-        elif inbox.assign is not None and inbox.assign.iteration < self.script_step:
-            raise RestartRequired(
-                f"the chief has resumed from step {inbox.assign.iteration}, but this worker's script is at "
-                f"step {self.script_step}, so the worker restarts"
-            )
-        elif inbox.assign is not None and self._left_loop:
-            raise LeftEarly
-        elif inbox.assign is not None and self._load(inbox.assign.iteration):
+        elif inbox.assign is not None and self._prepare(inbox.assign):
             self._member.waited(inbox.assign.iteration, time.monotonic() - began)
             return self._begin(inbox.begin())
         else:
             self._member.wait(1.0)
         return None
+
+    def _prepare(self, assign: Assign) -> bool:
+        """Load a ticket's parameters. Returns False if they are incomplete."""
+        self.setup.check(assign)
+        if self._left_loop:
+            raise LeftEarly
+        return self._load(assign.iteration)
 
     def _leave(self, leave: Leave) -> None:
         _log.info(
@@ -332,38 +330,21 @@ class WorkerLoop:
         """Load the parameters of `iteration` into the model. Returns False if they are incomplete."""
         inbox, schema = self._member.inbox, self._job_schema()
         if schema.hash != self._flat.schema.hash:
-            self._adopt(schema)
+            self.setup.adopt(schema)
         connection = self._member.connections, schema.hash
         frozen = inbox.frozen()
         if frozen is not None and self._frozen_key != connection:
-            self._put("frozen", frozen)
+            self.setup.load("frozen", frozen)
             self._frozen_key = connection
         moving = inbox.section("moving", iteration)
         if moving is None or (schema.section_bytes(schema.frozen) and self._frozen_key != connection):
             return False
         # Reload even within the same iteration, because the program may have changed its parameters.
-        self._put("moving", moving)
+        self.setup.load("moving", moving)
         return True
 
     def _job_schema(self) -> Schema:
         return self._member.inbox.schema or self._flat.first_schema
-
-    def _adopt(self, schema: Schema) -> None:
-        self._flat.adopt(schema)
-        self._unloaded.clear()
-
-    def _put(self, section: Section, chunks: Sequence[Buffer]) -> None:
-        """Load a section. With a chief that waits, because the script first runs the rest of its step."""
-        if self._spec.has_chief:
-            self._unloaded[section] = chunks
-        else:
-            self._flat.load(section, *chunks)
-
-    def start(self, task: GradientTask) -> None:
-        """With a chief, load the task's parameters and prepare the model for its first forward pass."""
-        for section in sorted(self._unloaded):
-            self._flat.load(section, *self._unloaded.pop(section))
-        task.begin(self._flat)
 
     def _begin(self, assign: Assign) -> GradientTask | None:
         """Read the ticket's mini-batch and prepare the model. Returns None if there is no data."""
@@ -382,8 +363,7 @@ class WorkerLoop:
                     raise
                 self._skip(assign, error)
                 return None
-        if not self._spec.has_chief:
-            task.begin(self._flat)
+        self.setup.begin(task)
         return task
 
     def _skip(self, assign: Assign, error: Exception) -> None:
