@@ -11,6 +11,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Final, Self
 
+from backupsync.runtime.patches import Patch
+
 HANG_PREFIX: Final = "it is stuck in "
 """Prefix of the last line that a hung worker prints."""
 HANG_PREFIXES: Final = (HANG_PREFIX, "it stands in ")
@@ -47,7 +49,7 @@ class _Names(frozenset[str]):
 
 def list_no_modules() -> None:
     """Exclude all currently loaded modules from the crash output."""
-    sys.stdlib_module_names = _Names.of(sys.stdlib_module_names, sys.modules)
+    Patch.CRASH_OUTPUT.replace(sys, "stdlib_module_names", _Names.of(sys.stdlib_module_names, sys.modules))
 
 
 def strip_module_list(text: str) -> str:

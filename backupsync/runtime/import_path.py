@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 from backupsync.errors import BackupSyncError
@@ -56,6 +57,17 @@ def hide_program_directories() -> Iterator[None]:
         yield
     finally:
         sys.path[:] = kept
+
+
+@contextmanager
+def hide_main_module() -> Iterator[None]:
+    """Keep multiprocessing from importing `__main__` in a new process, which would run the script again."""
+    main = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = main
 
 
 def module_name_conflict(name: str, directory: Path | str) -> str:

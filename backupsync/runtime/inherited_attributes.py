@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.run_warnings.checks import Notice
+from backupsync.runtime.patches import Patch
 
 VARIABLE: Final = "BACKUPSYNC_ASSIGNED"
 """Path of the file: a pickled dict of pickled `ModuleRecord`s by module name."""
@@ -142,7 +143,7 @@ class AttributeImportHook:
         if (file := os.environ.get(VARIABLE)) is None:
             return
         self._records = pickle.loads(Path(file).read_bytes())  # noqa: S301 -- the caller's own
-        sys.meta_path.insert(0, self)
+        Patch.INHERITED_ATTRIBUTES.replace(sys, "meta_path", [self, *sys.meta_path])
         with self.deferred():
             self._imported += [name for name in self._records if name in sys.modules]
 

@@ -11,9 +11,9 @@ from accepted_batches import accepted_batches, accepted_tickets
 from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import replaced
 from backupsync.trace import read_trace
 from backupsync_worker.chief.worker_training import script_seed
-from backupsync_worker.integrations.patching import replaced
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 

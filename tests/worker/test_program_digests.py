@@ -4,10 +4,10 @@ import hashlib
 import importlib.util
 import json
 import runpy
-import sys
 
 import pytest
 
+from backupsync.runtime.patches import Patch
 from backupsync_worker.runtime.program_digests import ProgramFiles
 
 
@@ -17,7 +17,7 @@ def recorded(tmp_path, monkeypatch):
 
     def run(*files, entrypoint=None):
         hooks, program = [], ProgramFiles()
-        monkeypatch.setattr(sys, "addaudithook", hooks.append)
+        monkeypatch.setattr(Patch, "add_hook", lambda _patch, _register, hook: hooks.append(hook))
         program.watch(str(tmp_path / "program"), entrypoint)
         for file in files:
             path = tmp_path / file

@@ -18,6 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 from backupsync import reasons
 from backupsync.launch_config import WorkerLaunch
 from backupsync.run_warnings.checks import Notice
+from backupsync.runtime.patches import Patch
 from backupsync.spec import JobSpec
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
@@ -228,7 +229,7 @@ def seed_loaders_per_process(
         if (loaders := check()) is not None:
             loaders.record_content(batch)
 
-    DataLoader.__iter__ = begin  # type: ignore[method-assign]
+    Patch.SEEDING.replace(DataLoader, "__iter__", begin)
 
 
 @contextmanager

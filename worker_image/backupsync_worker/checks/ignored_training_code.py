@@ -21,6 +21,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.run_warnings.checks import Notice
+from backupsync.runtime.patches import Function, Patch
 
 _PACKAGES: Final = ("lightning", "pytorch_lightning")
 _COUNTERS: Final = ("global_step", "current_epoch")
@@ -39,10 +40,6 @@ _HOOKS: Final = (
 )
 """Prefixes of the hooks that a Lightning Trainer calls during training."""
 _NOT_TRAINING: Final = ("validation_", "test_", "predict_", "on_validation_", "on_test_", "on_predict_")
-_CLIPPING: Final = ("clip_grad_norm_", "clip_grad_value_")
-_original_scale: Final = torch.amp.GradScaler.scale
-_original_add_group: Final = Optimizer.add_param_group
-_original_state_dict: Final = Optimizer.state_dict
 _REMOVE_OPTIMIZER: Final = (
     "remove the optimizer and scheduler; spec.training.optimizer and spec.training.schedule replace them"
 )
@@ -97,7 +94,7 @@ class IgnoredCodeCheck:
         self._rates: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKeyDictionary()
         """The initial learning rates of each optimizer; empty if it optimizes another model."""
         self._training = False
-        self._hook = register_optimizer_step_pre_hook(self._on_optimizer_step)
+        self._hook = Patch.IGNORED_CODE.add_hook(register_optimizer_step_pre_hook, self._on_optimizer_step)
         _watching[:] = [*(other for other in _watching if not other.closed), self]
         report_missing_trainer(model, notice)
         if isinstance(model, DistributedDataParallel):
@@ -225,20 +222,19 @@ _watching: list[IgnoredCodeCheck] = []
 _optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
+@functools.cache
 def install_torch_hooks() -> None:
     """Install the hooks in torch. Call this before the program imports the hooked functions by name."""
-    Optimizer.add_param_group = _add_group  # type: ignore[method-assign, assignment]
-    Optimizer.state_dict = _state_dict  # type: ignore[method-assign, assignment]
+    wrap = Patch.IGNORED_CODE.wrap
+    wrap(Optimizer, "add_param_group", _hook_add_group)
+    wrap(Optimizer, "state_dict", functools.partial(_notify_first, IgnoredCodeCheck.on_state_dict))
     for kind in vars(lr_scheduler).values():
-        step = vars(kind).get("step") if isinstance(kind, type) else None
-        if step is not None and kind.__module__ == lr_scheduler.__name__ and step.__module__ != __name__:
-            kind.step = _hook_scheduler_step(step)
-    torch.amp.GradScaler.scale = _scale  # type: ignore[method-assign, assignment]
-    for name in _CLIPPING:
-        original = getattr(clip_grad, name)
-        if not hasattr(original, "__wrapped__") or original.__module__ != __name__:
-            for module in (clip_grad, nn.utils):
-                setattr(module, name, _hook_clipping(original))
+        if isinstance(kind, type) and kind.__module__ == lr_scheduler.__name__ and "step" in vars(kind):
+            wrap(kind, "step", functools.partial(_notify_first, IgnoredCodeCheck.on_scheduler_step))
+    wrap(torch.amp.GradScaler, "scale", _hook_scale)
+    for module in (clip_grad, nn.utils):
+        wrap(module, "clip_grad_norm_", _hook_clipping)
+        wrap(module, "clip_grad_value_", _hook_clipping)
 
 
 def divisor_of(loss: Any) -> float | None:
@@ -250,45 +246,38 @@ def divisor_of(loss: Any) -> float | None:
     return float(by) if isinstance(by, Tensor) and by.numel() == 1 else None
 
 
-def _scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
-    scaled = _original_scale(scaler, outputs)
-    if isinstance(scaled, Tensor) and scaled is not outputs:
-        scaled._backupsync_scaled = scaler, outputs  # type: ignore[attr-defined]
-    return scaled
+def _hook_scale(original: Function) -> Function:
+    def scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
+        scaled = original(scaler, outputs)
+        if isinstance(scaled, Tensor) and scaled is not outputs:
+            scaled._backupsync_scaled = scaler, outputs  # type: ignore[attr-defined]
+        return scaled
+
+    return scale
 
 
-@functools.wraps(_original_add_group)
-def _add_group(optimizer: Optimizer, param_group: dict[str, Any]) -> None:
-    _original_add_group(optimizer, param_group)
-    _optimizers.add(optimizer)
+def _hook_add_group(original: Function) -> Function:
+    def add_group(optimizer: Optimizer, param_group: dict[str, Any]) -> None:
+        original(optimizer, param_group)
+        _optimizers.add(optimizer)
+
+    return add_group
 
 
-@functools.wraps(_original_state_dict)
-def _state_dict(optimizer: Optimizer) -> dict[str, Any]:
-    for leftovers in _watching:
-        leftovers.on_state_dict(optimizer)
-    state: dict[str, Any] = _original_state_dict(optimizer)
-    return state
+def _notify_first(notify: Callable[[IgnoredCodeCheck, Any], None], original: Function) -> Function:
+    def method(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        for check in _watching:
+            notify(check, self)
+        return original(self, *arguments, **keywords)
+
+    return method
 
 
-def _hook_scheduler_step(original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
-    def step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
-        for leftovers in _watching:
-            leftovers.on_scheduler_step(scheduler)
-        return original(scheduler, *arguments, **keywords)
-
-    step.__module__ = __name__
-    return step
-
-
-def _hook_clipping(original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
+def _hook_clipping(original: Function) -> Function:
     def clip(parameters: Any, *arguments: Any, **keywords: Any) -> Any:
         given = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        for leftovers in _watching:
-            leftovers.on_clip(given, original.__name__)
+        for check in _watching:
+            check.on_clip(given, original.__name__)
         return original(given, *arguments, **keywords)
 
-    clip.__module__ = __name__
     return clip

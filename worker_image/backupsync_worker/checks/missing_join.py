@@ -10,6 +10,7 @@ import importlib.util
 import re
 import sys
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.program_digests import is_user_file
 
@@ -48,6 +50,7 @@ class MissingJoinCheck:
         self._timer.daemon = True
         self._hook: RemovableHandle | None = None
         self._backward: Any = None
+        self._patch = ExitStack()
 
     def watch(self, script: Path, remedy: str = _REMEDY) -> None:
         """Start counting. Once the script is rejected, backward() and step() raise ProgramError."""
@@ -58,8 +61,9 @@ class MissingJoinCheck:
             original(*arguments, **keywords)
             self._count()
 
-        torch.autograd.backward = self._backward = backward
-        self._hook = register_optimizer_step_post_hook(self._count)
+        self._backward = backward
+        self._patch = Patch.MISSING_JOIN.replace(torch.autograd, "backward", backward)
+        self._hook = Patch.MISSING_JOIN.add_hook(register_optimizer_step_post_hook, self._count)
 
     def stop(self) -> None:
         """Remove the hooks from torch."""
@@ -68,7 +72,7 @@ class MissingJoinCheck:
             self._hook.remove()
             self._hook = None
         if torch.autograd.backward is self._backward:  # otherwise a library has wrapped it since
-            torch.autograd.backward = vars(self._backward)["__wrapped__"]
+            self._patch.close()
 
     def _count(self, *_: object) -> None:
         if self._hook is None:

@@ -3,12 +3,13 @@
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.run_warnings.checks import Notice
+from backupsync.runtime.patches import Patch
 from backupsync.runtime.termination_message import tail
 from backupsync.spec import JobSpec, ProgramSpec
 from backupsync_worker.runtime.program_digests import imported_user_files
@@ -78,7 +79,7 @@ class StartupOutput:
 
     def __init__(self) -> None:
         self._text = ""
-        self._streams: list[Any] = []
+        self._patches = ExitStack()
 
     @property
     def suffix(self) -> str:
@@ -89,14 +90,12 @@ class StartupOutput:
         """Start recording stderr, and also stdout if the command line asks for help."""
         helps = not {"-h", "--help"}.isdisjoint(spec.argv or ())
         for stream in (sys.stderr, sys.stdout) if helps else (sys.stderr,):
-            with suppress(AttributeError):  # patch the instance, so the stream stays the same object
-                stream.write = self._recording(stream.write)  # type: ignore[method-assign]
-                self._streams.append(stream)
+            with suppress(AttributeError, TypeError):  # patch the instance, so that it stays the same object
+                self._patches.push(Patch.SCRIPT_ERRORS.wrap(stream, "write", self._recording))
 
     def stop(self) -> None:
         """Stop recording and discard the text."""
-        while self._streams:
-            vars(self._streams.pop()).pop("write", None)
+        self._patches.close()
         self._text = ""
 
     def _recording(self, original: Callable[[str], int]) -> Any:

@@ -15,6 +15,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker.checks.dataloader_seeding_and_checks import sample_fields
 from backupsync_worker.checks.ignored_training_code import divisor_of
 from backupsync_worker.chief.process import notice
@@ -57,7 +58,10 @@ class WorkerChecks:
         calls: list[tuple[nn.Module, tuple[Any, ...]]] = []
         with ExitStack() as hooks:
             if self._observes(training):
-                hooks.enter_context(register_module_forward_pre_hook(lambda *call: calls.append(call)))
+                hook = Patch.LOOP_CHECKS.add_hook(
+                    register_module_forward_pre_hook, lambda *call: calls.append(call)
+                )
+                hooks.enter_context(hook)
             loss, weight = loss_and_weight(forward())
         self._gap_start, self._passes = _next_node_number(), self._passes + 1
         if calls:
@@ -135,7 +139,8 @@ class WorkerChecks:
                 self._refuse_own_backward(tensors)
             backward(tensors, *arguments, **keywords)
 
-        nn.Module.train, torch.autograd.backward = set_mode, run_backward  # type: ignore[method-assign,assignment]
+        Patch.LOOP_CHECKS.replace(nn.Module, "train", set_mode)
+        Patch.LOOP_CHECKS.replace(torch.autograd, "backward", run_backward)
 
     def _refuse_own_backward(self, loss: Tensor) -> None:
         if not set(map(id, self._model.parameters())).isdisjoint(map(id, graph_leaves(loss))):

@@ -15,6 +15,7 @@ from torch.optim import LBFGS, Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker.chief.training import Training
 
 _REEVALUATES: Final = (
@@ -49,7 +50,7 @@ class TorchHooks:
             self._measured[id(sampler)] = sampler
             return length(sampler)
 
-        BatchSampler.__len__ = measure  # type: ignore[method-assign]
+        Patch.LOOP_CHECKS.replace(BatchSampler, "__len__", measure)
 
     @property
     def in_forward(self) -> bool:
@@ -102,7 +103,7 @@ class TorchHooks:
         def step(own: Optimizer, *arguments: Any, **keywords: Any) -> Any:
             return self._step(own, *arguments, **keywords)
 
-        optimizer.step = MethodType(step, optimizer)  # type: ignore[method-assign]
+        Patch.OWN_OPTIMIZER.replace(optimizer, "step", MethodType(step, optimizer))
 
     def _step(self, optimizer: Optimizer, *arguments: Any, **keywords: Any) -> Any:
         closure = next(iter(arguments), keywords.get("closure"))
@@ -149,7 +150,7 @@ def _run_after_init(kind: type[Any], hook: Callable[[Any], None]) -> None:
         original(self, *arguments, **keywords)
         hook(self)
 
-    kind.__init__ = initialize
+    Patch.OWN_OPTIMIZER.replace(kind, "__init__", initialize)
 
 
 HOOKS: Final = TorchHooks()

@@ -1,12 +1,11 @@
 """Keeps a worker from overwriting the chief's files, with which it shares a directory in a local job."""
 
 import builtins
-import functools
 import io
 import os
 import sys
 import tempfile
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -15,6 +14,7 @@ import safetensors.torch
 import torch
 
 from backupsync import reasons
+from backupsync.runtime.patches import Function, Patch
 from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.runtime.program_digests import is_user_file
@@ -34,8 +34,8 @@ class WorkerFiles:
 
     def install(self) -> None:
         """Patch the functions that save tensors. Call this before the script imports them by name."""
-        torch.save = self._guard_save(torch.save, "torch.save")
-        safetensors.torch.save_file = self._guard_save(safetensors.torch.save_file, "save_file")
+        Patch.WORKER_FILES.wrap(torch, "save", partial(self._guard_save, name="torch.save"))
+        Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", partial(self._guard_save, name="save_file"))
 
     def skip_saving(self) -> None:
         """Skip those functions from now on. Until then a script may download and cache its data."""
@@ -46,12 +46,12 @@ class WorkerFiles:
         self.skip_saving()
         if not self._skips_writing:
             self._skips_writing = True
-            builtins.open = io.open = _guard_open(builtins.open)
+            Patch.WORKER_FILES.wrap(builtins, "open", _guard_open)
+            Patch.WORKER_FILES.replace(io, "open", builtins.open)
             for name in ("remove", "rename", "replace", "rmdir", "unlink"):
-                setattr(os, name, _guard_change(getattr(os, name)))
+                Patch.WORKER_FILES.wrap(os, name, _guard_change)
 
-    def _guard_save(self, save: Callable[..., None], name: str) -> Callable[..., None]:
-        @functools.wraps(save)
+    def _guard_save(self, save: Function, name: str) -> Function:
         def guarded(*arguments: Any, **keywords: Any) -> None:
             target = arguments[1] if len(arguments) > 1 else keywords.get("f", keywords.get("filename"))
             to_file = not hasattr(target, "write") or hasattr(target, "name")
@@ -63,8 +63,7 @@ class WorkerFiles:
         return guarded
 
 
-def _guard_open(original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
+def _guard_open(original: Function) -> Function:
     def guarded(file: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
         writes = not set(mode).isdisjoint("wax") and not isinstance(file, int)
         if writes and _is_script_between_steps() and not os.fsdecode(file).startswith("/dev/"):
@@ -75,8 +74,7 @@ def _guard_open(original: Callable[..., Any]) -> Callable[..., Any]:
     return guarded
 
 
-def _guard_change(original: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(original)
+def _guard_change(original: Function) -> Function:
     def guarded(*arguments: Any, **keywords: Any) -> None:
         if _is_script_between_steps():
             _warn(f"calls os.{original.__name__}()")

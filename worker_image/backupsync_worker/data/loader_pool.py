@@ -11,20 +11,18 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
-from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 import torch
 from setproctitle import setproctitle
 
 from backupsync.errors import ProgramError
-from backupsync.runtime.import_path import hide_program_directories, prepend_import_path
+from backupsync.runtime.import_path import hide_main_module, hide_program_directories, prepend_import_path
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
 
@@ -83,7 +81,7 @@ class LoaderPool:
         context.set_forkserver_preload([_PRELOADED])
         with hide_program_directories():
             forkserver.ensure_running()
-        with _main_hidden():
+        with hide_main_module():
             return [LoaderProcess(context, _serve_pickled, self._shipment.parcel) for _ in range(processes)]
 
     def submit(self, task: Any) -> "Future[Any]":
@@ -183,17 +181,6 @@ class LoaderProcess:
             self._process.join()
         self._process.close()
         self._pipe.close()
-
-
-@contextmanager
-def _main_hidden() -> Iterator[None]:
-    """Keep multiprocessing from importing `__main__` in the child: a script would join the job again."""
-    main = sys.modules["__main__"]
-    sys.modules["__main__"] = ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = main
 
 
 def _serve_pickled(pipe: Connection) -> None:

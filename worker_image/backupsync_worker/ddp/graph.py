@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Hashable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from typing import Any, Final, NoReturn
 
@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import _CheckpointFrame
+
+from backupsync.runtime.patches import Patch
 
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
 
@@ -132,21 +134,15 @@ class CommunicationCounter:
     def counting(self, parameters: Sequence[Tensor]) -> Iterator[None]:
         """Count during the block. DDP communicates in hooks on the nodes of its `parameters`."""
         nodes = [get_gradient_edge(one).node for one in parameters if one.requires_grad]
-        handles = [node.register_prehook(self._pause) for node in nodes]
-        handles += [node.register_hook(self._resume) for node in nodes]
-        # Sequence numbers leave out point-to-point messages.
-        originals = {name: vars(dist.ProcessGroup)[name] for name in ("send", "recv", "recv_anysource")}
-        for name in originals:
-            setattr(dist.ProcessGroup, name, self._counted(getattr(dist.ProcessGroup, name)))
-        self._resume()
-        try:
+        with ExitStack() as hooks:
+            for node in nodes:
+                hooks.enter_context(node.register_prehook(self._pause))
+                hooks.enter_context(node.register_hook(self._resume))
+            for name in ("send", "recv", "recv_anysource"):  # sequence numbers leave these out
+                hooks.push(Patch.DDP_OBSERVATION.wrap(dist.ProcessGroup, name, self._counted))
+            self._resume()
             yield
             self._pause()
-        finally:
-            for name, method in originals.items():
-                setattr(dist.ProcessGroup, name, method)
-            for handle in handles:
-                handle.remove()
 
     def _counted(self, method: Any) -> Any:
         def counted(*args: Any, **kwargs: Any) -> Any:

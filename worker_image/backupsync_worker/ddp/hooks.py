@@ -4,7 +4,8 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import partial, wraps
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -16,11 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
 from backupsync.run_warnings import Remark
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model
 from backupsync_worker.ddp.reporter import Reporter
-
-Original = Callable[..., Any]
 
 
 class Hooks:
@@ -39,19 +39,20 @@ class Hooks:
         """Those registered since the last backward pass, which its graph does not show."""
         self._skippable = True
         self._unscaled: Tensor | None = None
+        self._gradient_watch = ExitStack()
 
     def install(self) -> None:
         """Patch torch."""
-        _wrap(DistributedDataParallel, "_pre_forward", self._pre_forward)
-        _wrap(DistributedDataParallel, "_post_forward", self._post_forward)
-        _wrap(torch.autograd, "backward", self._backward)
-        _wrap(torch.amp.grad_scaler.GradScaler, "scale", self._scale_loss)
-        _wrap(Tensor, "register_hook", self._register_hook)
-        _wrap(Tensor, "retain_grad", self._retain_grad)
+        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "_pre_forward", _uncompiled(self._pre_forward))
+        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "_post_forward", _uncompiled(self._post_forward))
+        Patch.DDP_SKIPPING.wrap(torch.autograd, "backward", _uncompiled(self._backward))
+        Patch.DDP_OBSERVATION.wrap(torch.amp.grad_scaler.GradScaler, "scale", _uncompiled(self._scale_loss))
+        Patch.DDP_OBSERVATION.wrap(Tensor, "register_hook", _uncompiled(self._register_hook))
+        Patch.DDP_OBSERVATION.wrap(Tensor, "retain_grad", _uncompiled(self._retain_grad))
 
-    def _pre_forward(self, original: Original, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
-        self._watch_gradients(watch=False)
+        self._gradient_watch.close()
         if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
         self._thread = threading.get_native_id()
@@ -76,27 +77,27 @@ class Hooks:
             return True
         return False
 
-    def _post_forward(self, original: Original, ddp: Any, output: Any) -> Any:
+    def _post_forward(self, original: Function, ddp: Any, output: Any) -> Any:
         if torch.is_grad_enabled() and (model := self._models.get(ddp)):
             self.reporter.end_forward()
             model.after_forward()
         return original(ddp, output)
 
-    def _scale_loss(self, original: Original, scaler: Any, outputs: Any) -> Any:
+    def _scale_loss(self, original: Function, scaler: Any, outputs: Any) -> Any:
         self._unscaled = outputs.detach() if isinstance(outputs, Tensor) else None
         return original(scaler, outputs)
 
-    def _register_hook(self, original: Original, tensor: Tensor, hook: Original) -> Any:
+    def _register_hook(self, original: Function, tensor: Tensor, hook: Function) -> Any:
         if not tensor.is_leaf:
             self._reads_activations |= _reads_argument(hook)
             self._activation_hooks[kind_of(hook)] = "a hook"
         return original(tensor, hook)
 
-    def _retain_grad(self, original: Original, tensor: Tensor) -> None:
+    def _retain_grad(self, original: Function, tensor: Tensor) -> None:
         self._reads_activations |= not tensor.is_leaf
         original(tensor)
 
-    def _backward(self, original: Original, tensors: Any, *args: Any, **kwargs: Any) -> None:
+    def _backward(self, original: Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
         roots, compute = _tensors(tensors), partial(original, tensors, *args, **kwargs)
         if self._observing and torch._C._current_graph_task_id() != -1:  # reentrant checkpointing
             hidden = [leaf for leaf in Graph(roots).leaves if isinstance(leaf, nn.Parameter)]
@@ -107,7 +108,7 @@ class Hooks:
         if not (models := list(pending.values())):
             compute()
             return
-        self._watch_gradients(watch=False)
+        self._gradient_watch.close()
         options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
         plain = all(option is None or option is False for option in options)
         self._in_backward = True
@@ -120,7 +121,7 @@ class Hooks:
             self._activation_hooks.clear()
 
     def _compute_or_skip(
-        self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Original | None
+        self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Function | None
     ) -> Model | None:
         """Return the model whose pass was skipped. `backward` is None if the script has set its options."""
         for model in models:
@@ -184,10 +185,11 @@ class Hooks:
                 self._on_all_reduce(model.ddp)
         if not all(model.pending for model in models):
             self.reporter.end_pass(loss, last=bool(reduced), skipped=bool(skipped), skippable=self._skippable)
-            self._watch_gradients(watch=not reduced)
+            if not reduced:
+                self._watch_gradients()
 
-    def _watch_gradients(self, *, watch: bool) -> None:
-        """Start or stop noticing reads of `Parameter.grad`, between the micro-batches of an iteration."""
+    def _watch_gradients(self) -> None:
+        """Notice reads of `Parameter.grad` between the micro-batches of an iteration."""
         grad: Any = Tensor.grad
 
         def read(parameter: Tensor) -> Any:
@@ -196,10 +198,8 @@ class Hooks:
                     model.on_gradient_read(parameter)
             return grad.__get__(parameter)
 
-        if watch:
-            nn.Parameter.grad = property(read, grad.__set__, grad.__delete__)  # type: ignore[assignment]
-        elif "grad" in vars(nn.Parameter):
-            del nn.Parameter.grad
+        watched = property(read, grad.__set__, grad.__delete__)
+        self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
     def _warn(self, problem: str) -> None:
         if problem:
@@ -212,17 +212,12 @@ class Hooks:
         self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
 
 
-def _wrap(owner: Any, name: str, hook: Original) -> None:
-    """Replace a function with `hook`, which receives the original first and is hidden from torch.compile."""
-    original = getattr(owner, name)
-
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return hook(original, *args, **kwargs)
-
-    setattr(owner, name, wraps(original)(_disable_dynamo(wrapper)))
+def _uncompiled(hook: Function) -> Callable[[Function], Function]:
+    """Like `around`, but hidden from torch.compile."""
+    return lambda original: _disable_dynamo(around(hook)(original))
 
 
-def _reads_argument(hook: Original) -> bool:
+def _reads_argument(hook: Function) -> bool:
     """Whether a hook may use its gradient. By convention, an unused parameter begins with an underscore."""
     try:
         return not next(iter(inspect.signature(hook).parameters), "").startswith("_")

@@ -5,14 +5,14 @@ downloads its data.
 """
 
 import fcntl
-import functools
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from types import ModuleType
 from typing import Any
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import is_chief, world_size
 from backupsync_worker.chief.start import current_training
@@ -23,31 +23,21 @@ _holding: list[bool] = []
 
 def patch_accelerate(accelerate: ModuleType) -> None:
     """Patch the package, which has just been imported."""
-    state, accelerator = accelerate.PartialState, accelerate.Accelerator
-    state._goes_first = _one_at_a_time
-    _wrap(accelerator, "prepare", _prepare)
+    patch, state, accelerator = Patch.ACCELERATE, accelerate.PartialState, accelerate.Accelerator
+    patch.replace(state, "_goes_first", _one_at_a_time)
+    patch.wrap(accelerator, "prepare", around(_prepare))
     for module in (accelerate, accelerate.accelerator, accelerate.data_loader):
-        _wrap(module, "skip_first_batches", _skip_first_batches)
+        patch.wrap(module, "skip_first_batches", around(_skip_first_batches))
     if is_chief():
-        _wrap(accelerator, "save_state", _save_and_report)
+        patch.wrap(accelerator, "save_state", around(_save_and_report))
         return
-    state.is_main_process = property(lambda _: False)
-    state.on_main_process = lambda _, function=None: _do_nothing  # noqa: ARG005
-    accelerator.save_state = accelerator.load_state = accelerator.save_model = _do_nothing
+    patch.replace(state, "is_main_process", property(lambda _: False))
+    patch.replace(state, "on_main_process", lambda _, function=None: _do_nothing)  # noqa: ARG005
+    for name in ("save_state", "load_state", "save_model"):
+        patch.replace(accelerator, name, _do_nothing)
 
 
-def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function with `wrapper`, which gets the original as its first argument."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def wrapped(*arguments: Any, **keywords: Any) -> Any:
-        return wrapper(original, *arguments, **keywords)
-
-    setattr(owner, name, wrapped)
-
-
-def _prepare(prepare: Callable[..., Any], accelerator: Any, *arguments: Any, **keywords: Any) -> Any:
+def _prepare(prepare: Function, accelerator: Any, *arguments: Any, **keywords: Any) -> Any:
     if (kind := accelerator.distributed_type.value) != "NO":
         raise ProgramError(
             f"Accelerate is configured for {kind}, but BackupSync averages the gradients itself, and every "
@@ -62,13 +52,13 @@ def _prepare(prepare: Callable[..., Any], accelerator: Any, *arguments: Any, **k
     return prepare(accelerator, *arguments, **keywords)
 
 
-def _skip_first_batches(skip: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+def _skip_first_batches(skip: Function, dataloader: Any, num_batches: int = 0) -> Any:
     if isinstance(dataloader, PreparedLoader):
         return dataloader.without_first(num_batches)
     return skip(dataloader, num_batches)
 
 
-def _save_and_report(save: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+def _save_and_report(save: Function, *arguments: Any, **keywords: Any) -> Any:
     directory = save(*arguments, **keywords)
     if (training := current_training()) is not None and training.stepped:
         training.report(checkpoint=training.steps_done)

@@ -9,6 +9,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.patches import Patch
 from backupsync.runtime.process import fast_exit
 from backupsync.spec import JobSpec
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
@@ -33,7 +34,7 @@ def report_thread_errors(succeeded: Callable[[], bool]) -> None:
                 "see the traceback in the worker's log",
             )
 
-    threading.excepthook = hook
+    Patch.SCRIPT_ERRORS.replace(threading, "excepthook", hook)
 
 
 def finish_background_work(spec: JobSpec, training_threads: Collection[threading.Thread]) -> None:

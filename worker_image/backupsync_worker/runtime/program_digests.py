@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import backupsync
 import backupsync_worker
+from backupsync.runtime.patches import Patch
 from backupsync.wire.messages import MAX_PROGRAM_FILES
 
 _CONFIGURATION: Final = re.compile(r"(\.(py|ya?ml|toml|ini|cfg|gin)|(conf|param|setting|opt)[^.]*\.json)$")
@@ -70,7 +71,7 @@ class ProgramFiles:
             elif event == "open":
                 on_open(*arguments)
 
-        sys.addaudithook(audit)
+        Patch.PROGRAM_FILES.add_hook(sys.addaudithook, audit)
 
     def _on_exec(self, code: Any) -> None:
         file = getattr(code, "co_filename", "")

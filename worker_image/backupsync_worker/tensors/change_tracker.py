@@ -22,6 +22,7 @@ from torch.nn.modules.module import (
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.run_warnings.checks import Notice
+from backupsync.runtime.patches import Patch
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.messages import Role, TensorEntry
 from backupsync.wire.schema import FLOATING, Schema, Section, joint_role
@@ -251,13 +252,12 @@ def _watch_registrations(watch: ChangeTracker) -> None:
         if (alive := reference()) is not None and id(module) in alive._modules:
             alive._registered = True
 
-    hooks = [
-        register_module_parameter_registration_hook(on_registration),
-        register_module_buffer_registration_hook(on_registration),
-        register_module_module_registration_hook(on_registration),
-    ]
-    for hook in hooks:
-        weakref.finalize(watch, hook.remove)
+    for register in (
+        register_module_parameter_registration_hook,
+        register_module_buffer_registration_hook,
+        register_module_module_registration_hook,
+    ):
+        weakref.finalize(watch, Patch.MODEL_CHANGES.add_hook(register, on_registration).remove)
 
 
 def _abbreviate(names: list[str]) -> str:

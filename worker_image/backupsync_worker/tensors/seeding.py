@@ -17,6 +17,8 @@ import numpy as np
 import torch
 from numpy.random import bit_generator
 
+from backupsync.runtime.patches import Patch
+
 Stream = str | int
 
 _scratch: list[np.random.MT19937] = []
@@ -48,7 +50,8 @@ def _seed_python(digest: bytes) -> None:
     random.seed(digest)
     # seeding with more than 32 bits is five times slower
     np.random.seed(int.from_bytes(digest[8:12], "little"))
-    bit_generator.randbits = random.getrandbits  # type: ignore[attr-defined]  # for generators without a seed
+    if getattr(bit_generator, "randbits", None) is not random.getrandbits:  # for generators without a seed
+        Patch.SEEDING.replace(bit_generator, "randbits", random.getrandbits)
 
 
 @contextmanager

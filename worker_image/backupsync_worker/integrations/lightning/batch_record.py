@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker.integrations.lightning.metrics import MetricRecorder, MetricUpdate, apply_updates
 from backupsync_worker.integrations.lightning.published_state import comparable, is_number
 
@@ -50,7 +51,7 @@ class Recorder:
         self._logged: list[LogCall] = []
         self._batch: Any = None
         self._collecting: set[str] = set()
-        trainer.fit_loop.epoch_loop._results.log = self._record_log
+        Patch.LIGHTNING.replace(trainer.fit_loop.epoch_loop._results, "log", self._record_log)
 
     def run(self, training_step: Callable[[], Any], batch: Any, index: int) -> tuple[Tensor, BatchRecord]:
         """Return the loss and the record. Raises ProgramError if there is no loss."""

@@ -11,6 +11,7 @@ from typing import Any, Final, NoReturn
 from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
 from backupsync_worker.integrations.lightning.checkpoints import Checkpoints
 from backupsync_worker.integrations.lightning.checks import check_epoch_ends
@@ -19,7 +20,6 @@ from backupsync_worker.integrations.lightning.data import ExampleBatches
 from backupsync_worker.integrations.lightning.published_state import ChangedAttributes, ModelWithState
 from backupsync_worker.integrations.lightning.user_hooks import ignoring_writes, overridden
 from backupsync_worker.integrations.lightning.worker_loop import WorkerLoop
-from backupsync_worker.integrations.patching import replaced
 
 _TRANSFER_HOOKS: Final = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 
@@ -103,12 +103,11 @@ class ChiefFit(Fit):
                 "every_n_train_steps or train_time_interval"
             )
         self._continuing = self.checkpoints.resumes_suspension
-        loop = self._trainer.fit_loop
+        replace, loop = Patch.LIGHTNING.replace, self._trainer.fit_loop
+        batches = loop.epoch_loop
         with (
-            replaced(loop, "on_advance_start", partial(self._start_epoch, loop.on_advance_start)),
-            replaced(
-                loop.epoch_loop, "on_run_start", partial(self._start_batches, loop.epoch_loop.on_run_start)
-            ),
+            replace(loop, "on_advance_start", partial(self._start_epoch, loop.on_advance_start)),
+            replace(batches, "on_run_start", partial(self._start_batches, batches.on_run_start)),
             self._repeated_hooks,
         ):
             fit(self.checkpoints.resumed_path or ckpt_path)

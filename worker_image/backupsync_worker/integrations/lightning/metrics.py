@@ -10,6 +10,8 @@ from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min, dim_zero_sum
 
+from backupsync.runtime.patches import Patch
+
 _MERGE: Final[dict[Any, Callable[[Tensor, Tensor], Tensor]]] = {
     dim_zero_sum: torch.add,
     dim_zero_max: torch.maximum,
@@ -46,7 +48,7 @@ class MetricRecorder:
             metric.reset()
             if not _can_merge(metric):
                 update = partial(self._record_call, path, metric.update)
-                vars(metric)["update"] = wraps(metric.update)(update)
+                Patch.LIGHTNING.replace(metric, "update", wraps(metric.update)(update))
 
     def take(self) -> dict[str, MetricUpdate]:
         """Return the updates since the last call, and reset the metrics."""

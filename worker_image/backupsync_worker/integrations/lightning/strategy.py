@@ -12,11 +12,11 @@ from torch import Tensor
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
 from backupsync_worker.integrations.lightning.checks import check_trainer
 from backupsync_worker.integrations.lightning.data import prepare_once
 from backupsync_worker.integrations.lightning.fit import ChiefFit, WorkerFit
-from backupsync_worker.integrations.patching import replaced
 
 if TYPE_CHECKING:
     _Base: Any
@@ -63,9 +63,9 @@ class StrategyMixin(_Base):  # type: ignore[misc]
         """Run `fit()`, `validate()`, `test()` or `predict()` in a job."""
         data = trainer._data_connector
         with (
-            replaced(data, "prepare_data", partial(prepare_once, data.prepare_data)),
+            Patch.LIGHTNING.replace(data, "prepare_data", partial(prepare_once, data.prepare_data)),
             # Lightning would exit after SIGTERM without saving, and with the code of a finished script.
-            replaced(trainer._signal_connector, "register_signal_handlers", lambda: None),
+            Patch.LIGHTNING.replace(trainer._signal_connector, "register_signal_handlers", lambda: None),
         ):
             if trainer.state.fn != "fit":
                 return function(*arguments)

@@ -14,6 +14,7 @@ import torch
 from transformers import TrainingArguments
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
 
 _WHOLE_MODEL: Final = "every worker holds the whole model, and the chief holds the optimizer"
@@ -55,7 +56,7 @@ def patch_training_arguments() -> None:
         "__post_init__": _checked(TrainingArguments.__post_init__),
     }
     for name, patch in patches.items():
-        setattr(TrainingArguments, name, patch)
+        Patch.TRAINING_ARGUMENTS.replace(TrainingArguments, name, patch)
 
 
 def _on_one_gpu(setup_devices: Any) -> Any:

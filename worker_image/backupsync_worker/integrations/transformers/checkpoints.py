@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import transformers.trainer
 
+from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
-from backupsync_worker.integrations.patching import replaced
 
 MARKER: Final = "backupsync.json"
 
@@ -74,7 +74,7 @@ class Checkpoints:
             # By their numbers, the checkpoints of an earlier, longer run would displace this job's.
             self._rotations.append(functools.partial(rotate, *arguments, **keywords | {"use_mtime": True}))
 
-        with replaced(owner, name, postpone):
+        with Patch.TRAINER.replace(owner, name, postpone):
             yield
         if not trainer.args.save_only_model and (path / "trainer_state.json").exists():
             self._unmarked = Checkpoint(step, path, trainer.control.should_training_stop)

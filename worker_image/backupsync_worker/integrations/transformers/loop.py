@@ -20,8 +20,8 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
-from backupsync_worker.integrations.patching import replaced
 from backupsync_worker.integrations.transformers import statistics
 from backupsync_worker.integrations.transformers.arguments import as_single_process
 from backupsync_worker.integrations.transformers.checkpoints import Checkpoint, Checkpoints
@@ -52,7 +52,7 @@ class TrainingLoop(ABC):
         """Surround the Trainer's loop."""
         handler = self._trainer.callback_handler
         self._trainer.args.ignore_data_skip = False  # it costs nothing, and keeps all epochs aligned
-        with replaced(handler, "call_event", partial(self._on_event, handler.call_event)):
+        with Patch.TRAINER.replace(handler, "call_event", partial(self._on_event, handler.call_event)):
             yield
 
     @property
@@ -192,7 +192,8 @@ class WorkerLoop(TrainingLoop):
         """Surround the Trainer's loop, which a worker never leaves."""
         self._trainer.args.eval_on_start = False
         # Only now: before training, TRL lets the main process prepare files that all others read.
-        Accelerator.is_main_process = Accelerator.is_local_main_process = False
+        for name in ("is_main_process", "is_local_main_process"):
+            Patch.ACCELERATE.replace(Accelerator, name, False)
         with super().running():
             yield
 

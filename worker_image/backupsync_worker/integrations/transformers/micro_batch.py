@@ -12,8 +12,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
-from backupsync_worker.integrations.patching import replaced
 from backupsync_worker.tensors.loss_scaling import backward_scaled
 
 
@@ -69,7 +69,7 @@ def _ends_with_backward(trainer: Any) -> bool:
 def _without_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tensor:
     """Leave backward to the job, which sends the gradient while backward is still running."""
     losses: list[Tensor] = []
-    with replaced(trainer.accelerator, "backward", lambda loss, **_: losses.append(loss)):
+    with Patch.TRAINER.replace(trainer.accelerator, "backward", lambda loss, **_: losses.append(loss)):
         training_step()
     (loss,) = losses
     return loss
@@ -89,7 +89,7 @@ def _with_backward(trainer: Any, training_step: Callable[[], Tensor]) -> Tensor:
     try:
         for parameter in everything:
             parameter.grad = None
-        with replaced(trainer.accelerator, "backward", backward):
+        with Patch.TRAINER.replace(trainer.accelerator, "backward", backward):
             value = training_step().detach()
         trained = [parameter for parameter in everything if parameter.requires_grad]
         gradients = [parameter.grad for parameter in trained]

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from backupsync_worker.integrations.patching import replaced
+from backupsync.runtime.patches import Patch
 
 
 class Statistics(msgspec.Struct, omit_defaults=True):
@@ -33,7 +33,7 @@ def collect(trainer: Any, batch: Any) -> Iterator[Statistics]:
             with suppress(TypeError, ValueError, RuntimeError):  # only numbers have a mean
                 found.logs[name] = float(value)
 
-    with replaced(trainer, "log", log):
+    with Patch.TRAINER.replace(trainer, "log", log):
         yield found
     metrics = _trl_metrics(trainer)
     found.trl_metrics = {name: [float(value) for value in values] for name, values in metrics.items()}

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import transformers
 
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
 from backupsync_worker.chief.start import current_training
-from backupsync_worker.integrations.patching import replaced
 from backupsync_worker.integrations.transformers.arguments import (
     as_single_process,
     check_accelerator,
@@ -99,7 +99,7 @@ class _Overrides(_Base):  # type: ignore[misc]
     _job_loop: TrainingLoop | None
 
     def get_train_dataloader(self) -> Any:
-        with replaced(self.accelerator, "prepare_data_loader", lambda loader, *_, **__: loader):
+        with Patch.TRAINER.replace(self.accelerator, "prepare_data_loader", lambda loader, *_, **__: loader):
             loader = super().get_train_dataloader()
         if self._job_loop is not None and self._job_loop.needs_loader:
             return self._job_loop.take_loader(loader)

@@ -1,0 +1,93 @@
+"""Lists and installs the patches of Python, torch and the frameworks. docs/architecture.md explains them.
+
+A patch replaces a function or a property of another library, or adds a hook for the whole process.
+"""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from enum import Enum, unique
+from functools import partial, wraps
+from typing import Any, TypeVar
+
+Function = Callable[..., Any]
+Handle = TypeVar("Handle")
+
+
+@unique
+class Patch(Enum):
+    """The patches with one purpose. A member refuses to install a name that its value does not list."""
+
+    CRASH_OUTPUT = "sys.stdlib_module_names"
+    INHERITED_ATTRIBUTES = "sys.meta_path"
+    PROGRAM_FILES = "sys.addaudithook"
+    SCRIPT_ERRORS = "stderr.write stdout.write threading.excepthook"
+    SEEDING = "DataLoader.__iter__ bit_generator.randbits"
+    MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
+    MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
+        register_module_module_registration_hook"""
+    IGNORED_CODE = """Optimizer.add_param_group Optimizer.state_dict register_optimizer_step_pre_hook
+        LRScheduler.step GradScaler.scale clip_grad_norm_ clip_grad_value_"""
+    OWN_OPTIMIZER = "Optimizer.__init__ Optimizer.step GradScaler.__init__"
+    LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
+    WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
+        os.unlink"""
+    ACCELERATE = """is_main_process is_local_main_process on_main_process _goes_first prepare
+        skip_first_batches save_state load_state save_model"""
+    TRAINING_ARGUMENTS = """world_size process_index should_log should_save main_process_first _setup_devices
+        __post_init__"""
+    TRAINER = """Accelerator.backward prepare_data_loader Trainer.log call_event rotate_checkpoints
+        _rotate_checkpoints"""
+    LIGHTNING = """prepare_data register_signal_handlers on_advance_start on_run_start _ResultCollection.log
+        Metric.update"""
+    DDP_SKIPPING = "_pre_forward _post_forward autograd.backward"
+    DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
+        ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource"""
+
+    def __init__(self, targets: str) -> None:
+        # Owners are not compared, because a library may rename or subclass them.
+        self._names = {target.rpartition(".")[2] for target in targets.split()}
+
+    def replace(self, owner: Any, name: str, value: Any) -> ExitStack:
+        """Set an attribute. It stays until the result is closed, for example by a `with` block."""
+        self._check(name)
+        return replaced(owner, name, value)
+
+    def wrap(self, owner: Any, name: str, decorator: Callable[[Function], Function]) -> ExitStack:
+        """Replace a function with its decorated version, which keeps its name and signature."""
+        original = getattr(owner, name)
+        return self.replace(owner, name, wraps(original)(decorator(original)))
+
+    def add_hook(self, register: Callable[[Any], Handle], hook: Function) -> Handle:
+        """Add a hook with a library's own `register` function."""
+        self._check(register.__name__)
+        return register(hook)
+
+    def _check(self, name: str) -> None:
+        if name not in self._names:
+            raise LookupError(f"{self} does not list {name}; add it there and to docs/architecture.md")
+
+
+def around(hook: Function) -> Callable[[Function], Function]:
+    """Return a decorator that calls `hook` instead, with the original function as its first argument."""
+
+    def decorator(original: Function) -> Function:
+        def wrapper(*arguments: Any, **keywords: Any) -> Any:
+            return hook(original, *arguments, **keywords)
+
+        return wrapper
+
+    return decorator
+
+
+def replaced(owner: Any, name: str, value: Any) -> ExitStack:
+    """Set an attribute until the result is closed. Call this directly only for data, such as a setting."""
+    members, undo = vars(owner), ExitStack()
+    put: Function
+    remove: Function
+    if isinstance(owner, type):
+        put, remove = partial(setattr, owner, name), partial(delattr, owner, name)
+    else:  # bypass the object's own __setattr__
+        put, remove = partial(members.__setitem__, name), partial(members.pop, name, None)
+    undo.callback(partial(put, members[name]) if name in members else remove)
+    put(value)
+    return undo

@@ -1,0 +1,61 @@
+"""Patches of other libraries go through `Patch`, and the architecture page lists them."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from backupsync.runtime.patches import Patch
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("backupsync", "client", "operator", "aggregator_image", "worker_image")
+INSTALLERS = ("runtime/patches.py", "backupsync/_compat.py", "backupsync_lightning_hook/__init__.py")
+PATCHING = (
+    r"\b(?:setattr|delattr|replaced)\([\w.]+, [\w\"]+|vars\(\S+\)\[\S+\](?= = )|method-assign"
+    r"|\b(?:register_(?:module|optimizer)_\w+|addaudithook|meta_path\.\w+)\("
+)
+NOT_PATCHES = {
+    # The state of a process.
+    *("sys.argv", "setattr(sys, name", "tempfile.tempdir", "torch.backends.cudnn.benchmark"),
+    *("multiprocessing.process._parent_process", "torch_worker._worker_info", 'vars(main)["__builtins__"]'),
+    # The data of the script's objects.
+    *("setattr(metric, name", "setattr(callback, attribute", 'replaced(self, "_job_loop"'),
+    *('replaced(trainer, "current_gradient_accumulation_steps"', 'replaced(trainer.args, "save_only_model"'),
+}
+
+
+def direct_patches(source: str) -> set[str]:
+    """Find the calls that patch, and assignments to an attribute of anything imported from a library."""
+    imports = re.findall(r"^ *(?:from (?!backupsync)\S+ )?import (\([^)]*|[^#\n]*)", source, re.MULTILINE)
+    names = "|".join(re.findall(r"(?<![\w.])\w+", " ".join(imports))) or "sys"
+    assigned = rf"^ *((?:{names})(?:\.\w+)+)(?:, [\w.]+)* = "
+    return {*re.findall(PATCHING, source), *re.findall(assigned, source, re.MULTILINE)} - NOT_PATCHES
+
+
+def test_no_other_module_patches_a_library():
+    files = [file for name in PACKAGES for file in (ROOT / name).rglob("*.py")]
+    found = {
+        file.name: patches
+        for file in files
+        if not str(file).endswith(INSTALLERS) and (patches := direct_patches(file.read_text()))
+    }
+    # This is the work of the import hook that Patch.INHERITED_ATTRIBUTES installs.
+    assert found == {"inherited_attributes.py": {"setattr(owner, name", 'vars(spec.loader)["exec_module"]'}}
+    assert direct_patches("from torch import nn\nnn.Module.eval = print") == {"nn.Module.eval"}
+
+
+def test_the_architecture_page_lists_exactly_the_patches():
+    section = (ROOT / "docs/architecture.md").read_text().partition("## Patches")[2].partition("\n## ")[0]
+    listed = re.findall(r"`(\S+)`", " ".join(re.findall(r"[^|]+\|$", section, re.MULTILINE)))
+    assert sorted(listed) == sorted(name for patch in Patch for name in patch.value.split())
+
+
+def test_only_a_listed_name_is_patched_and_closing_restores_it():
+    base = type("Base", (), {"log": "original"})
+    for owner in (base, base(), type("Derived", (base,), {})):
+        before = dict(vars(owner))
+        with Patch.TRAINER.replace(owner, "log", "patched"):
+            assert owner.log == "patched"
+        with pytest.raises(LookupError, match="log"):
+            Patch.SEEDING.replace(owner, "log", "patched")
+        assert vars(owner) == before
