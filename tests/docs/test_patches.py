@@ -15,6 +15,7 @@ PATCHING = (
     r"|\b(?:register_(?:module|optimizer)_\w+|addaudithook|meta_path\.\w+)\("
 )
 NOT_PATCHES = {
+    "setattr(JobStatus, _name",  # our own class
     # The state of a process.
     *("sys.argv", "setattr(sys, name", "tempfile.tempdir", "torch.backends.cudnn.benchmark"),
     *("multiprocessing.process._parent_process", "torch_worker._worker_info", 'vars(main)["__builtins__"]'),
