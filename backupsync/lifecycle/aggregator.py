@@ -9,19 +9,21 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST
-from backupsync.lifecycle.backoff import (
-    CrashCount,
-    FailureKind,
-    after_training,
-    count_failure,
-    describe_limit,
-    map_aggregator,
-    restart_delay,
-)
+from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.failures import (
+    DISAPPEARED,
+    LOST_TIMEOUTS,
+    add_failure,
+    fail_permanently,
+    on_lost_node,
+    record_failure,
+    record_progress,
+    track_silence,
+)
+from backupsync.lifecycle.membership import waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, Start
-from backupsync.lifecycle.worker_failures import LOST_TIMEOUTS, permanent_reason
 from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
 
 SILENCE_SECONDS = 30.0
@@ -34,14 +36,13 @@ HANDOVER_SECONDS = 5.0
 
 def allocate_epoch(draft: PlanBuilder) -> None:
     """Allocate the next aggregator epoch and make it the current one."""
-    seen = (r.attempt for r in draft.replicas if r.role == "aggregator")
-    epoch = max(draft.status.aggregator_attempt, *seen, 0) + 1
-    draft.update(aggregator_attempt=epoch, aggregator_seen=False, aggregator_silent_since=None)
+    draft.update_aggregator(attempt=draft.next_attempt(0, "aggregator"), seen=False)
+    track_silence(draft, draft.aggregator_id, silent=False)
 
 
 def briefly_silent(draft: PlanBuilder) -> bool:
     """Whether the aggregator stopped responding too recently to be reported."""
-    since = draft.status.aggregator_silent_since
+    since = draft.status.aggregator.history.lost_since
     return draft.aggregator is None and since is not None and draft.waits_until(since + POLL_GRACE_SECONDS)
 
 
@@ -51,7 +52,7 @@ def durable(draft: PlanBuilder) -> bool:
         return False
     if draft.spec.is_ddp:
         return bool(draft.spec.program.resumes)
-    started = draft.status.aggregator_durable
+    started = draft.status.aggregator.durable
     return _durable_next(draft) if started is None else started
 
 
@@ -65,7 +66,7 @@ def _durable_next(draft: PlanBuilder) -> bool:
 
 def record_durability(draft: PlanBuilder) -> None:
     """Record whether the checkpoints will outlive their owner, which is about to start."""
-    draft.update(aggregator_durable=_durable_next(draft))
+    draft.update_aggregator(durable=_durable_next(draft))
 
 
 def can_restart(draft: PlanBuilder) -> bool:
@@ -96,15 +97,15 @@ def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
 
 def check_aggregator(draft: PlanBuilder) -> None:
     """Handle an exit, loss or hang of the current aggregator. This may fail the job."""
-    if draft.status.aggregator_attempt == 0:
+    if draft.status.aggregator.attempt == 0:
         allocate_epoch(draft)
         return
-    _record_progress(draft)
+    record_progress(draft, draft.aggregator_id, draft.status.aggregator.iteration)
     mark_dismissed(draft)
     replica = draft.replicas.get(draft.aggregator_id)
     if replica is None:
-        if draft.status.aggregator_seen:
-            _replace(draft, "disappeared", "it was deleted, or its node was lost", "loss")
+        if draft.status.aggregator.seen:
+            _replace(draft, *DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
     elif replica.node_lost:
@@ -140,15 +141,13 @@ def start_aggregator(draft: PlanBuilder) -> None:
     """Start the current aggregator once its backoff has passed and its predecessors have exited."""
     if draft.aggregator_id in draft.replicas or (draft.observed.losing and not check_resumable(draft)):
         return
-    name, status = name_of(draft.aggregator_id), draft.status
-    if draft.waits_until(status.aggregator_retry_at):
-        crashes, losses = status.aggregator_crashes, status.aggregator_losses
-        delay = restart_delay(crashes, losses, pods=draft.observed.pods)
-        draft.note(f"{name} is waiting for its restart backoff of {delay:g} s")
-    elif not draft.observed.pods and draft.running_replicas("aggregator"):
+    if waits_for_backoff(draft, draft.aggregator_id):
+        return
+    if not draft.observed.pods and draft.running_replicas("aggregator"):
+        name = name_of(draft.aggregator_id)
         draft.note(f"{name} is waiting for the previous aggregator to release its address")
     else:
-        first = draft.status.aggregator_attempt == 1
+        first = draft.status.aggregator.attempt == 1
         origin = _origin(draft, "a checkpoint")
         replaces = f"it replaces the previous aggregator and resumes from {origin}"
         if not draft.spec.script_owns_state:
@@ -173,25 +172,10 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
             draft.stop(replica, f"{name_of(draft.aggregator_id)} replaced it", grace)
 
 
-def _record_progress(draft: PlanBuilder) -> None:
-    agg, status = draft.aggregator, draft.status
-    if agg is None or not (status.aggregator_crashes or status.aggregator_losses):
-        return
-    if agg.iteration > status.aggregator_iteration:
-        count = CrashCount(status.aggregator_crashes, status.aggregator_trained_since)
-        count = after_training(count, draft.now, agg.iteration - status.aggregator_iteration)
-        draft.update(
-            aggregator_crashes=count.crashes,
-            aggregator_trained_since=count.trained_since,
-            aggregator_losses=0,
-        )
-
-
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT and not draft.spec.is_ddp:
-        message = f"{name_of(replica.id)} failed with a non-retryable error: {detail}"
-        draft.fail(reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else permanent_reason(replica), message)
+        fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
     elif replica.exit is ExitKind.DISRUPTED:
         _replace(draft, f"was terminated externally ({replica.disruption})", detail, "eviction")
     elif replica.exit is ExitKind.SUCCEEDED:
@@ -224,26 +208,21 @@ def _why_handed_over(draft: PlanBuilder) -> str:
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
     """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
-    where = f"node {replica.node} is unreachable"
+    failure = on_lost_node(replica)
     if _can_replace(draft) or replica.stopping:
-        _replace(draft, "is on a lost node", where, "loss")
+        _replace(draft, *failure)
     else:
         draft.note(
-            f"{name_of(replica.id)} is not replaced although its {where}, because there is no durable "
-            "checkpoint to resume from"
+            f"{name_of(replica.id)} is not replaced although its {failure.detail}, because there is no "
+            "durable checkpoint to resume from"
         )
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running aggregator that has stopped responding, if that is safe."""
-    since = draft.status.aggregator_silent_since
-    if draft.aggregator is not None or not draft.has_responded:
-        if since is not None:
-            draft.update(aggregator_silent_since=None)
-        return
+    since = track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
-        since = draft.now
-        draft.update(aggregator_silent_since=since)
+        return
     timeout = max(SILENCE_SECONDS, LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(replica.id)} is not responding; it is replaced unless it recovers")
@@ -265,24 +244,18 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
     """Count the aggregator's failure and allocate the next epoch, or fail the job at the backoff limit."""
-    status, old = draft.status, draft.aggregator_id
-    draft.status = map_aggregator(
-        status, lambda history: count_failure(history, kind, draft.now, pods=draft.observed.pods)
-    )
-    draft.update(aggregator_iteration=max(status.aggregator_iteration, draft.iteration))
-    crashes, limit = draft.status.aggregator_crashes, draft.spec.run_policy.backoff_limit
-    if crashes > limit and not draft.spec.is_ddp:
-        latest = f"attempt {old.attempt} {what}: {detail}"
-        draft.fail(
-            reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED,
-            describe_limit("the aggregator", crashes, limit, latest),
-        )
-    elif check_resumable(draft, f"{what}: {detail}"):
+    old = draft.aggregator_id
+    draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
+    if draft.spec.is_ddp:
+        add_failure(draft, old, kind)
+    elif not record_failure(draft, old, what, detail, kind):
+        return
+    if check_resumable(draft, f"{what}: {detail}"):
         allocate_epoch(draft)
         origin = "the latest checkpoint" if durable(draft) else "the beginning, as no iteration had completed"
         origin = _origin(draft, origin)
         message = (
-            f"{name_of(old)} {what}; attempt {draft.status.aggregator_attempt} resumes from {origin}; "
+            f"{name_of(old)} {what}; attempt {draft.status.aggregator.attempt} resumes from {origin}; "
             f"cause: {detail}"
         )
         draft.emit_event("Warning", reasons.AGGREGATOR_REPLACED, message)

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 from msgspec import structs
 
-from backupsync.lifecycle.types import JobStatus, RankHistory
+from backupsync.lifecycle.types import JobStatus, RankHistory, Role
 
 BACKOFF_SECONDS = 0.5
 BACKOFF_CAP_SECONDS = 60.0
@@ -21,32 +21,32 @@ RESET_RULE = f"{RESET_SECONDS / 60:g} minutes of training with at least {RESET_G
 FailureKind = Literal["crash", "loss", "eviction"]
 """The kind of a failure. Only crashes count against `backoffLimit`; a loss is any other disruption."""
 _RANK = attrgetter("rank")
-_SHARED = [
-    name for name in RankHistory.__struct_fields__ if f"aggregator_{name}" in JobStatus.__struct_fields__
-]
+_LISTS = {"worker": "ranks", "shard": "shard_histories"}
+"""The status fields with the ordered histories of the roles that have several ranks."""
 
 
 class CrashCount(NamedTuple):
-    """The crash count of a worker or the aggregator."""
+    """The crash count of a replica."""
 
     crashes: int
     trained_since: float | None
     """When training was first observed after the last crash."""
 
 
+def exponential(first: float, doublings: int, cap: float) -> float:
+    """Return the delay `first` after it has doubled so many times, up to `cap`; 0 for a negative number."""
+    return 0.0 if doublings < 0 else min(cap, first * 2.0 ** min(doublings, 32))
+
+
 def backoff(failures: int) -> float:
     """Return the delay in seconds after `failures` consecutive failures: 0, 0.5, 1, 2, ... 60."""
-    if failures <= 1:
-        return 0.0
-    return float(min(BACKOFF_CAP_SECONDS, BACKOFF_SECONDS * 2.0 ** min(failures - 2, 32)))
+    return exponential(BACKOFF_SECONDS, failures - 2, BACKOFF_CAP_SECONDS)
 
 
 def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
     """Return the restart delay in seconds. For pods, crashes alone give 0, 10, 20, 40, ... 300."""
     delay = backoff(crashes + losses)
-    if not pods or crashes <= 1:
-        return delay
-    return max(delay, min(POD_CAP_SECONDS, POD_SECONDS * 2.0 ** min(crashes - 2, 32)))
+    return max(delay, exponential(POD_SECONDS, crashes - 2, POD_CAP_SECONDS)) if pods else delay
 
 
 def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
@@ -58,40 +58,42 @@ def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
     return CrashCount(0, None) if stable else CrashCount(count.crashes, since)
 
 
-def history_of(status: JobStatus, rank: int) -> RankHistory:
-    """Return the history of `rank`, which is empty if the rank never had a worker."""
-    return find_history(status.ranks, rank)
+def count_progress(history: RankHistory, now: float, gradients: int) -> RankHistory:
+    """Forget the disruptions of a replica that is training, and its crashes once it has trained enough."""
+    count = after_training(CrashCount(history.crashes, history.trained_since), now, gradients)
+    return structs.replace(history, losses=0, **count._asdict())
 
 
-def find_history(histories: tuple[RankHistory, ...], rank: int) -> RankHistory:
-    """Return the history of a rank or shard from ordered `histories`, or an empty one."""
+def history_of(status: JobStatus, rank: int, role: Role = "worker") -> RankHistory:
+    """Return the history of a role's `rank`, which is empty if it never had a replica."""
+    if role not in _LISTS:
+        intent = status.chief if role == "chief" else status.aggregator
+        return RankHistory(rank=0) if intent is None else intent.history
     # Binary search: a job may have hundreds of ranks, and a plan looks up each of them many times.
+    histories: tuple[RankHistory, ...] = getattr(status, _LISTS[role])
     index = bisect_left(histories, rank, key=_RANK)
     found = histories[index : index + 1]
     return found[0] if found and found[0].rank == rank else RankHistory(rank=rank)
 
 
-def with_history(status: JobStatus, rank: int, **changes: Any) -> JobStatus:
-    """Return `status` with fields of the history of `rank` replaced."""
-    return with_rank(status, structs.replace(history_of(status, rank), **changes))
+def with_history(status: JobStatus, rank: int, role: Role = "worker", **changes: Any) -> JobStatus:
+    """Return `status` with fields of the history of a role's `rank` replaced."""
+    return with_rank(status, structs.replace(history_of(status, rank, role), **changes), role)
 
 
-def with_rank(status: JobStatus, changed: RankHistory) -> JobStatus:
-    """Return `status` with one rank's history replaced."""
-    return structs.replace(status, ranks=put_history(status.ranks, changed))
-
-
-def put_history(histories: tuple[RankHistory, ...], changed: RankHistory) -> tuple[RankHistory, ...]:
-    """Return ordered `histories` with one of them added or replaced."""
+def with_rank(status: JobStatus, changed: RankHistory, role: Role = "worker") -> JobStatus:
+    """Return `status` with one history of `role` added or replaced."""
+    if role not in _LISTS:
+        return structs.replace(status, **{role: structs.replace(getattr(status, role), history=changed)})
+    histories = getattr(status, _LISTS[role])
     before = histories[: bisect_left(histories, changed.rank, key=_RANK)]
     after = histories[bisect_right(histories, changed.rank, key=_RANK) :]
-    return (*before, changed, *after)
+    return structs.replace(status, **{_LISTS[role]: (*before, changed, *after)})
 
 
 def map_aggregator(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
-    """Apply `change` to the aggregator's history, which is stored in flat fields for older operators."""
-    changed = change(RankHistory(rank=0, **{name: getattr(status, f"aggregator_{name}") for name in _SHARED}))
-    return structs.replace(status, **{f"aggregator_{name}": getattr(changed, name) for name in _SHARED})
+    """Apply `change` to the aggregator's history."""
+    return with_rank(status, change(status.aggregator.history), "aggregator")
 
 
 def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
@@ -115,14 +117,6 @@ def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: 
         losses_total=history.losses_total + (kind == "loss"),
         evictions=history.evictions + (kind == "eviction"),
         retry_at=now + restart_delay(crashes, losses, pods=pods),
-    )
-
-
-def describe_limit(who: str, crashes: int, limit: int, latest: str) -> str:
-    """Return the message of a job that fails because `who` has exceeded `backoffLimit`."""
-    return (
-        f"{who} failed {crashes} times (spec.runPolicy.backoffLimit is {limit}; the count resets after "
-        f"{RESET_RULE}). Most recently, {latest}"
     )
 
 

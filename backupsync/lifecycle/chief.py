@@ -10,26 +10,27 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.lifecycle.aggregator import allocate_epoch, mark_dismissed, record_durability
-from backupsync.lifecycle.aggregator_desired_state import bump_generation, send_desired
-from backupsync.lifecycle.backoff import (
-    CrashCount,
-    FailureKind,
-    after_training,
-    count_failure,
-    describe_limit,
-)
+from backupsync.lifecycle.aggregator_desired_state import send_desired
+from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.completion import DRAIN_SECONDS
 from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.failures import (
+    DISAPPEARED,
+    EXIT_GRACE_SECONDS,
+    describe_disruption,
+    exited_since,
+    fail_permanently,
+    hung,
+    lost_timeout,
+    on_lost_node,
+    record_failure,
+    record_progress,
+    track_silence,
+)
 from backupsync.lifecycle.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import ChiefIntent, RankHistory, Replica, ReplicaId, RestartIntent, Start
-from backupsync.lifecycle.worker_failures import (
-    EXIT_GRACE_SECONDS,
-    describe_disruption,
-    lost_timeout,
-    permanent_reason,
-)
+from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent, Start
 from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit, ExitKind, killed_by
 
 _LEFT: Final[dict[int | None, str]] = {
@@ -49,15 +50,9 @@ def _update(draft: PlanBuilder, **changes: Any) -> None:
     draft.update(chief=structs.replace(_chief(draft), **changes))
 
 
-def _update_history(draft: PlanBuilder, **changes: Any) -> None:
-    _update(draft, history=structs.replace(_chief(draft).history, **changes))
-
-
 def allocate_chief(draft: PlanBuilder) -> None:
     """Allocate the chief's next attempt and make it the current one."""
-    old = draft.status.chief
-    history = RankHistory(rank=0) if old is None else old.history
-    attempt = max((history.attempts, *(r.attempt for r in draft.replicas if r.role == "chief"))) + 1
+    old, history, attempt = draft.status.chief, draft.history(0, "chief"), draft.next_attempt(0, "chief")
     chief = ChiefIntent(
         attempt=attempt,
         workers=draft.spec.aggregation.workers,
@@ -108,7 +103,7 @@ def _fail(draft: PlanBuilder, replica: Replica) -> None:
         message = f"the job had reached iteration {draft.iteration}, but {who} did not resume: {detail}"
         draft.fail(reasons.NO_CHECKPOINT, message)
     else:
-        draft.fail(permanent_reason(replica), f"{who} failed with a non-retryable error: {detail}")
+        fail_permanently(draft, replica)
 
 
 def _succeed(draft: PlanBuilder) -> None:
@@ -124,11 +119,7 @@ def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
     agg = draft.last_aggregator_status
     if not draft.is_running(draft.aggregator_id) or (agg and agg.phase in ("Suspended", "Succeeded")):
         return False
-    since = _chief(draft).history.left_since
-    if since is None:
-        since = draft.now
-        _update_history(draft, left_since=since)
-        bump_generation(draft)
+    since = exited_since(draft, replica.id, refresh=True)
     if replica.exit_code == Exit.SUCCESS and (agg is None or agg.chief is not None):
         return draft.waits_until(since + DRAIN_SECONDS)
     return not draft.desired_applied and draft.waits_until(since + EXIT_GRACE_SECONDS)
@@ -147,11 +138,11 @@ def check_chief(draft: PlanBuilder) -> None:
         _restart_scripts(draft)
     elif replica is None:
         if _chief(draft).seen:
-            _replace(draft, "disappeared", "it was deleted, or its node was lost", "loss")
+            _replace(draft, *DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
     elif replica.node_lost and not draft.chief_is_live:
-        _replace(draft, "is on a lost node", f"node {replica.node} is unreachable", "loss")
+        _replace(draft, *on_lost_node(replica))
     elif replica.stopping:
         draft.note(f"{name_of(replica.id)} is being terminated; it is replaced once it has saved and exited")
     else:
@@ -163,10 +154,8 @@ def _record_progress(draft: PlanBuilder) -> None:
     chief, agg = _chief(draft), draft.aggregator
     if agg is None or not draft.chief_is_live:
         return
-    _update_history(draft, gpu_failures=0)
-    if (gained := agg.iteration - chief.iteration) > 0:
-        count = CrashCount(chief.history.crashes, chief.history.trained_since)
-        _update_history(draft, losses=0, **after_training(count, draft.now, gained)._asdict())
+    draft.update_history(0, "chief", gpu_failures=0)
+    record_progress(draft, chief.id, chief.iteration)
     trained = {RestartIntent(rank=m.rank, attempt=m.attempt, start=m.start) for m in agg.members if m.commits}
     _update(draft, followers=tuple(worker for worker in chief.followers if worker not in trained))
 
@@ -186,7 +175,7 @@ def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
 
 def _handle_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
     record_unusable_gpu(draft, replica)
-    _update_history(draft, gpu_failures=_chief(draft).history.gpu_failures + 1)
+    draft.update_history(0, "chief", gpu_failures=_chief(draft).history.gpu_failures + 1)
     if _chief(draft).history.gpu_failures > draft.spec.run_policy.backoff_limit:
         fail_without_gpu(draft, "the chief")
     else:
@@ -197,17 +186,14 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running chief that is frozen or that the aggregator has lost. A busy one has no deadline."""
     reported = draft.chief_status
     lost = reported is not None and reported.state == "Lost" and not draft.script_finished
-    since = _chief(draft).history.lost_since
-    since = None if not (lost or replica.frozen) else draft.now if since is None else since
-    _update_history(draft, lost_since=since)
+    since = track_silence(draft, replica.id, silent=lost or replica.frozen)
     if since is None:
         return
     timeout = lost_timeout(draft)
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(replica.id)} is running but not responding; it is replaced unless it recovers")
     else:
-        detail = f"it was frozen or disconnected for more than {timeout:g} s"
-        _replace(draft, "hung", detail, "crash" if replica.node_ready else "loss")
+        _replace(draft, *hung(replica, timeout))
 
 
 def _restart_scripts(draft: PlanBuilder) -> None:
@@ -228,14 +214,9 @@ def _restart_scripts(draft: PlanBuilder) -> None:
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
     """Count the chief's failure and allocate its next attempt, or fail the job at the backoff limit."""
-    old, limit = _chief(draft), draft.spec.run_policy.backoff_limit
-    history = count_failure(old.history, kind, draft.now, pods=draft.observed.pods)
-    _update(draft, history=history, iteration=max(old.iteration, draft.iteration))
-    if history.crashes > limit:
-        latest = f"attempt {old.attempt} {what}: {detail}"
-        draft.fail(
-            reasons.CHIEF_BACKOFF_LIMIT_EXCEEDED, describe_limit("the chief", history.crashes, limit, latest)
-        )
+    old = _chief(draft)
+    _update(draft, iteration=max(old.iteration, draft.iteration))
+    if not record_failure(draft, old.id, what, detail, kind):
         return
     _restart(draft)
     how = "resumes from the script's latest checkpoint" if draft.status.begun else "starts the script again"
@@ -272,7 +253,7 @@ def start_chief(draft: PlanBuilder) -> None:
         return
     if old := _predecessors(draft):
         draft.note(f"{name_of(chief.id)} is waiting for {name_of(old[0])} to exit")
-    elif not waits_for_backoff(draft, chief.id, chief.history):
+    elif not waits_for_backoff(draft, chief.id):
         record_durability(draft)
         reason = "the job has no chief yet" if chief.attempt == 1 else "it replaces the previous chief"
         draft.add_action(Start(chief.id, reason))

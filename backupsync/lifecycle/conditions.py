@@ -64,9 +64,9 @@ def set_accepted(draft: PlanBuilder) -> None:
 def is_editable(draft: PlanBuilder) -> bool:
     """Whether the job was rejected before anything ran, so that its whole spec can be edited."""
     status, accepted = draft.status, _accepted_condition(draft)
-    seen = status.aggregator_seen or any(m.seen for m in status.members) or any(s.seen for s in status.shards)
+    seen = status.aggregator.seen or any(m.seen for m in status.members) or any(s.seen for s in status.shards)
     seen = seen or (status.chief is not None and status.chief.seen)
-    if seen or status.begun or status.aggregator_attempt > 1 or draft.replicas:
+    if seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
         return False
     was_rejected = accepted is not None and accepted.reason in (TEMPLATE_REFUSED, CLAIM_DIFFERS)
     return bool(_permanent_rejections(draft)) or (was_rejected and may_be_rejected(draft))
@@ -150,7 +150,7 @@ def _set_ready(draft: PlanBuilder) -> None:
         replica = draft.replicas.get(draft.aggregator_id)
         if replica is not None and replica.phase == "Running" and briefly_silent(draft):
             return None  # a newly started backend keeps the condition until its first poll
-        if status.aggregator_silent_since is not None and replica is not None and replica.ready:
+        if status.aggregator.history.lost_since is not None and replica is not None and replica.ready:
             return draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, _UNREACHABLE)
         message = "; ".join(filter(None, ("the aggregator is not responding yet", waiting)))
         return draft.condition("Ready", "False", _root_cause(stuck, reasons.AGGREGATOR_NOT_READY), message)
@@ -212,7 +212,7 @@ def _set_ready_to_train(
 def _describe_crash_loops(draft: PlanBuilder) -> str:
     """Describe the shards and workers that crash repeatedly."""
     ranks, limit = {member.rank for member in draft.status.members}, draft.spec.run_policy.backoff_limit
-    shards = (("shard", draft.shard_history(shard.index)) for shard in draft.current_shards)
+    shards = (("shard", draft.history(shard.index, "shard")) for shard in draft.current_shards)
     workers = (("worker", history) for history in draft.status.ranks if history.rank in ranks)
     return "; ".join(
         f"{role} {history.rank} crashed {history.crashes} times (backoffLimit is {limit})"
@@ -229,17 +229,14 @@ def _set_crash_looping(draft: PlanBuilder) -> None:
         draft.condition(
             "CrashLooping", "False", reasons.FINISHED if draft.finished else reasons.SUSPENDED, message
         )
-    elif status.aggregator_crashes > 1:
-        message = (
-            f"the aggregator crashed {status.aggregator_crashes} times (backoffLimit is {limit}); "
-            f"{_BACKOFF_NOTE}"
-        )
+    elif (crashes := status.aggregator.history.crashes) > 1:
+        message = f"the aggregator crashed {crashes} times (backoffLimit is {limit}); {_BACKOFF_NOTE}"
         draft.condition("CrashLooping", "True", reasons.AGGREGATOR_CRASHES, message)
     elif status.chief is not None and (crashes := status.chief.history.crashes) > 1:
         message = f"the chief crashed {crashes} times (backoffLimit is {limit}); {_BACKOFF_NOTE}"
         draft.condition("CrashLooping", "True", reasons.CHIEF_CRASHES, message)
     elif looping := _describe_crash_loops(draft):
-        shards = any(draft.shard_history(shard.index).crashes > 1 for shard in draft.current_shards)
+        shards = any(draft.history(shard.index, "shard").crashes > 1 for shard in draft.current_shards)
         reason = reasons.SHARDS_CRASH if shards else reasons.WORKERS_CRASH
         draft.condition("CrashLooping", "True", reason, f"{looping}; {_BACKOFF_NOTE}")
     else:

@@ -4,8 +4,10 @@ import re
 from hashlib import sha256
 from typing import Final
 
+from msgspec import structs
+
 from backupsync import reasons
-from backupsync.lifecycle.backoff import CrashCount, after_training
+from backupsync.lifecycle.backoff import count_progress, with_rank
 from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -28,21 +30,13 @@ def count_commits(draft: PlanBuilder) -> None:
         seen = history.commits_seen
         if count is None or count == seen:
             continue
-        if count > seen:
-            gradients = history.trained_gradients + count - seen if history.crashes else 0
-            tally = after_training(CrashCount(history.crashes, history.trained_since), draft.now, gradients)
-            tally = CrashCount(0, None) if history.pardoned else tally
-            draft.update_history(
-                member.rank,
-                commits_seen=count,
-                losses=0,
-                gpu_failures=0,
-                pardoned=False,
-                trained_gradients=gradients if tally.crashes else 0,
-                **tally._asdict(),
-            )
-        else:  # a new aggregator counts from 0
-            draft.update_history(member.rank, commits_seen=count)
+        if count > seen:  # otherwise a new aggregator counts from 0
+            gradients = history.trained_gradients + count - seen
+            history = structs.replace(history, crashes=0, pardoned=False) if history.pardoned else history
+            history = count_progress(history, draft.now, gradients)
+            gradients = gradients if history.crashes else 0
+            history = structs.replace(history, gpu_failures=0, trained_gradients=gradients)
+        draft.status = with_rank(draft.status, structs.replace(history, commits_seen=count))
 
 
 def report_hung_workers(draft: PlanBuilder) -> None:
@@ -69,7 +63,7 @@ def _check_stopped_worker(draft: PlanBuilder, rank: int, attempt: int, field: st
     replica = draft.replicas.get(ReplicaId("worker", rank, attempt))
     if replica is not None and replica.node_ready and replica.phase != "Exited":
         return
-    draft.update_history(rank, **{field: 0})
+    draft.update_history(rank, "worker", **{field: 0})
     if replica is None:
         return
     if not replica.node_ready and field == "hung_attempt":

@@ -9,7 +9,7 @@ from backupsync import reasons
 from backupsync.lifecycle.backoff import history_of, restart_delay, with_history
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import JobStatus, MemberIntent, RankHistory, ReplicaId, RestartIntent, Start
+from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, Start
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers.remediation_history import suspect_nodes
 
@@ -46,8 +46,7 @@ def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
 
 def allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
     """Allocate the next attempt of `rank`. The caller adds it to the members."""
-    seen = (r.attempt for r in draft.replicas if r.role == "worker" and r.rank == rank)
-    attempt = max(draft.history(rank).attempts, *seen, 0) + 1
+    attempt = draft.next_attempt(rank, "worker")
     draft.update_history(rank, attempts=attempt, commits_seen=0, lost_since=None, left_since=None)
     return MemberIntent(rank=rank, attempt=attempt)
 
@@ -140,12 +139,13 @@ def start_missing(draft: PlanBuilder) -> None:
         again = ended and replica is not None and replica.starts < member.starts
         if replica is not None and not again:
             continue
-        if member.candidate or not waits_for_backoff(draft, id_of(member), draft.history(member.rank)):
+        if member.candidate or not waits_for_backoff(draft, id_of(member)):
             draft.add_action(Start(id_of(member), _start_reason(member)))
 
 
-def waits_for_backoff(draft: PlanBuilder, replica: ReplicaId, history: RankHistory) -> bool:
+def waits_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
     """Whether a replica must not start yet. If so, explain it and requeue."""
+    history = draft.history(replica.rank, replica.role)
     if not draft.waits_until(history.retry_at):
         return False
     delay = restart_delay(history.crashes, history.losses, pods=draft.observed.pods)
@@ -158,7 +158,7 @@ def aggregator_comes_first(draft: PlanBuilder) -> bool:
     if not draft.observed.pods:
         return False
     replica = draft.replicas.get(draft.aggregator_id)
-    return draft.now < draft.status.aggregator_retry_at if replica is None else replica.stopping
+    return draft.now < draft.status.aggregator.history.retry_at if replica is None else replica.stopping
 
 
 def stop_unwanted(draft: PlanBuilder) -> None:

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.lifecycle.aggregator import briefly_silent, durable
+from backupsync.lifecycle.backoff import exponential
 from backupsync.lifecycle.descriptions import format_ranks, name_of
 from backupsync.lifecycle.membership import id_of, nodes_to_avoid, with_candidate
 from backupsync.lifecycle.pending_pods import cannot_train
@@ -147,7 +148,7 @@ def _must_wait(draft: PlanBuilder, before: Migration | None) -> bool:
 
 def retry_delay(tries: int) -> float:
     """Return the seconds to wait after `tries` surge replicas have failed."""
-    return min(RETRY_CAP_SECONDS, RETRY_SECONDS * 2.0 ** min(tries - 1, 32))
+    return exponential(RETRY_SECONDS, tries - 1, RETRY_CAP_SECONDS)
 
 
 def exceeds_quota(draft: PlanBuilder) -> bool:

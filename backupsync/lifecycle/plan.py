@@ -59,7 +59,6 @@ def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
     return structs.replace(
         map_histories(status, lambda history: _shift_history(history, by)),
         observed_at=now,
-        aggregator_silent_since=_shifted(status.aggregator_silent_since, by),
         halting_since=_shifted(status.halting_since, by),
         halted_at=_shifted(status.halted_at, by),
         pending_since=_shifted(status.pending_since, by),
@@ -215,10 +214,9 @@ def _record_observations(draft: PlanBuilder) -> None:
         and structs.replace(
             status.chief, seen=status.chief.seen or status.chief.id in seen or draft.chief_is_live
         ),
-        aggregator_seen=status.aggregator_seen
-        or draft.has_responded
-        or draft.aggregator_id in draft.replicas,
     )
+    if draft.has_responded or draft.aggregator_id in draft.replicas:
+        draft.update_aggregator(seen=True)
 
 
 def _joined_workers(draft: PlanBuilder) -> dict[ReplicaId, int]:

@@ -6,7 +6,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED, WAITING_FOR_CHIEF, AggregatorStatus, ChiefStatus
-from backupsync.lifecycle.backoff import find_history, history_of, put_history, with_history
+from backupsync.lifecycle.backoff import history_of, with_history
 from backupsync.lifecycle.descriptions import explain, name_of
 from backupsync.lifecycle.types import (
     Action,
@@ -143,19 +143,19 @@ class PlanBuilder:
     def aggregator(self) -> AggregatorStatus | None:
         """The current aggregator's status. A status from an earlier epoch is ignored."""
         agg = self.observed.aggregator
-        return agg if agg is not None and agg.epoch == self.status.aggregator_attempt else None
+        return agg if agg is not None and agg.epoch == self.status.aggregator.attempt else None
 
     @property
     def aggregator_id(self) -> ReplicaId:
         """The current aggregator's replica ID."""
-        return ReplicaId("aggregator", 0, self.status.aggregator_attempt)
+        return ReplicaId("aggregator", 0, self.status.aggregator.attempt)
 
     @property
     def last_aggregator_status(self) -> AggregatorStatus | None:
         """The current aggregator's status, or its final status if it has exited."""
         replica = self.replicas.get(self.aggregator_id)
         final = None if replica is None or replica.phase != "Exited" else replica.final
-        if final is not None and final.epoch == self.status.aggregator_attempt:
+        if final is not None and final.epoch == self.status.aggregator.attempt:
             return final
         return self.aggregator
 
@@ -197,7 +197,7 @@ class PlanBuilder:
     def has_responded(self) -> bool:
         """Whether the current aggregator has ever responded."""
         progress = self.status.progress
-        return progress is not None and progress.epoch == self.status.aggregator_attempt
+        return progress is not None and progress.epoch == self.status.aggregator.attempt
 
     def running_replicas(self, role: Role) -> list[Replica]:
         """Return the replicas of `role` that have not exited, ordered by rank and attempt."""
@@ -256,25 +256,26 @@ class PlanBuilder:
         """Remove the shard with this index and attempt."""
         self.update(shards=tuple(other for other in self.status.shards if other.id != shard.id))
 
-    def shard_history(self, index: int) -> RankHistory:
-        """Return the history of the shard `index`."""
-        return find_history(self.status.shard_histories, index)
-
-    def set_shard_history(self, history: RankHistory) -> None:
-        """Replace the history of a shard."""
-        self.update(shard_histories=put_history(self.status.shard_histories, history))
-
     def update(self, **changes: Any) -> None:
         """Replace fields of the status."""
         self.status = structs.replace(self.status, **changes)
 
-    def history(self, rank: int) -> RankHistory:
-        """Return the history of `rank`."""
-        return history_of(self.status, rank)
+    def update_aggregator(self, **changes: Any) -> None:
+        """Replace fields of the aggregator's stored state."""
+        self.update(aggregator=structs.replace(self.status.aggregator, **changes))
 
-    def update_history(self, rank: int, **changes: Any) -> None:
-        """Replace fields of the history of `rank`."""
-        self.status = with_history(self.status, rank, **changes)
+    def history(self, rank: int, role: Role = "worker") -> RankHistory:
+        """Return the history of a role's `rank`."""
+        return history_of(self.status, rank, role)
+
+    def update_history(self, rank: int, role: Role = "worker", **changes: Any) -> None:
+        """Replace fields of the history of a role's `rank`."""
+        self.status = with_history(self.status, rank, role, **changes)
+
+    def next_attempt(self, rank: int, role: Role) -> int:
+        """Return an attempt above all that were allocated or are observed for a role's `rank`."""
+        last = self.aggregator_id.attempt if role == "aggregator" else self.history(rank, role).attempts
+        return max((last, *(r.attempt for r in self.replicas if r.rank == rank and r.role == role))) + 1
 
     def replace_member(self, old: MemberIntent, *new: MemberIntent) -> None:
         """Replace the worker `old` with `new`, or remove it."""

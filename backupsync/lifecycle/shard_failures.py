@@ -1,31 +1,27 @@
 """Handling of shards that exit, disappear, become unresponsive or never connect.
 
-Crashes count against `backoffLimit`, and disruptions only delay the next start. If the shard held state, the
-aggregator reports the loss, and `check_aggregator` replaces it.
+If the shard held state, the aggregator reports the loss, and `check_aggregator` replaces it.
 """
 
 from typing import Final
 
-from msgspec import structs
-
 from backupsync import reasons
-from backupsync.lifecycle.backoff import (
-    CrashCount,
-    FailureKind,
-    after_training,
-    count_failure,
-    describe_limit,
-)
+from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.failures import (
+    DISAPPEARED,
+    EXIT_GRACE_SECONDS,
+    describe_disruption,
+    fail_permanently,
+    lost_timeout,
+    on_lost_node,
+    record_failure,
+    record_progress,
+    track_silence,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.shards import candidate_for, replace_shard
 from backupsync.lifecycle.types import Replica, ShardIntent
-from backupsync.lifecycle.worker_failures import (
-    EXIT_GRACE_SECONDS,
-    describe_disruption,
-    lost_timeout,
-    permanent_reason,
-)
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 POD_EXIT_SECONDS: Final = 5.0
@@ -35,7 +31,8 @@ POD_EXIT_SECONDS: Final = 5.0
 def check_shards(draft: PlanBuilder) -> None:
     """Complete moves, and handle an exit, loss or hang of each shard. This may fail the job."""
     for shard in draft.current_shards:
-        _record_progress(draft, shard)
+        if draft.shard_states.get(shard.id) == "Live":
+            record_progress(draft, shard.id, draft.status.aggregator.iteration)
         if (candidate := candidate_for(draft, shard)) is not None and _took_over(draft, candidate, shard):
             replace_shard(draft, shard)
             message = f"{name_of(candidate.id)} has taken over from attempt {shard.attempt}"
@@ -44,16 +41,6 @@ def check_shards(draft: PlanBuilder) -> None:
     for shard in sorted(draft.status.shards, key=lambda s: not s.candidate):
         if not draft.finished:
             _check_shard(draft, shard)
-
-
-def _record_progress(draft: PlanBuilder, shard: ShardIntent) -> None:
-    """Reset the backoff of a shard with which the job has got further than before the last failure."""
-    agg, history = draft.aggregator, draft.shard_history(shard.index)
-    if agg is None or not (history.crashes or history.losses) or draft.shard_states.get(shard.id) != "Live":
-        return
-    if (gained := agg.iteration - draft.status.aggregator_iteration) > 0:
-        count = after_training(CrashCount(history.crashes, history.trained_since), draft.now, gained)
-        draft.set_shard_history(structs.replace(history, losses=0, **count._asdict()))
 
 
 def _took_over(draft: PlanBuilder, candidate: ShardIntent, shard: ShardIntent) -> bool:
@@ -66,7 +53,7 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
     replica = draft.replicas.get(shard.id)
     if replica is None:
         if shard.seen:
-            _replace(draft, shard, "disappeared", "it was deleted, or its node was lost", "loss")
+            _replace(draft, shard, *DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, shard, replica)
     elif not (replica.stopping or replica.node_lost):
@@ -74,7 +61,7 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
     elif draft.may_hold_state(shard.id):
         draft.note(f"{name_of(shard.id)} keeps serving until its replacement has taken over")
     elif replica.node_lost:
-        _replace(draft, shard, "is on a lost node", f"node {replica.node} is unreachable", "loss")
+        _replace(draft, shard, *on_lost_node(replica))
     elif shard.candidate and draft.is_running(shard.id) and draft.is_running(draft.aggregator_id):
         draft.note(
             f"the replacement {name_of(shard.id)} is being terminated; the job is waiting to see whether it "
@@ -87,8 +74,7 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
 def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
     detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT and not shard.candidate:
-        message = f"{name_of(shard.id)} failed with a non-retryable error: {detail}"
-        draft.fail(permanent_reason(replica), message)
+        fail_permanently(draft, replica)
     elif replica.exit is ExitKind.DISRUPTED:
         _replace(draft, shard, "was terminated externally", *describe_disruption(replica))
     elif replica.exit_code == Exit.FENCED:
@@ -104,20 +90,17 @@ def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> No
 def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
     """Replace a running shard that the aggregator has lost or that does not connect, after a timeout."""
     agg, state = draft.aggregator, draft.shard_states.get(shard.id)
-    if agg is None or state not in (None, "Lost") or (replica.phase != "Running" and state is None):
-        if shard.silent_since is not None:
-            draft.set_shard(shard, silent_since=None)
+    unconnected = state == "Lost" or (state is None and replica.phase == "Running")
+    since = track_silence(draft, shard.id, silent=agg is not None and unconnected)
+    if agg is None or since is None:
         return
-    since = draft.now if shard.silent_since is None else shard.silent_since
-    shard = draft.set_shard(shard, silent_since=since)
     timeout = _timeout(draft, shard, lost=state == "Lost")
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
     elif state == "Lost":
         # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
         # repeats before the job has got further counts as a crash.
-        history = draft.shard_history(shard.index)
-        counts = replica.node_ready and history.losses > 0
+        counts = replica.node_ready and draft.history(shard.index, "shard").losses > 0
         _replace(draft, shard, "was lost", agg.message, "crash" if counts else "loss", replica.node)
     else:
         detail = (
@@ -141,20 +124,12 @@ def _replace(
     """Replace a failed shard after its backoff, or fail the job at the backoff limit."""
     if shard.candidate:
         cancel_move(draft, shard, f"it {what}: {detail}")
-        return
-    history = count_failure(draft.shard_history(shard.index), kind, draft.now, pods=draft.observed.pods)
-    draft.set_shard_history(history)
-    if history.crashes > (limit := draft.spec.run_policy.backoff_limit):
-        latest = f"attempt {shard.attempt} {what}: {detail}"
-        draft.fail(
-            reasons.SHARD_BACKOFF_LIMIT_EXCEEDED,
-            describe_limit(f"shard {shard.index}", history.crashes, limit, latest),
-        )
-        return
-    successor = replace_shard(draft, shard, suspect=suspect)
-    when = "takes over" if successor.seen else f"starts in {max(0.0, history.retry_at - draft.now):g} s"
-    message = f"{name_of(shard.id)} {what}; attempt {successor.attempt} {when}; cause: {detail}"
-    draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
+    elif record_failure(draft, shard.id, what, detail, kind):
+        successor = replace_shard(draft, shard, suspect=suspect)
+        pause = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
+        when = "takes over" if successor.seen else f"starts in {pause:g} s"
+        message = f"{name_of(shard.id)} {what}; attempt {successor.attempt} {when}; cause: {detail}"
+        draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
 
 
 def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:

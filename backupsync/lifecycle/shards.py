@@ -3,8 +3,6 @@
 As for workers, an attempt is recorded in the status before its replica starts, and is never reused.
 """
 
-from msgspec import structs
-
 from backupsync.lifecycle.membership import aggregator_comes_first, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ShardIntent, Start
@@ -18,10 +16,8 @@ def candidate_for(draft: PlanBuilder, shard: ShardIntent) -> ShardIntent | None:
 
 def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> ShardIntent:
     """Allocate the next attempt of `index`, which avoids the node `suspect`. The caller adds it."""
-    history = draft.shard_history(index)
-    seen = (r.attempt for r in draft.replicas if r.role == "shard" and r.rank == index)
-    attempt = max(history.attempts, *seen, 0) + 1
-    draft.set_shard_history(structs.replace(history, attempts=attempt))
+    attempt = draft.next_attempt(index, "shard")
+    draft.update_history(index, "shard", attempts=attempt)
     avoid = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now, first=suspect)
     return ShardIntent(index=index, attempt=attempt, avoid=avoid if draft.observed.pods else ())
 
@@ -57,7 +53,7 @@ def start_shards(draft: PlanBuilder) -> None:
     for shard in draft.status.shards:
         if shard.id in draft.replicas:
             continue
-        if shard.candidate or not waits_for_backoff(draft, shard.id, draft.shard_history(shard.index)):
+        if shard.candidate or not waits_for_backoff(draft, shard.id):
             draft.add_action(Start(shard.id, _start_reason(shard)))
 
 

@@ -107,7 +107,7 @@ def _samples(draft: PlanBuilder) -> Samples:
         return unusable_samples(reasons.AGGREGATOR_SILENT, "the aggregator is not responding")
     if samples is None:
         message = "this job's metrics are not read because the operator has no Prometheus configured"
-        return unusable_samples(reasons.NOT_CONFIGURED, message, epoch=draft.status.aggregator_attempt)
+        return unusable_samples(reasons.NOT_CONFIGURED, message, epoch=draft.status.aggregator.attempt)
     return samples
 
 

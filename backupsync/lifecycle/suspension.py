@@ -100,14 +100,19 @@ def resume(draft: PlanBuilder) -> None:
         message = _discard_progress(draft)
     elif not check_resumable(draft):
         return
-    if draft.status.aggregator_attempt:
-        allocate_epoch(draft)
     if draft.status.chief is not None:
         allocate_chief(draft)
-    draft.status = map_histories(draft.status, reset_backoff)
-    draft.update(phase="Pending", halt="", halted_at=None)
+    end_suspension(draft)
     if draft.status.start_time is not None:
         draft.emit_event("Normal", reasons.RESUMED, message)
+
+
+def end_suspension(draft: PlanBuilder) -> None:
+    """Mark the job as Pending, with a new epoch and without any backoff."""
+    if draft.status.aggregator.attempt:
+        allocate_epoch(draft)
+    draft.status = map_histories(draft.status, reset_backoff)
+    draft.update(phase="Pending", halt="", halted_at=None)
 
 
 def reopen(status: JobStatus) -> JobStatus:
@@ -127,7 +132,8 @@ def reopen(status: JobStatus) -> JobStatus:
 def _discard_progress(draft: PlanBuilder) -> str:
     """Discard unsaved progress. Kueue suspends jobs at will, and users expect a restart as with a Job."""
     lost, chief = draft.iteration, draft.status.chief
-    draft.update(progress=None, aggregator_iteration=0, chief=chief and structs.replace(chief, iteration=0))
+    draft.update_aggregator(iteration=0)
+    draft.update(progress=None, chief=chief and structs.replace(chief, iteration=0))
     why = draft.observed.losing or f"the {lost} iterations completed before the suspension were not kept"
     return f"training restarts from the beginning: {why}"
 

@@ -4,12 +4,14 @@
 local backend stores it in a file, the operator in the custom resource's status. Times are Unix seconds.
 """
 
+from operator import attrgetter
 from typing import Literal
 
 from msgspec import Struct, field
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.lifecycle.stored_status import FLAT_FIELDS
 from backupsync.run_warnings import Remark
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.stragglers import Assessment, Samples, StragglerHistory
@@ -186,7 +188,7 @@ class Migration(Struct, frozen=True, kw_only=True):
 
 
 class RankHistory(Struct, frozen=True, kw_only=True):
-    """The counters of one rank, which survive a restart of the backend."""
+    """The counters of a rank, a shard, the chief or the aggregator, over all of its attempts."""
 
     rank: int
     attempts: int = 0
@@ -220,9 +222,22 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     start_seconds: float = 0.0
     """Seconds from its last start until it joined."""
     lost_since: float | None = None
-    """Since when the aggregator has reported it as Lost while its replica runs (frozen or disconnected)."""
+    """Since when it has not responded although its replica runs (frozen or disconnected)."""
     left_since: float | None = None
     """When it was first seen to have exited while the job was still running."""
+
+
+class AggregatorIntent(Struct, frozen=True, kw_only=True):
+    """The job's latest aggregator. A field is stored only if `FLAT_FIELDS` lists it."""
+
+    attempt: int = 0
+    """Its epoch; 0 before the first start."""
+    seen: bool = False
+    history: RankHistory = RankHistory(rank=0)
+    iteration: int = 0
+    """The highest iteration at which an aggregator exited. Only progress beyond it resets the crash count."""
+    durable: bool | None = None
+    """Whether checkpoints outlive the most recently started aggregator, or chief; None if unknown."""
 
 
 class ChiefIntent(Struct, frozen=True, kw_only=True):
@@ -315,23 +330,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """None before the first start, and without `program.chief`. It is kept when the job stops or ends."""
     group: WorkerGroup = WorkerGroup()
     """Used only in a DDP job."""
-    aggregator_attempt: int = 0
-    """The aggregator's attempt, which is its epoch; 0 before the first start."""
-    aggregator_crashes: int = 0
-    aggregator_trained_since: float | None = None
-    """Like RankHistory.trained_since, for iterations beyond `aggregator_iteration`."""
-    aggregator_retry_at: float = 0.0
-    aggregator_losses: int = 0
-    aggregator_crashes_total: int = 0
-    aggregator_losses_total: int = 0
-    aggregator_evictions: int = 0
-    aggregator_iteration: int = 0
-    """The iteration at which the aggregator last exited. Only progress beyond it resets the crash count."""
-    aggregator_seen: bool = False
-    aggregator_durable: bool | None = None
-    """Whether checkpoints outlive the most recently started aggregator, or chief; None if unknown."""
-    aggregator_silent_since: float | None = None
-    """Since when the running aggregator, which responded before, has not responded."""
+    aggregator: AggregatorIntent = AggregatorIntent()
     restarts: tuple[RestartIntent, ...] = ()
     moves: tuple[Migration, ...] = ()
     noticed_epoch: int = 0
@@ -391,6 +390,10 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     def begun(self) -> bool:
         """Whether at least one iteration has been observed, so that there is progress to lose."""
         return self.progress is not None and self.progress.iteration > 0
+
+
+for _name, _path in FLAT_FIELDS.items():  # for programs that read these attributes
+    setattr(JobStatus, _name, property(attrgetter(f"aggregator.{_path}")))
 
 
 class Start(Struct, frozen=True, tag=True):

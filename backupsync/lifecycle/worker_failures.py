@@ -1,17 +1,26 @@
-"""Handling of workers that exit, disappear, become unresponsive or take too long to start.
-
-Crashes count against `backoffLimit`. Disruptions, such as a deleted pod, only delay the next start.
-"""
+"""Handling of workers that exit, disappear, become unresponsive or take too long to start."""
 
 from typing import Final
 
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.lifecycle.aggregator_desired_state import bump_generation
-from backupsync.lifecycle.backoff import FailureKind, count_failure, describe_limit, with_rank
+from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.crash_accounting import is_broken
-from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of
+from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of
+from backupsync.lifecycle.failures import (
+    DISAPPEARED,
+    EXIT_GRACE_SECONDS,
+    Failure,
+    describe_disruption,
+    exited_since,
+    fail_permanently,
+    hung,
+    lost_timeout,
+    on_lost_node,
+    record_failure,
+    track_silence,
+)
 from backupsync.lifecycle.gpus import fail_if_too_few_gpus, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of, replace_worker
 from backupsync.lifecycle.pending_pods import below_quorum
@@ -19,16 +28,14 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId, RestartIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
-LOST_TIMEOUTS: Final = 3.0
-"""Number of wire timeouts that a lost worker whose replica is still running has to reconnect."""
-LOST_POD_SECONDS: Final = 60.0
-"""Minimum timeout for a pod. By then the cluster knows whether its node is unreachable."""
 _RESTART_FACTOR: Final = 2.0
 """An in-place restart may take this many times as long as the worker's previous start."""
 _JOIN_FACTOR: Final = 4.0
 """A start may take this many times as long as the slowest so far, as a new node may have to fetch data."""
-EXIT_GRACE_SECONDS = 2.0
-"""How long to wait for the aggregator to report the end of the job after a worker exits with code 0."""
+_SUPERSEDED: Final = Failure(
+    "is no longer accepted by the aggregator", "its replacement took over and has since disappeared", "loss"
+)
+"""A worker whose surge replica took over unnoticed and was then cancelled."""
 
 
 def record_start_times(draft: PlanBuilder) -> None:
@@ -48,10 +55,7 @@ def record_start_times(draft: PlanBuilder) -> None:
 
 def is_restarting(draft: PlanBuilder, member: MemberIntent) -> bool:
     """Whether a worker was asked to restart in place, or has restarted and not yet rejoined."""
-    pair = (member.rank, member.attempt)
-    if any((asked.rank, asked.attempt) == pair for asked in draft.status.restarts):
-        return True
-    return member.starts > member.joined_start
+    return _restart_requested(draft, member) or member.starts > member.joined_start
 
 
 def is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
@@ -72,12 +76,6 @@ def join_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
     return max(timeout, _JOIN_FACTOR * slowest) * 2.0 ** min(draft.history(member.rank).losses, 16)
 
 
-def lost_timeout(draft: PlanBuilder) -> float:
-    """Return the seconds that a running replica has to reconnect."""
-    timeout = LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds
-    return max(timeout, LOST_POD_SECONDS) if draft.observed.pods else timeout
-
-
 def response_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
     """Return the seconds that a worker may be unresponsive while its replica is running."""
     aggregation, timeout = draft.spec.aggregation, lost_timeout(draft)
@@ -89,16 +87,6 @@ def response_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
         took = draft.history(member.rank).start_seconds
         timeout = max(timeout, draft.spec.stragglers.surge.pending_seconds, _RESTART_FACTOR * took)
     return timeout
-
-
-def permanent_reason(replica: Replica) -> reasons.Reason:
-    """Return the job's failure reason for a non-retryable exit."""
-    by_code = {
-        int(Exit.BAD_INPUT): reasons.PROGRAM_REFUSED,
-        int(Exit.CANNOT_WRITE): reasons.CANNOT_WRITE,
-        int(Exit.CONFIGURATION): reasons.BAD_CONFIGURATION,
-    }
-    return by_code.get(replica.exit_code if replica.exit_code is not None else -1, reasons.BAD_INPUT)
 
 
 def check_workers(draft: PlanBuilder) -> None:
@@ -121,14 +109,14 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
     replica = draft.replicas.get(id_of(member))
     if replica is None:
         if member.seen:
-            _replace(draft, member, "disappeared", "it was deleted, or its node was lost", "loss")
+            _replace(draft, member, *DISAPPEARED)
     elif replica.phase != "Exited" and replica.node_lost:
-        _replace(draft, member, "is on a lost node", f"node {replica.node} is unreachable", "loss")
+        _replace(draft, member, *on_lost_node(replica))
     elif replica.phase != "Exited" and replica.stopping:
         # Replace it now: the new attempt has another name and need not wait for the grace period.
         _replace(draft, member, "is being terminated externally", *describe_disruption(replica))
     elif replica.phase != "Exited" and not member.candidate and (member.rank, member.attempt) in draft.fenced:
-        _handle_superseded(draft, member)
+        _replace(draft, member, *_SUPERSEDED)
     elif replica.phase != "Exited":
         if replica.starts > member.starts and not member.candidate:
             _handle_restarted(draft, member, replica)
@@ -154,11 +142,7 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
         return False
     if draft.aggregator is not None and (member.rank, member.attempt) in (draft.aggregator.after_loop or ()):
         return True  # the final evaluation still runs
-    since = draft.history(member.rank).left_since
-    if since is None:
-        since = draft.now
-        draft.update_history(member.rank, left_since=since)
-        bump_generation(draft)
+    since = exited_since(draft, replica.id, refresh=True)
     # An aggregator that responds but has not caught up may be writing the final checkpoint.
     until = since + (
         EXIT_GRACE_SECONDS if draft.aggregator is None else draft.spec.aggregation.wire.stall_seconds
@@ -169,8 +153,7 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     match replica.exit:
         case ExitKind.PERMANENT:
-            message = f"{name_of(replica.id)} failed with a non-retryable error: {describe_exit(replica)}"
-            draft.fail(permanent_reason(replica), message)
+            fail_permanently(draft, replica)
         case ExitKind.DISRUPTED:
             _replace(draft, member, "was terminated externally", *describe_disruption(replica))
         case ExitKind.SUCCEEDED:
@@ -205,24 +188,12 @@ def _handle_unusable_gpu(draft: PlanBuilder, member: MemberIntent, replica: Repl
         _replace(draft, member, f"has no usable GPU on node {replica.node}", describe_exit(replica), "loss")
 
 
-def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
-    """Return the cause and the kind of an external termination."""
-    message = "; ".join(
-        filter(None, (replica.disruption or "deleted", replica.message.strip()[-MESSAGE_LIMIT:]))
-    )
-    return message, "eviction" if replica.disruption else "loss"
-
-
 def _handle_clean_exit(draft: PlanBuilder, member: MemberIntent) -> None:
     """Handle exit code 0. The job may just have ended, so wait briefly before replacing the worker."""
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
-    since = draft.history(member.rank).left_since
-    if since is None:
-        since = draft.now
-        draft.update_history(member.rank, left_since=since)
-    if draft.waits_until(since + EXIT_GRACE_SECONDS):
+    if draft.waits_until(exited_since(draft, id_of(member)) + EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(id_of(member))} exited with code 0; waiting to see whether the job has ended")
     else:
         remedy = 'to end the job from the program, call session.finish("reason")'
@@ -237,29 +208,11 @@ def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -
         successor = replace_worker(draft, member)
         message = f"{name_of(id_of(successor))} has replaced attempt {member.attempt}"
         draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
-        return
-    if (member.rank, member.attempt) in draft.fenced:
-        _handle_superseded(draft, member)
-        return
-    # Rejected although it is desired. This is a crash only if the aggregator had the desired state.
-    _replace(
-        draft,
-        member,
-        "was rejected by the aggregator",
-        describe_exit(replica),
-        "crash" if draft.desired_applied else "loss",
-    )
-
-
-def _handle_superseded(draft: PlanBuilder, member: MemberIntent) -> None:
-    """Replace a worker whose surge replica took over unnoticed and was then cancelled."""
-    _replace(
-        draft,
-        member,
-        "is no longer accepted by the aggregator",
-        "its replacement took over and has since disappeared",
-        "loss",
-    )
+    elif (member.rank, member.attempt) in draft.fenced:
+        _replace(draft, member, *_SUPERSEDED)
+    else:  # rejected although it is desired, which is a crash only if the aggregator had the desired state
+        kind: FailureKind = "crash" if draft.desired_applied else "loss"
+        _replace(draft, member, "was rejected by the aggregator", describe_exit(replica), kind)
 
 
 def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
@@ -272,7 +225,7 @@ def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica
         draft.note(f"{name_of(replica.id)} restarted because it was ahead of the new chief")
     elif _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarted as requested")
-    elif _count_failure(draft, member, "restarted in place", describe_exit(replica), "crash"):
+    elif record_failure(draft, id_of(member), "restarted in place", describe_exit(replica), "crash"):
         message = (
             f"{name_of(replica.id)} was restarted in place after a crash (restart number {replica.starts})"
         )
@@ -313,9 +266,9 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
         draft.emit_event(
             "Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} is restarting as requested"
         )
-    elif _count_failure(
+    elif record_failure(
         draft,
-        member,
+        id_of(member),
         "exited in order to restart, although no restart was requested",
         describe_exit(replica),
         "crash",
@@ -326,38 +279,32 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
 
 def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     """Replace a running worker that has not joined or has lost its connection, after a timeout."""
+    if member.candidate:
+        return
     not_joined = is_late_to_join(draft, member)
     lost = not_joined or draft.is_unresponsive(member)
-    since = draft.history(member.rank).lost_since
     # Without the shards and the chief, no worker can join.
-    if member.candidate or not lost or draft.missing_shards or draft.awaits_chief:
-        if since is not None and not member.candidate:
-            draft.update_history(member.rank, lost_since=None)
-        return
+    since = track_silence(draft, replica.id, silent=lost and not (draft.missing_shards or draft.awaits_chief))
     if since is None:
-        since = draft.now
-        draft.update_history(member.rank, lost_since=since)
+        return
     timeout = join_timeout(draft, member) if not_joined else response_timeout(draft, member)
     if draft.waits_until(since + timeout):
         state = "has not connected to the aggregator yet" if not_joined else "is running but not responding"
         draft.note(f"{name_of(replica.id)} {state}; it is replaced unless it connects in time")
-        return
-    if not_joined:
+    elif not_joined:
         message = (
             f"it has not joined the job within {timeout:g} s while other workers are training; if workers "
             "need longer to start, raise spec.stragglers.surge.pendingSeconds"
         )
         _replace(draft, member, "timed out", message, "loss")
         draft.update_history(member.rank, late_attempt=member.attempt)
-        return
-    if is_restarting(draft, member):
+    elif is_restarting(draft, member):
         message = f"it has not rejoined the job within {timeout:g} s of an in-place restart"
         _replace(draft, member, "timed out", message, "loss")
-        return
-    message = f"it was frozen or disconnected for more than {timeout:g} s"
-    _replace(draft, member, "hung", message, "crash" if replica.node_ready else "loss")
-    if replica.node_ready:
-        draft.update_history(member.rank, hung_attempt=member.attempt)
+    else:
+        _replace(draft, member, *hung(replica, timeout))
+        if replica.node_ready:
+            draft.update_history(member.rank, hung_attempt=member.attempt)
 
 
 def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str) -> None:
@@ -373,26 +320,9 @@ def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, k
     """Replace a failed worker after its backoff, or fail the job at the backoff limit."""
     if member.candidate:
         _drop_surge_replica(draft, member, detail)
-        return
-    if _count_failure(draft, member, what, detail, kind):
+    elif record_failure(draft, id_of(member), what, detail, kind):
         old = id_of(member)
         successor = replace_worker(draft, member)
         pause = max(0.0, draft.history(member.rank).retry_at - draft.now)
         message = f"{name_of(old)} {what}; attempt {successor.attempt} starts in {pause:g} s; cause: {detail}"
         draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.WORKER_REPLACED, message)
-
-
-def _count_failure(
-    draft: PlanBuilder, member: MemberIntent, what: str, detail: str, kind: FailureKind
-) -> bool:
-    """Count a failure and set the backoff. Return False if this fails the job."""
-    history = count_failure(draft.history(member.rank), kind, draft.now, pods=draft.observed.pods)
-    draft.status = with_rank(draft.status, history)
-    crashes, limit = history.crashes, draft.spec.run_policy.backoff_limit
-    if crashes <= limit:
-        return True
-    latest = f"attempt {member.attempt} {what}: {detail}"
-    draft.fail(
-        reasons.BACKOFF_LIMIT_EXCEEDED, describe_limit(f"worker {member.rank}", crashes, limit, latest)
-    )
-    return False

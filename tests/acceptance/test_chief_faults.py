@@ -83,7 +83,11 @@ def test_a_killed_chief_resumes_and_a_terminated_one_saves_first(jobs):
     _, second, third = succeed(job)
     assert (second[0], third[0]) == (6, second[-1] + 1)
     history = job.status.chief.history
-    assert (history.crashes_total, history.losses_total, job.status.aggregator_crashes_total) == (1, 1, 0)
+    assert (history.crashes_total, history.losses_total, job.status.aggregator.history.crashes_total) == (
+        1,
+        1,
+        0,
+    )
 
 
 def test_a_script_that_returns_from_its_own_sigterm_handling_has_not_finished(jobs):

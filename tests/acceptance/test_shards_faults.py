@@ -136,7 +136,9 @@ def test_a_replaced_attempt_that_returns_is_fenced(scenario: Scenario) -> None:
 def test_only_the_killed_shard_counts_as_a_crash(scenario: Scenario) -> None:
     status = scenario.job.status
     assert [history.crashes_total for history in status.shard_histories] == [0, 1, 0]
-    assert status.aggregator_crashes_total == sum(history.crashes_total for history in status.ranks) == 0
+    assert (
+        status.aggregator.history.crashes_total == sum(history.crashes_total for history in status.ranks) == 0
+    )
 
 
 def test_a_running_job_refuses_another_number_of_shards(scenario: Scenario) -> None:

@@ -8,6 +8,7 @@ from backupsync.best_and_mean_metrics import Best
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus, ShardStatus
 from backupsync.gradient_noise import NoiseScale
 from backupsync.lifecycle.types import (
+    AggregatorIntent,
     ChiefIntent,
     JobCondition,
     JobStatus,
@@ -47,7 +48,7 @@ MEMORY = JobStatus(
     ranks=tuple(RankHistory(rank=rank, attempts=1) for rank in range(N)),
     shard_histories=(RankHistory(rank=0, attempts=1),),
     chief=ChiefIntent(attempt=1, workers=N),
-    aggregator_attempt=1,
+    aggregator=AggregatorIntent(attempt=1),
     start_time=NOW,
     completion_time=NOW,
     progress=AggregatorStatus(

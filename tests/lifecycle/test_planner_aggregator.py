@@ -4,7 +4,7 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.lifecycle.types import ReplicaId, Stop
+from backupsync.lifecycle.types import AggregatorIntent, ReplicaId, Stop
 
 
 def test_a_crashed_aggregator_restarts_with_the_next_epoch_and_no_worker_is_restarted(make_world, actions_of):
@@ -12,7 +12,7 @@ def test_a_crashed_aggregator_restarts_with_the_next_epoch_and_no_worker_is_rest
     world.exit(world.epoch, 137)
     result = world.reconcile()
     assert actions_of(result) == ["Start aggregator-2"]
-    assert result.status.aggregator_crashes == 1
+    assert result.status.aggregator.history.crashes == 1
     assert result.status.phase == "Running"
     assert world.condition("Ready").status == "False"
     world.boot()
@@ -32,13 +32,13 @@ def test_only_iterations_beyond_the_last_crash_reset_the_crash_count(make_world)
     world.reconcile()
     world.now += 600
     world.reconcile()
-    assert world.status.aggregator_crashes == 1, "5 was reached before"
+    assert world.status.aggregator.history.crashes == 1, "5 was reached before"
     world.train(1)
     world.reconcile()
     world.now += 600
     world.train(9)
     world.reconcile()
-    assert world.status.aggregator_crashes == 0
+    assert world.status.aggregator.history.crashes == 0
 
 
 def test_an_aggregator_that_keeps_crashing_waits_longer_and_then_fails_the_job(make_world):
@@ -98,7 +98,7 @@ def test_an_aggregator_that_found_a_newer_epoch_takes_a_later_one_and_is_counted
     world = make_world().up()
     world.exit(world.epoch, 76)
     assert actions_of(world.reconcile()) == ["Start aggregator-2"]
-    assert world.status.aggregator_crashes == 1
+    assert world.status.aggregator.history.crashes == 1
 
 
 @pytest.mark.parametrize("how", ["vanished", 0, 75])
@@ -112,7 +112,7 @@ def test_an_externally_terminated_aggregator_is_restarted_without_counting_a_cra
     else:
         world.exit(old, how)
     assert actions_of(world.reconcile()) == ["Start aggregator-2"]
-    assert (world.status.aggregator_crashes, world.status.aggregator_losses) == (0, 1)
+    assert (world.status.aggregator.history.crashes, world.status.aggregator.history.losses) == (0, 1)
 
 
 def test_a_backend_that_died_with_all_its_processes_resumes_with_a_new_epoch(make_world, actions_of):
@@ -135,7 +135,7 @@ def test_an_unresponsive_aggregator_has_time_to_recover(make_world, actions_of):
     assert (actions_of(result), result.requeue_after) == ([], 20.0)
     world.silent = False
     world.reconcile()
-    assert world.status.aggregator_silent_since is None
+    assert world.status.aggregator.history.lost_since is None
 
 
 def test_a_hung_aggregator_is_stopped_and_its_replacement_waits_for_its_address(make_world, actions_of):
@@ -182,7 +182,7 @@ def test_a_starting_aggregator_is_not_considered_hung(make_world, actions_of):
 def test_an_aggregator_of_an_earlier_epoch_is_stopped(make_world, actions_of):
     world = make_world().up()
     world.pods = True
-    world.status = structs.replace(world.status, aggregator_attempt=2, aggregator_seen=False)
+    world.status = structs.replace(world.status, aggregator=AggregatorIntent(attempt=2))
     assert actions_of(world.reconcile()) == ["Stop aggregator-1", "Start aggregator-2"]
     assert world.replicas[ReplicaId("aggregator", 0, 1)].stopping
 
@@ -201,7 +201,10 @@ def test_an_epoch_that_was_claimed_unobserved_is_not_a_crash(make_world, actions
     world.exit(world.epoch, 76)
     result = world.reconcile()
     assert "Start aggregator-2" in actions_of(result)
-    assert (result.status.aggregator_crashes_total, result.status.aggregator_losses_total) == (0, 1)
+    assert (
+        result.status.aggregator.history.crashes_total,
+        result.status.aggregator.history.losses_total,
+    ) == (0, 1)
     world.boot()
     world.settle()
     assert world.status.phase == "Running"
@@ -216,4 +219,4 @@ def test_an_outdated_status_catches_up_with_the_epochs_in_the_directory(make_wor
         result = world.reconcile()
         world.now += result.requeue_after or 0
         world.reconcile()
-    assert (world.status.phase, world.status.aggregator_attempt) == ("Running", 10)
+    assert (world.status.phase, world.status.aggregator.attempt) == ("Running", 10)

@@ -8,6 +8,7 @@ from message_facts import mentions
 from simulated_backend import World
 
 from backupsync.lifecycle.backoff import restart_delay
+from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import JobStatus
 
 TRACEBACK = "Traceback ...\nRuntimeError: file /data/shard-17 is truncated"
@@ -31,7 +32,7 @@ def crash(world: World, role: str = "worker") -> float:
     """Crash worker 1 or the aggregator, let it restart if allowed, and return its backoff in seconds."""
     world.exit(world.epoch if role == "aggregator" else world.worker(1), 1, TRACEBACK)
     world.reconcile()
-    retry_at = world.status.aggregator_retry_at if role == "aggregator" else world.history(1).retry_at
+    retry_at = world.status.aggregator.history.retry_at if role == "aggregator" else world.history(1).retry_at
     pause = max(0.0, retry_at - world.now)
     world.now += pause
     for _ in range(2):
@@ -64,8 +65,8 @@ def test_occasional_crashes_never_fail_the_job(role, seconds):
         assert crash(world, role) == 0.0
         train(world, 1 + max(9, round(600 / seconds)), seconds)
     assert world.status.phase == "Running"
-    assert (world.history(1).crashes, world.status.aggregator_crashes) == (0, 0)
-    assert world.history(1).crashes_total + world.status.aggregator_crashes_total == 20
+    assert (world.history(1).crashes, world.status.aggregator.history.crashes) == (0, 0)
+    assert world.history(1).crashes_total + world.status.aggregator.history.crashes_total == 20
 
 
 @given(
@@ -136,11 +137,11 @@ def test_skipped_mini_batches_do_not_excuse_a_program_that_crashes_on_all_of_the
 def test_a_job_from_an_earlier_version_keeps_its_crash_count():
     world = started_world(1)
     crash(world)
-    kept = msgspec.to_builtins(world.status)
+    kept = flatten_aggregator(msgspec.to_builtins(world.status))
     del kept["aggregator_trained_since"]
     for rank in kept["ranks"]:
         del rank["trained_since"]
-    world.status = msgspec.convert(kept, JobStatus)
+    world.status = msgspec.convert(nest_aggregator(kept), JobStatus)
     train(world, 10, 300.0)
     assert world.history(1).crashes == 0
     crash(world)

@@ -274,7 +274,7 @@ class LifecycleMachine(RuleBasedStateMachine):
     def counters_are_bounded(self):
         limit = self.world.job.spec.run_policy.backoff_limit
         assert all(h.crashes <= limit + 1 for h in self.world.status.ranks)
-        assert self.world.status.aggregator_crashes <= limit + 1
+        assert self.world.status.aggregator.history.crashes <= limit + 1
         if any(h.crashes > limit for h in self.world.status.ranks):
             assert self.world.status.phase == "Failed"
 
@@ -283,8 +283,8 @@ class LifecycleMachine(RuleBasedStateMachine):
         desired = self.world.status.desired
         generation = desired.generation if desired else 0
         assert generation >= self.generation
-        assert self.world.status.aggregator_attempt >= self.epochs
-        self.generation, self.epochs = generation, self.world.status.aggregator_attempt
+        assert self.world.status.aggregator.attempt >= self.epochs
+        self.generation, self.epochs = generation, self.world.status.aggregator.attempt
 
     @invariant()
     def one_member_a_rank(self):

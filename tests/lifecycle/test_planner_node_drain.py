@@ -130,7 +130,8 @@ def test_a_stragglers_surge_replica_also_serves_the_migration(world):
     ("durable", "kind", "message"), [(True, "Normal", "resumes"), (False, "Warning", "get-model")]
 )
 def test_the_aggregator_stays_and_one_event_is_emitted(world, actions_of, durable, kind, message):
-    world.status = structs.replace(world.status, aggregator_durable=durable)
+    aggregator = structs.replace(world.status.aggregator, durable=durable)
+    world.status = structs.replace(world.status, aggregator=aggregator)
     world.give_notice(world.epoch)
     assert [actions_of(world.reconcile()), actions_of(world.reconcile())] == [["SendDesired"], []]
     (event,) = world.events("NodeLeaving")

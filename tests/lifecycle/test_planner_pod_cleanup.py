@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import structs
 
 from backupsync.lifecycle import with_candidate, with_restart
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.lifecycle.types import AggregatorIntent, ReplicaId
 from backupsync.runtime.exit_codes import Exit
 
 # ---- exits
@@ -34,7 +34,7 @@ def test_an_unobserved_success_is_read_from_the_aggregators_termination_message(
     world.reconcile()
     assert world.status.phase == "Succeeded"
     assert "400 iterations" in world.condition("Succeeded").message
-    assert world.status.aggregator_attempt == 1
+    assert world.status.aggregator.attempt == 1
     assert len(world.status.progress.members) == 3, "the workers are remembered from the earlier status"
 
 
@@ -49,7 +49,7 @@ def test_the_termination_message_of_an_earlier_epoch_is_ignored(world):
     world.finish("Succeeded")
     world.exit(world.epoch, 0)
     old = world.replicas[world.epoch]
-    world.status = structs.replace(world.status, aggregator_attempt=2, aggregator_seen=False)
+    world.status = structs.replace(world.status, aggregator=AggregatorIntent(attempt=2))
     world.replicas[old.id] = old
     world.reconcile()
     assert world.status.phase == "Running"

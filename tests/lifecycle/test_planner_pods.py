@@ -58,8 +58,8 @@ def test_an_externally_terminated_aggregator_may_write_its_checkpoint_first(worl
     assert actions_of(world.reconcile()) == []
     world.exit(world.epoch, 143)
     assert actions_of(world.reconcile()) == ["Start aggregator-2"]
-    assert world.status.aggregator_evictions == 1
-    assert world.status.aggregator_crashes_total == 0
+    assert world.status.aggregator.history.evictions == 1
+    assert world.status.aggregator.history.crashes_total == 0
 
 
 def test_workers_that_an_evicted_aggregator_told_to_exit_get_no_crash(world):
@@ -178,7 +178,7 @@ def test_an_aggregator_on_a_lost_node_is_followed_by_the_next_epoch(world, actio
     world.silence_node(world.epoch, lost=True)
     result = world.reconcile()
     assert actions_of(result) == ["Stop aggregator-1", "Start aggregator-2"]
-    assert world.status.aggregator_losses_total == 1
+    assert world.status.aggregator.history.losses_total == 1
     world.silent = False
     world.settle()
     assert world.status.phase == "Running"
@@ -227,7 +227,7 @@ def test_an_unresponsive_aggregator_on_a_not_ready_node_gets_the_grace_period(wo
     world.reconcile()
     world.now += 500
     assert actions_of(world.reconcile()) == []
-    assert world.status.aggregator_crashes_total == 0
+    assert world.status.aggregator.history.crashes_total == 0
 
 
 def test_a_condition_reports_that_the_operator_cannot_reach_the_aggregator(world):
@@ -332,7 +332,7 @@ def test_a_lost_status_never_causes_an_attempt_to_be_reused(world):
     world.reconcile()
     world.status = JobStatus()
     result = world.reconcile()
-    assert result.status.aggregator_attempt == 2
+    assert result.status.aggregator.attempt == 2
     assert [m.attempt for m in result.status.members] == [3, 2, 2]
 
 

@@ -8,6 +8,7 @@ from message_facts import mentions
 from simulated_backend import World
 
 from backupsync.lifecycle import is_idle
+from backupsync.lifecycle.stored_status import nest_aggregator
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop
 from backupsync_client.local.state_directory import status_document
 
@@ -42,7 +43,7 @@ def test_a_job_without_shards_stores_nothing_about_them(shards):
     world.aggregation["shards"] = shards
     stored = msgspec.json.encode(status_document(world.up().status))
     assert b"shard" not in stored.lower()
-    assert msgspec.json.decode(stored, type=JobStatus) == world.status
+    assert msgspec.convert(nest_aggregator(msgspec.json.decode(stored)), JobStatus) == world.status
 
 
 @pytest.mark.parametrize("pods", [False, True])
@@ -59,7 +60,7 @@ def test_a_crash_replaces_that_shard_and_the_aggregator_and_nothing_else(pods):
     assert "shard 1 (attempt 1) crashed" in world.events("ShardReplaced")[-1].message
     assert "boom" in world.events("ShardReplaced")[-1].message
     assert "shard 1" in world.events("AggregatorReplaced")[-1].message
-    assert (world.status.shard_histories[1].crashes, world.status.aggregator_crashes_total) == (1, 0)
+    assert (world.status.shard_histories[1].crashes, world.status.aggregator.history.crashes_total) == (1, 0)
 
 
 def test_a_shard_that_exits_before_it_holds_state_costs_no_aggregator():

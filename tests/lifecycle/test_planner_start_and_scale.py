@@ -4,7 +4,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.control_api import DesiredMember
-from backupsync.lifecycle.types import JobStatus, Replica, ReplicaId
+from backupsync.lifecycle.types import AggregatorIntent, JobStatus, Replica, ReplicaId
 
 
 def pairs(status: JobStatus) -> list[tuple[int, int]]:
@@ -28,7 +28,7 @@ def test_a_new_job_starts_its_aggregator_and_then_ranks_0_to_n_plus_b_minus_1(ma
 def test_members_are_in_the_status_before_they_are_started(make_world):
     result = make_world(workers=2, backups=1).reconcile()
     assert pairs(result.status) == [(0, 1), (1, 1), (2, 1)]
-    assert result.status.aggregator_attempt == 1
+    assert result.status.aggregator.attempt == 1
     assert result.status.desired.members == tuple(DesiredMember(rank, 1) for rank in range(3))
     assert (result.status.desired.workers, result.status.desired.backup_workers) == (2, 1)
 
@@ -143,7 +143,7 @@ def test_a_status_older_than_what_the_aggregator_applied_overtakes_it(make_world
 
 def test_the_status_of_an_earlier_epoch_is_ignored(make_world):
     world = make_world().up()
-    world.status = structs.replace(world.status, aggregator_attempt=2, aggregator_seen=False)
+    world.status = structs.replace(world.status, aggregator=AggregatorIntent(attempt=2))
     world.finish("Succeeded")
     assert world.reconcile().status.phase == "Running"
 
@@ -154,7 +154,7 @@ def test_an_attempt_that_a_replica_already_has_is_never_allocated(make_world):
         world.replicas[ReplicaId(role, 0, 7)] = exited(role, 7)
     result = world.reconcile()
     assert pairs(result.status) == [(0, 8)]
-    assert result.status.aggregator_attempt == 8
+    assert result.status.aggregator.attempt == 8
 
 
 def test_members_stay_in_order_of_rank_and_attempt(make_world):

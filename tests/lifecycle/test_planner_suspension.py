@@ -153,7 +153,7 @@ def test_a_suspension_that_is_withdrawn_midway_completes_and_then_resumes(make_w
     assert result.status.phase == "Pending"
     assert actions_of(result) == ["Stop aggregator-1", "Start worker-0-2"]
     world.settle()
-    assert world.status.aggregator_attempt == 2
+    assert world.status.aggregator.attempt == 2
     assert world.status.phase == "Running"
 
 

@@ -58,4 +58,4 @@ def test_floods_of_aborted_connections_do_not_crash_the_aggregator(job, free_por
             flood(port, message)
         time.sleep(1.0)  # a heartbeat of these connections would be due
     assert job.finish() == 0, job.explain()
-    assert job.status.aggregator_attempt == 1, job.explain()
+    assert job.status.aggregator.attempt == 1, job.explain()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types import AggregatorIntent, JobStatus
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.files import tail, write_atomically
 from backupsync_client.local.processes import oom_kills
@@ -33,10 +33,10 @@ def test_what_is_written_is_read_back(tmp_path):
     home.create()
     facts = RunSettings(uid="u", manifest_source="a.yaml", program_directory=".", checkpoint_directory="c")
     home.write_facts(facts)
-    home.write_status(JobStatus(phase="Running", aggregator_attempt=3))
+    home.write_status(JobStatus(phase="Running", aggregator=AggregatorIntent(attempt=3)))
     assert home.exists
     assert home.read_facts() == facts
-    assert home.read_status().aggregator_attempt == 3
+    assert home.read_status().aggregator.attempt == 3
 
 
 def test_a_corrupt_file_is_reported_with_a_remedy(tmp_path):

@@ -44,7 +44,7 @@ class Operator:
         self.nodes = self.cluster.node_objects()
 
     def observe(self) -> Observed:
-        epoch = self.memory.aggregator_attempt
+        epoch = self.memory.aggregator.attempt
         current = self.cluster.aggregator(epoch)
         own = self.store.get(f"digits-aggregator-{epoch}")
         running = own is not None and own["status"]["phase"] == "Running"
@@ -80,14 +80,14 @@ class Operator:
                 self.cluster.delete(name, force=force)
                 self._own_write(name)
             case SendDesired(desired=desired):
-                current = self.cluster.aggregator(self.memory.aggregator_attempt)
+                current = self.cluster.aggregator(self.memory.aggregator.attempt)
                 if current is not None:
                     current.apply(desired)
 
     def _start(self, id_: ReplicaId) -> None:
         written = memory_of(self.status)
         if id_.role == "aggregator":
-            assert id_.attempt == written.aggregator_attempt, "started before it was persisted"
+            assert id_.attempt == written.aggregator.attempt, "started before it was persisted"
             assert written.desired is not None
             self.desired_of[id_.attempt] = written.desired
         else:
@@ -122,4 +122,4 @@ def _sent(held: Object) -> Object:
 def _must_persist(memory: JobStatus) -> JobStatus:
     """Return the state that must be stored before acting; the rest can be observed again."""
     members = tuple(structs.replace(m, seen=False) for m in memory.members)
-    return structs.replace(memory, aggregator_seen=False, members=members)
+    return structs.replace(memory, aggregator=structs.replace(memory.aggregator, seen=False), members=members)

@@ -10,7 +10,14 @@ from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import template_warnings
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.types import ChiefIntent, JobStatus, RankHistory, Replica, ReplicaId
+from backupsync.lifecycle.types import (
+    AggregatorIntent,
+    ChiefIntent,
+    JobStatus,
+    RankHistory,
+    Replica,
+    ReplicaId,
+)
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.aggregator_poller import relevant_fields
@@ -207,7 +214,7 @@ def test_the_status_shows_only_what_the_aggregator_reports_about_the_current_chi
         reported = ChiefStatus(attempt=attempt, state="Live", step_seconds=0.5, busy_seconds=9.0)
         memory = JobStatus(
             phase="Running",
-            aggregator_attempt=1,
+            aggregator=AggregatorIntent(attempt=1),
             chief=ChiefIntent(attempt=2, workers=2, history=RankHistory(rank=0, evictions=1)),
             progress=structs.replace(TRAINING, chief=reported),
         )

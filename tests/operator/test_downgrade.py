@@ -11,3 +11,12 @@ def test_newer_condition_types_are_stored_separately():
     kept = dump_state(memory)
     assert [c["type"] for c in kept["conditions"]] == ["Ready"]
     assert load_state(kept) == memory
+
+
+def test_the_aggregator_is_stored_in_the_flat_fields_of_earlier_versions():
+    names = "attempt crashes crashes_total evictions iteration losses losses_total retry_at silent_since"
+    kept = {f"aggregator_{name}": value for value, name in enumerate(names.split(), 1)}
+    kept |= {"aggregator_trained_since": 0.5, "aggregator_seen": True, "aggregator_durable": False}
+    memory = load_state(kept)
+    assert (memory.aggregator.attempt, memory.aggregator.history.lost_since) == (1, 9)
+    assert dump_state(memory) == kept == {name: getattr(memory, name) for name in kept}

@@ -12,7 +12,15 @@ from backupsync.control_api import AggregatorStatus, ShardStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import check_fields, template_warnings
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, Plan, RankHistory, Replica, ReplicaId, ShardIntent
+from backupsync.lifecycle.types import (
+    AggregatorIntent,
+    JobStatus,
+    Plan,
+    RankHistory,
+    Replica,
+    ReplicaId,
+    ShardIntent,
+)
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.aggregator_poller import relevant_fields
@@ -201,7 +209,7 @@ def test_status_and_metrics_show_the_current_attempt_during_a_move():
     slow = ShardStatus(index=1, attempt=2, state="Live", slow=True, delay_seconds=0.25)
     memory = JobStatus(
         phase="Running",
-        aggregator_attempt=1,
+        aggregator=AggregatorIntent(attempt=1),
         shards=tuple(ShardIntent(index=i, attempt=a, candidate=a == 3) for i, a in ((0, 1), (1, 2), (1, 3))),
         shard_histories=(RankHistory(rank=0, attempts=1), RankHistory(rank=1, attempts=3, evictions=1)),
         progress=reported(slow, ShardStatus(index=1, attempt=3, state="Waiting")),

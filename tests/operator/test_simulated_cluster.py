@@ -70,7 +70,7 @@ class Disruptions(RuleBasedStateMachine):
     def cluster_advances(self, iterations: int) -> None:
         self.cluster.schedule()
         self.cluster.kubelets(self.operator.desired_of)
-        self.cluster.work(self.operator.memory.aggregator_attempt, iterations)
+        self.cluster.work(self.operator.memory.aggregator.attempt, iterations)
         self.operator.sync()
         self.operator.reconcile()
 
@@ -246,12 +246,12 @@ def resume(cluster: Cluster, operator: Operator) -> None:
     operator.reconcile()
     cluster.schedule()
     cluster.kubelets(operator.desired_of)
-    cluster.work(operator.memory.aggregator_attempt, 1)
+    cluster.work(operator.memory.aggregator.attempt, 1)
 
 
 def elsewhere(cluster: Cluster, operator: Operator) -> Process:
     """A worker that does not share its node with the aggregator."""
-    reported = cluster.aggregator(operator.memory.aggregator_attempt)
+    reported = cluster.aggregator(operator.memory.aggregator.attempt)
     return next(p for p in cluster.processes if reported is not None and p.node != reported.node)
 
 
@@ -259,7 +259,7 @@ def test_a_crash_on_a_node_later_found_unreachable_is_uncounted_by_the_next_oper
     cluster, operator = running_job(limit=1)
     silent = elsewhere(cluster, operator)
     cluster.nodes[silent.node] = {"up": True, "reachable": False, "silent": cluster.now}
-    cluster.work(operator.memory.aggregator_attempt, 1)
+    cluster.work(operator.memory.aggregator.attempt, 1)
     operator.reconcile()
     cluster.now += 61.0
     operator.reconcile()  # the informers lag: its node still appears healthy

@@ -16,6 +16,7 @@ from backupsync.control_api import AggregatorStatus, Desired, DesiredMember, Mem
 from backupsync.lifecycle import plan, strip_metrics
 from backupsync.lifecycle.plan_builder import with_condition
 from backupsync.lifecycle.types import (
+    AggregatorIntent,
     JobCondition,
     JobStatus,
     MemberIntent,
@@ -151,6 +152,7 @@ MEMORIES = some(
     restarts=st.lists(some(RestartIntent), max_size=2).map(tuple),
     moves=st.lists(some(Migration, at=TIME), max_size=2).map(tuple),
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
+    aggregator=some(AggregatorIntent, history=st.builds(RankHistory, rank=st.just(0), retry_at=TIME)),
     group=some(WorkerGroup, **times_of(WorkerGroup)),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
@@ -315,7 +317,7 @@ def test_times_are_rfc_3339_and_the_generation_is_reported():
 def test_worker_counts_are_current():
     memory = JobStatus(
         phase="Running",
-        aggregator_attempt=1,
+        aggregator=AggregatorIntent(attempt=1),
         members=(
             MemberIntent(rank=0, attempt=2), MemberIntent(rank=1, attempt=1),
             MemberIntent(rank=1, attempt=2, candidate=True),
@@ -364,7 +366,10 @@ def test_live_workers_of_an_earlier_epoch_are_not_live():
     member = MemberStatus(rank=0, attempt=1, start=0, state="Live", phase="")
     answer = AggregatorStatus(job="d", uid="u", epoch=1, phase="Training", members=(member,))
     memory = JobStatus(
-        phase="Running", aggregator_attempt=2, progress=answer, members=(MemberIntent(rank=0, attempt=1),)
+        phase="Running",
+        aggregator=AggregatorIntent(attempt=2),
+        progress=answer,
+        members=(MemberIntent(rank=0, attempt=1),),
     )
     assert status(memory)["workers"]["ready"] == "0/1"
 

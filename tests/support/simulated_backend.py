@@ -12,6 +12,7 @@ from simulated_aggregator import Aggregator
 
 from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.lifecycle import plan
+from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import (
     Action,
     Delete,
@@ -94,7 +95,8 @@ class World:
         lost.
         """
         made = plan(self.job, self.observe(), self.status, self.now)
-        self.status = msgspec.json.decode(msgspec.json.encode(made.status), type=JobStatus)
+        stored = flatten_aggregator(msgspec.json.decode(msgspec.json.encode(made.status)))
+        self.status = msgspec.convert(nest_aggregator(stored), JobStatus)
         assert self.status == made.status
         for index, action in enumerate(made.actions):
             if index not in lose:
@@ -129,7 +131,7 @@ class World:
     def _check_no_state_is_lost(self, action: Action) -> None:
         """The planner never takes a shard away from an aggregator that needs it."""
         agg = self.aggregator
-        if agg is None or agg.epoch != self.status.aggregator_attempt:
+        if agg is None or agg.epoch != self.status.aggregator.attempt:
             return
         if isinstance(action, Stop) and action.replica.role == "shard":
             assert not agg.holds(action.replica.rank, action.replica.attempt), action
@@ -147,7 +149,7 @@ class World:
         for id_, replica in list(self.replicas.items()):
             if replica.phase == "Pending" and (id_.role, id_.rank) not in self.stuck and replica.node_ready:
                 self.replicas[id_] = structs.replace(replica, phase="Running", reason="", message="")
-                if id_.role == "aggregator" and id_.attempt == self.status.aggregator_attempt:
+                if id_.role == "aggregator" and id_.attempt == self.status.aggregator.attempt:
                     assert self.status.desired is not None
                     self.aggregator = self.new_aggregator(id_.attempt, self.status.desired)
                     self.aggregator.asynchronous = self.aggregation.get("mode") == "Async"
@@ -305,7 +307,7 @@ class World:
 
     @property
     def epoch(self) -> ReplicaId:
-        return ReplicaId("aggregator", 0, self.status.aggregator_attempt)
+        return ReplicaId("aggregator", 0, self.status.aggregator.attempt)
 
     def condition(self, kind: str) -> Any:
         return next(c for c in self.status.conditions if c.type == kind)

@@ -108,7 +108,7 @@ class ThreadedJob(WatchedJob):
     @property
     def epoch(self) -> int:
         """Epoch of the current aggregator."""
-        return self.status.aggregator_attempt
+        return self.status.aggregator.attempt
 
     def asked(self) -> AggregatorStatus | None:
         """The aggregator's current status."""

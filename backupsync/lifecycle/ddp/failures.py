@@ -4,11 +4,9 @@ import math
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from msgspec import structs
-
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
-from backupsync.lifecycle.backoff import FailureKind, count_failure, with_rank
+from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.ddp.workers import (
     describe_restart_limit,
     restart_workers,
@@ -16,11 +14,11 @@ from backupsync.lifecycle.ddp.workers import (
     why_no_restart,
 )
 from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.failures import add_failure, describe_disruption, permanent_reason
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
-from backupsync.lifecycle.worker_failures import describe_disruption, permanent_reason
 from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.runtime.termination_message import parse_rank_failure
 
@@ -56,8 +54,8 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     first = min(_failures(draft), key=lambda failure: (failure.lost_a_peer, failure.time), default=None)
     if first is None or (first.time and _awaits_other_workers(draft, first)):
         return None
-    history = count_failure(draft.history(first.worker.rank), first.kind, draft.now, pods=draft.observed.pods)
-    draft.status = with_rank(draft.status, structs.replace(history, crashes=0, losses=0))  # only the totals
+    add_failure(draft, first.worker, first.kind)
+    draft.update_history(first.worker.rank, crashes=0, losses=0)  # only the totals
     replica = draft.replicas.get(first.worker)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)

@@ -6,14 +6,12 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
-from backupsync.lifecycle.aggregator import allocate_epoch
 from backupsync.lifecycle.aggregator_desired_state import report_outcome, request_shutdown, send_desired
-from backupsync.lifecycle.backoff import map_histories, reset_backoff
 from backupsync.lifecycle.completion import DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.conditions import forward_warnings
 from backupsync.lifecycle.ddp.workers import update_group
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.suspension import SuspensionSteps, finish_suspending
+from backupsync.lifecycle.suspension import SuspensionSteps, end_suspension, finish_suspending
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
@@ -98,10 +96,7 @@ def resume(draft: PlanBuilder) -> None:
     """Resume a suspended job. Only one that the user starts again by hand gets its restarts back."""
     if draft.status.phase != "Suspended":
         return
-    if draft.status.aggregator_attempt:
-        allocate_epoch(draft)
     if draft.status.halt == "Stopped":
         update_group(draft, restarts=0)
-    draft.status = map_histories(draft.status, reset_backoff)
-    draft.update(phase="Pending", halt="", halted_at=None)
+    end_suspension(draft)
     report_outcome(draft, None)

@@ -326,7 +326,7 @@ def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:
         raise BackupSyncError(f"job {directory.name}: is not running, so no metrics are served")
     current = directory.read_status()
     found: list[dict[str, Any]] = []
-    epoch = current.aggregator_attempt
+    epoch = current.aggregator.attempt
     if (port := read_port(directory.http_file(epoch), epoch)) is not None:
         found.append(_target(directory.name, port, ReplicaId("aggregator", 0, epoch)))
     for rank, attempt in ((member.rank, member.attempt) for member in current.members):

@@ -156,7 +156,7 @@ class Engine:
 
     def _is_planned(self, replica: ReplicaId) -> bool:
         if replica.role == "aggregator":
-            return replica.attempt == self._status.aggregator_attempt
+            return replica.attempt == self._status.aggregator.attempt
         if replica.role == "chief":
             return self._status.chief is not None and replica == self._status.chief.id
         if replica.role == "shard":
@@ -306,7 +306,7 @@ class Engine:
     def _progress(self) -> AggregatorStatus | None:
         """Return the last known progress, without replicas and rates if it is from an earlier aggregator."""
         progress = self._status.progress
-        if progress is None or progress.epoch == self._status.aggregator_attempt:
+        if progress is None or progress.epoch == self._status.aggregator.attempt:
             return progress
         return structs.replace(progress, members=(), shards=(), rate=0.0, eta_seconds=None)
 

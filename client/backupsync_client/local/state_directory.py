@@ -20,6 +20,7 @@ from pydantic import ValidationError
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore, is_store_url
 from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
@@ -72,7 +73,7 @@ def has_checkpoint(directory: str) -> bool:
 
 def status_document(status: JobStatus) -> dict[str, Any]:
     """Return `status` as plain data. Empty fields about shards and the chief are omitted."""
-    document: dict[str, Any] = msgspec.to_builtins(status)
+    document = flatten_aggregator(msgspec.to_builtins(status))
     for part in (document, document["progress"] or {}):
         for name in _OPTIONAL_FIELDS & part.keys():
             if not part[name]:
@@ -212,7 +213,9 @@ class JobDirectory:
 
     def read_status(self) -> JobStatus:
         """Return the saved status, or an empty one."""
-        return self._decode(self.status_file, JobStatus) if self.status_file.exists() else JobStatus()
+        stored = self._decode(self.status_file, dict[str, Any]) if self.status_file.exists() else {}
+        with _decoding(self.status_file):
+            return msgspec.convert(nest_aggregator(stored), JobStatus, str_keys=True)
 
     def write_status(self, status: JobStatus, *, durable: bool = True) -> None:
         """Save the status. This must precede the actions that it plans."""
@@ -271,9 +274,14 @@ class JobDirectory:
             raise BackupSyncError(f"{path}: cannot be read: {error.strerror}") from error
 
     def _decode(self, path: Path, kind: type[T]) -> T:
-        try:
+        with _decoding(path):
             return msgspec.json.decode(self._read(path), type=kind)
-        except msgspec.MsgspecError as error:
-            raise BackupSyncError(
-                f"{path} is corrupt: {error}; start over with `backupsync run --replace`"
-            ) from error
+
+
+@contextmanager
+def _decoding(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except msgspec.MsgspecError as error:
+        message = f"{path} is corrupt: {error}; start over with `backupsync run --replace`"
+        raise BackupSyncError(message) from error

@@ -60,7 +60,7 @@ class ChildObjects:
         claim, existing = render.claim(context), self._store.children(CLAIMS, record.key)
         if memory.begun and names.claim_name(context.name) not in existing:
             claim = None  # it was deleted with all checkpoints, which a new, empty claim would hide
-        wanted = (claim, *render.services(context, memory.aggregator_attempt), *budgets)
+        wanted = (claim, *render.services(context, memory.aggregator.attempt), *budgets)
         # The steps are independent, so they run concurrently.
         steps = [self._ensure(record, body) for body in wanted if body is not None]
         steps.append(self.drop_budgets(record, keep={budget["metadata"]["name"] for budget in budgets}))
@@ -73,7 +73,7 @@ class ChildObjects:
 
         A job that has already started keeps its claim unless the claim is being deleted.
         """
-        begun = context.status.begun or context.status.aggregator_attempt > 1
+        begun = context.status.begun or context.status.aggregator.attempt > 1
         wanted, name = render.claim(context), names.claim_name(context.name)
         existing = self._store.children(CLAIMS, record.key).get(name)
         if wanted is None or existing is None or not _belongs_to_job(CLAIMS, existing, record):

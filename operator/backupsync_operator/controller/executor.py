@@ -134,7 +134,7 @@ class Executor:
             await self._children.delete(PODS, pod, grace)
 
     async def _sync_children(self, record: JobRecord, memory: JobStatus, context: JobContext) -> None:
-        if memory.active and memory.aggregator_attempt:
+        if memory.active and memory.aggregator.attempt:
             await self._children.prepare(record, context, memory)
             replicas = record.view.replicas if record.view is not None else ()
             if any(r.phase == "Pending" and r.reason in ("", reasons.FAILED_MOUNT) for r in replicas):

@@ -223,7 +223,7 @@ class Reconciler:
 
     def _aggregator_status(self, record: JobRecord) -> AggregatorStatus | None:
         """Poll the current aggregator while its pod runs, and return its latest status."""
-        epoch, pod = record.memory.aggregator_attempt, self._aggregator(record, record.memory)
+        epoch, pod = record.memory.aggregator.attempt, self._aggregator(record, record.memory)
         status = {} if pod is None else pod["status"]
         if pod_status.runs(status, "aggregator") and status.get("podIP"):
             token = control_token(job_key(self._key, record.uid))
@@ -242,7 +242,7 @@ class Reconciler:
         if pod is None or not pod_status.runs(pod["status"], "aggregator"):
             self._sample_poller.drop(record.key)
             return None
-        epoch, stale_after = record.memory.aggregator_attempt, job.spec.stragglers.stale_seconds
+        epoch, stale_after = record.memory.aggregator.attempt, job.spec.stragglers.stale_seconds
         self._sample_poller.watch(record.key, JobQuery(*record.key, record.uid, epoch, stale_after))
         return self._sample_poller.latest(record.key)
 
@@ -254,7 +254,7 @@ class Reconciler:
         return suspects(others, self._clock())
 
     def _aggregator(self, record: JobRecord, memory: JobStatus) -> Object | None:
-        name = names.pod_name(record.key.name, ReplicaId("aggregator", 0, memory.aggregator_attempt))
+        name = names.pod_name(record.key.name, ReplicaId("aggregator", 0, memory.aggregator.attempt))
         return self._store.owned(PODS, record.key, record.uid).get(name)
 
     def _context(self, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:
@@ -283,7 +283,7 @@ class Reconciler:
         self, record: JobRecord, context: JobContext, observed: Observed, planned: Plan
     ) -> StatusInputs:
         pod = self._aggregator(record, planned.status)
-        current = ReplicaId("aggregator", 0, planned.status.aggregator_attempt)
+        current = ReplicaId("aggregator", 0, planned.status.aggregator.attempt)
         # Use the container's readiness, because a failed sidecar keeps the pod from being ready.
         ready = pod is not None and pod_status.container_status(pod["status"], "aggregator").get("ready")
         return StatusInputs(

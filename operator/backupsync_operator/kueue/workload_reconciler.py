@@ -185,7 +185,7 @@ class WorkloadReconciler:
             return next(iter(held.values()))
         if label:
             return await self._fetch(record)
-        if record in self._unqueued or not record.memory.aggregator_attempt:
+        if record in self._unqueued or not record.memory.aggregator.attempt:
             return None
         with contextlib.suppress(Invalid, KindNotServed):
             if (found := await self._fetch(record)) is not None:

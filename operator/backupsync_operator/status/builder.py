@@ -230,7 +230,7 @@ def _effective_workers(memory: JobStatus, job: BackupSyncJob) -> int:
 def _is_current(memory: JobStatus) -> bool:
     """Whether the stored progress comes from the aggregator that is running now."""
     progress = memory.progress
-    return memory.active and progress is not None and progress.epoch == memory.aggregator_attempt
+    return memory.active and progress is not None and progress.epoch == memory.aggregator.attempt
 
 
 def _live(memory: JobStatus) -> int:
@@ -254,14 +254,14 @@ def _workers(memory: JobStatus, view: StatusInputs) -> dict[str, Any]:
 
 
 def _aggregator(memory: JobStatus, view: StatusInputs) -> dict[str, Any]:
-    _, pod, node = _pod(view, ReplicaId("aggregator", 0, memory.aggregator_attempt))
+    _, pod, node = _pod(view, ReplicaId("aggregator", 0, memory.aggregator.attempt))
     aggregator = Aggregator(
-        epoch=memory.aggregator_attempt,
+        epoch=memory.aggregator.attempt,
         pod=pod,
         node=node,
         ready=view.aggregator_ready,
-        crashes=memory.aggregator_crashes_total,
-        losses=memory.aggregator_losses_total + memory.aggregator_evictions,
+        crashes=memory.aggregator.history.crashes_total,
+        losses=memory.aggregator.history.losses_total + memory.aggregator.history.evictions,
     )
     return _stored(aggregator)
 

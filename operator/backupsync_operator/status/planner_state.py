@@ -15,6 +15,7 @@ from backupsync import reasons
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.lifecycle import strip_metrics
+from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import JobStatus, Role
 
 _FIRST_CONDITIONS: Final = frozenset(
@@ -29,7 +30,7 @@ def dump_state(memory: JobStatus) -> dict[str, Any]:
     """Serialize `memory`, without non-finite numbers and the aggregator's per-worker counts and refusals."""
     if memory.progress is not None:
         memory = structs.replace(memory, progress=strip_metrics(memory.progress))
-    data: dict[str, Any] = finite(_plain(memory))
+    data = flatten_aggregator(finite(_plain(memory)))
     conditions = data.get("conditions", [])
     if later := [c for c in conditions if c["type"] not in _FIRST_CONDITIONS]:
         data |= {"conditions": [c for c in conditions if c not in later], _LATER: later}
@@ -42,7 +43,7 @@ def load_state(kept: Mapping[str, Any] | None) -> JobStatus:
         return JobStatus()
     if not isinstance(kept, Mapping):
         raise msgspec.ValidationError(f"expected an object, got {type(kept).__name__}")
-    known = dict(kept)
+    known = nest_aggregator(kept)
     if later := known.pop(_LATER, None):
         known["conditions"] = [*(known.get("conditions") or ()), *later]
     if isinstance(known.get("desired"), Mapping):  # the only struct that rejects unknown fields
@@ -113,6 +114,8 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
         taken = [replica.attempt for replica in replicas if replica.role == role]
         return max(stored, *taken) + 1 if taken else stored
 
+    epoch = unused_attempt("aggregator", memory.aggregator.attempt)
+    history = structs.replace(memory.aggregator.history, lost_since=None)
     chief = memory.chief
     if chief is not None:
         chief = structs.replace(
@@ -132,9 +135,8 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
         origin=origin,
         restored_as=uid,
         phase="Pending" if memory.active else memory.phase,
-        aggregator_attempt=unused_attempt("aggregator", memory.aggregator_attempt),
-        aggregator_seen=True,  # and now missing, so the planner replaces it if the checkpoints survived
-        aggregator_silent_since=None,
+        # The aggregator was seen and is now missing, so the planner replaces it if the checkpoints survived.
+        aggregator=structs.replace(memory.aggregator, attempt=epoch, seen=True, history=history),
         members=(),
         shards=(),
         chief=chief,

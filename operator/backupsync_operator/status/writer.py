@@ -191,7 +191,7 @@ def _essential(memory: JobStatus) -> JobStatus:
         memory,
         pending_since=None,
         conditions=tuple(structs.replace(c, message="") for c in memory.conditions),
-        aggregator_seen=False,
+        aggregator=structs.replace(memory.aggregator, seen=False),
         members=tuple(structs.replace(m, seen=False) for m in memory.members),
     )
 

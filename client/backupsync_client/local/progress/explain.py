@@ -83,5 +83,5 @@ def explain_status(status: JobStatus) -> Iterator[str]:
             f"the chief: {plural(history.crashes_total, 'crash')}, {history.crashes} counted toward "
             f"backoffLimit; started {plural(status.chief.attempt, 'time')}"
         )
-    if status.aggregator_crashes:
-        yield f"the aggregator has had {plural(status.aggregator_crashes, 'crash')} in a row"
+    if status.aggregator.history.crashes:
+        yield f"the aggregator has had {plural(status.aggregator.history.crashes, 'crash')} in a row"

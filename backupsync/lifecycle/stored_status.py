@@ -1,0 +1,38 @@
+"""Converts `JobStatus.aggregator` to and from the flat fields that every version stores and reads."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+FLAT_FIELDS: Final = {
+    "aggregator_attempt": "attempt",
+    "aggregator_crashes": "history.crashes",
+    "aggregator_trained_since": "history.trained_since",
+    "aggregator_retry_at": "history.retry_at",
+    "aggregator_losses": "history.losses",
+    "aggregator_crashes_total": "history.crashes_total",
+    "aggregator_losses_total": "history.losses_total",
+    "aggregator_evictions": "history.evictions",
+    "aggregator_iteration": "iteration",
+    "aggregator_seen": "seen",
+    "aggregator_durable": "durable",
+    "aggregator_silent_since": "history.lost_since",
+}
+"""The path of each stored field within `JobStatus.aggregator`. Its other fields are not stored."""
+
+
+def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored form of a serialized `JobStatus`. Omitted fields stay omitted."""
+    stored = dict(status)
+    own = stored.pop("aggregator", {})
+    values = own | {f"history.{name}": value for name, value in own.get("history", {}).items()}
+    return stored | {name: values[path] for name, path in FLAT_FIELDS.items() if path in values}
+
+
+def nest_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored status in the form that converts to a `JobStatus`."""
+    own: dict[str, Any] = {"history": {"rank": 0}}
+    for name, path in FLAT_FIELDS.items():
+        if name in stored:
+            parent, _, field = path.rpartition(".")
+            (own[parent] if parent else own)[field] = stored[name]
+    return {**stored, "aggregator": own}
