@@ -23,7 +23,7 @@ from backupsync.lifecycle.failures import (
 )
 from backupsync.lifecycle.membership import waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import Replica, Start
+from backupsync.lifecycle.types import Replica, ReplicaId, Start
 from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
 
 SILENCE_SECONDS = 30.0
@@ -48,10 +48,11 @@ def briefly_silent(draft: PlanBuilder) -> bool:
 
 def durable(draft: PlanBuilder) -> bool:
     """Whether checkpoints outlive their owner as it was started, regardless of later spec edits."""
-    if draft.observed.losing:
-        return False
-    if draft.spec.is_ddp:
-        return bool(draft.spec.program.resumes)
+    return not draft.observed.losing and draft.kind.keeps_checkpoints(draft)
+
+
+def has_durable_storage(draft: PlanBuilder) -> bool:
+    """Whether the owner of the checkpoints was started with storage that outlives it, or will be."""
     started = draft.status.aggregator.durable
     return _durable_next(draft) if started is None else started
 
@@ -64,9 +65,11 @@ def _durable_next(draft: PlanBuilder) -> bool:
     return checkpoint.path is not None or checkpoint.volume_claim_template is not None
 
 
-def record_durability(draft: PlanBuilder) -> None:
-    """Record whether the checkpoints will outlive their owner, which is about to start."""
-    draft.update_aggregator(durable=_durable_next(draft))
+def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
+    """Start an aggregator or a chief. If it owns the checkpoints, record whether they will outlive it."""
+    if id_.role == draft.kind.checkpoint_owner:
+        draft.update_aggregator(durable=_durable_next(draft))
+    draft.add_action(Start(id_, reason))
 
 
 def can_restart(draft: PlanBuilder) -> bool:
@@ -76,7 +79,7 @@ def can_restart(draft: PlanBuilder) -> bool:
 
 def _can_replace(draft: PlanBuilder) -> bool:
     """Whether the current aggregator alone can stop without losing the training progress."""
-    return draft.spec.script_owns_state or can_restart(draft)
+    return draft.kind.checkpoint_owner != "aggregator" or can_restart(draft)
 
 
 def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
@@ -148,18 +151,9 @@ def start_aggregator(draft: PlanBuilder) -> None:
         draft.note(f"{name} is waiting for the previous aggregator to release its address")
     else:
         first = draft.status.aggregator.attempt == 1
-        origin = _origin(draft, "a checkpoint")
+        origin = draft.kind.aggregator_origin or "a checkpoint"
         replaces = f"it replaces the previous aggregator and resumes from {origin}"
-        if not draft.spec.script_owns_state:
-            record_durability(draft)
-        draft.add_action(Start(draft.aggregator_id, "the job has no aggregator yet" if first else replaces))
-
-
-def _origin(draft: PlanBuilder, checkpoint: str) -> str:
-    """Return what a new aggregator resumes from."""
-    if draft.spec.is_ddp:
-        return "the workers' next iteration, and until then they skip no backward pass"
-    return "the chief's parameters" if draft.spec.has_chief else checkpoint
+        start_replica(draft, draft.aggregator_id, "the job has no aggregator yet" if first else replaces)
 
 
 def stop_old_aggregators(draft: PlanBuilder) -> None:
@@ -174,7 +168,7 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
 
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_exit(replica)
-    if replica.exit is ExitKind.PERMANENT and not draft.spec.is_ddp:
+    if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
         fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
     elif replica.exit is ExitKind.DISRUPTED:
         _replace(draft, f"was terminated externally ({replica.disruption})", detail, "eviction")
@@ -201,9 +195,7 @@ def _why_handed_over(draft: PlanBuilder) -> str:
     shards = progress.shards if progress is not None and draft.has_responded else ()
     if leaving := [shard.index for shard in shards if shard.state == "Leaving"]:
         return f"exited because shard {leaving[0]} was terminated before a replacement shard could take over"
-    if draft.spec.has_chief:
-        return "was terminated, or handed over because the chief had to reconnect"
-    return "was asked to exit by something other than BackupSync"
+    return draft.kind.why_aggregator_left
 
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
@@ -246,14 +238,14 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     """Count the aggregator's failure and allocate the next epoch, or fail the job at the backoff limit."""
     old = draft.aggregator_id
     draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
-    if draft.spec.is_ddp:
+    if not draft.kind.needs_aggregator:
         add_failure(draft, old, kind)
     elif not record_failure(draft, old, what, detail, kind):
         return
     if check_resumable(draft, f"{what}: {detail}"):
         allocate_epoch(draft)
         origin = "the latest checkpoint" if durable(draft) else "the beginning, as no iteration had completed"
-        origin = _origin(draft, origin)
+        origin = draft.kind.aggregator_origin or origin
         message = (
             f"{name_of(old)} {what}; attempt {draft.status.aggregator.attempt} resumes from {origin}; "
             f"cause: {detail}"

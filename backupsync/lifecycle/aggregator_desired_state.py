@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import structs
 
 from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome
-from backupsync.lifecycle.pending_pods import cannot_train, list_pending
+from backupsync.lifecycle.pending_pods import list_pending
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import SendDesired
 
@@ -69,7 +69,7 @@ def _is_waiting_for_pods(draft: PlanBuilder) -> bool:
     agg, since, current = draft.aggregator, draft.status.pending_since, draft.status.desired
     if agg is None:  # not responding, or a new epoch whose protocol version is still unknown
         return draft.has_responded and current is not None and current.waiting
-    if agg.speaks < 2 or since is None or not cannot_train(draft) or not list_pending(draft):
+    if agg.speaks < 2 or since is None or not draft.kind.cannot_train(draft) or not list_pending(draft):
         return False
     delay = min(WAITING_SECONDS, draft.spec.aggregation.below_quorum.deadline_seconds / 4)
     return not draft.waits_until(since + delay)

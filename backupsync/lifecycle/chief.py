@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.lifecycle.aggregator import allocate_epoch, mark_dismissed, record_durability
+from backupsync.lifecycle.aggregator import allocate_epoch, mark_dismissed, start_replica
 from backupsync.lifecycle.aggregator_desired_state import send_desired
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.completion import DRAIN_SECONDS
@@ -30,7 +30,7 @@ from backupsync.lifecycle.failures import (
 from backupsync.lifecycle.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent, Start
+from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent
 from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit, ExitKind, killed_by
 
 _LEFT: Final[dict[int | None, str]] = {
@@ -127,8 +127,6 @@ def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
 
 def check_chief(draft: PlanBuilder) -> None:
     """Handle a loss or hang of the chief. This may fail the job."""
-    if not draft.spec.has_chief:
-        return
     if draft.status.chief is None:
         allocate_chief(draft)
         return
@@ -254,9 +252,8 @@ def start_chief(draft: PlanBuilder) -> None:
     if old := _predecessors(draft):
         draft.note(f"{name_of(chief.id)} is waiting for {name_of(old[0])} to exit")
     elif not waits_for_backoff(draft, chief.id):
-        record_durability(draft)
         reason = "the job has no chief yet" if chief.attempt == 1 else "it replaces the previous chief"
-        draft.add_action(Start(chief.id, reason))
+        start_replica(draft, chief.id, reason)
 
 
 def _predecessors(draft: PlanBuilder) -> list[ReplicaId]:

@@ -17,12 +17,16 @@ POD_DRAIN_SECONDS = 60.0
 def check_completion(draft: PlanBuilder) -> None:
     """Finish the job when the aggregator reports that training succeeded or failed."""
     agg = draft.last_aggregator_status
-    if agg is None or draft.finished:
-        return
-    if agg.phase == "Succeeded" and not draft.spec.has_chief:  # otherwise the chief's exit decides
+    if agg is not None and agg.phase == "Succeeded" and not draft.finished:
         message = agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
         draft.succeed(agg.reason or reasons.COMPLETED, message)
-    elif agg.phase == "Failed":
+    check_training_failed(draft)
+
+
+def check_training_failed(draft: PlanBuilder) -> None:
+    """Fail the job when the aggregator reports that training failed."""
+    agg = draft.last_aggregator_status
+    if agg is not None and agg.phase == "Failed" and not draft.finished:
         waited = describe_pending(list_pending(draft)) if draft.observed.pods else ""
         gpus = describe_missing_gpus(draft) if agg.reason == reasons.BELOW_QUORUM else ""
         message = "; ".join(filter(None, (agg.message or "the aggregator reported a failure", waited, gpus)))

@@ -9,7 +9,6 @@ from backupsync.lifecycle.backoff import RESET_RULE
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.lifecycle.pending_pods import (
     PendingPod,
-    cannot_train,
     describe_pending,
     describe_sidecars,
     list_pending,
@@ -53,8 +52,10 @@ def set_accepted(draft: PlanBuilder) -> None:
     if draft.observed.losing and draft.status.begun and not draft.finished:
         return _warn_checkpoints_lost(draft, accepted)
     if draft.observed.durable is False and (accepted is None or accepted.status != "True"):
-        owner = draft.checkpoint_owner
-        message = f"the model will be deleted with the {owner}'s pod when the job ends; {draft.keep_model}"
+        owner = draft.kind.checkpoint_owner
+        message = (
+            f"the model will be deleted with the {owner}'s pod when the job ends; {draft.kind.keep_model}"
+        )
         draft.emit_event("Warning", MODEL_NOT_KEPT, message)
     place = f"; {draft.observed.place}" if draft.observed.place else ""
     message = f"the manifest is valid and the job was accepted{place}"
@@ -92,7 +93,7 @@ def _reject(draft: PlanBuilder, refused: list[Rejection]) -> None:
 def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
     """Warn that the job has no checkpoint to resume from."""
     message = (
-        f"{draft.observed.losing}. Training cannot resume if the {draft.checkpoint_owner} stops; run "
+        f"{draft.observed.losing}. Training cannot resume if the {draft.kind.checkpoint_owner} stops; run "
         f"`{draft.get_model_command}` before then to save the model"
     )
     if accepted is None or accepted.reason != CHECKPOINTS_DOOMED:
@@ -127,7 +128,7 @@ def refresh_conditions(draft: PlanBuilder) -> None:
 
 
 def _set_ready(draft: PlanBuilder) -> None:
-    status, agg = draft.status, draft.aggregator
+    status = draft.status
     if status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
         return draft.condition("Ready", "True", reasons.FINISHED, "the job has succeeded")
     if draft.finished:
@@ -144,8 +145,12 @@ def _set_ready(draft: PlanBuilder) -> None:
         )
     stuck = list_pending(draft) if draft.observed.pods else []
     waiting = "; ".join(filter(None, (describe_pending(stuck), describe_sidecars(draft))))
-    if draft.spec.is_ddp:
-        return _set_ready_with_ddp(draft, stuck, waiting)
+    return draft.kind.set_ready(draft, stuck, waiting)
+
+
+def set_ready_with_aggregator(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
+    """Set Ready for a job that trains through its aggregator."""
+    status, agg = draft.status, draft.aggregator
     if agg is None:
         replica = draft.replicas.get(draft.aggregator_id)
         if replica is not None and replica.phase == "Running" and briefly_silent(draft):
@@ -161,10 +166,10 @@ def _set_ready(draft: PlanBuilder) -> None:
     return _set_ready_to_train(draft, agg, stuck, waiting)
 
 
-def _set_ready_with_ddp(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
+def set_ready_with_ddp(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
     """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
     total, agg = draft.spec.aggregation.total, draft.aggregator
-    if cannot_train(draft):
+    if draft.kind.cannot_train(draft):
         message = "; ".join(filter(None, (f"training needs all {total} workers to run", waiting)))
         draft.condition("Ready", "False", _root_cause(stuck, reasons.JOINING), message)
     elif not briefly_silent(draft):
@@ -191,7 +196,7 @@ def _set_ready_to_train(
     shards = f"waiting for shard{'s' * (len(missing) > 1)} {format_ranks(missing)}" if missing else ""
     count = "; ".join(filter(None, (shards, count, waiting, looping)))
     phase = reasons.Reason(agg.phase)
-    if cannot_train(draft):
+    if draft.kind.cannot_train(draft):
         otherwise = phase if agg.phase not in _TRAINING_PHASES else reasons.BELOW_QUORUM
         otherwise = reasons.WAITING_FOR_SHARDS if missing else otherwise
         # The aggregator's message counts seconds, which would cause an API write on every reconcile.
@@ -290,15 +295,8 @@ def _set_suspended(draft: PlanBuilder) -> None:
         reason = reasons.STOPPED if status.halt == "Stopped" else reasons.SUSPENDED
         message = causes.get(status.halt, "the job was suspended")
         draft.condition("Suspended", "True", reason, f"{message}; training can be resumed")
-    elif status.halting_since is not None and draft.spec.is_ddp:
-        draft.condition("Suspended", "False", reasons.SUSPENDING, "waiting for the workers to exit")
     elif status.halting_since is not None:
-        draft.condition(
-            "Suspended",
-            "False",
-            reasons.SUSPENDING,
-            f"waiting for the {draft.checkpoint_owner}'s checkpoint before suspending the job",
-        )
+        draft.condition("Suspended", "False", reasons.SUSPENDING, draft.kind.suspension.message)
     elif status.suspend_refused:
         draft.condition("Suspended", "False", reasons.SUSPEND_REFUSED, why_refused(draft))
     else:

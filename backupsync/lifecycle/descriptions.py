@@ -15,6 +15,10 @@ from backupsync.stragglers.detection import detection_latency, window_length
 
 MESSAGE_LIMIT = 2000
 """Number of characters kept from the end of a termination message."""
+SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
+SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
+_MEMORY_ADVICE: Final = {"chief": SMALLER_SCRIPT_BATCH, "shard": "raise spec.aggregation.shards"}
+SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 STRAGGLER_EVENTS: Final = (
     reasons.SPLIT_CHANGED,
     reasons.STRAGGLER_DETECTED,
@@ -53,16 +57,13 @@ def truncate_middle(text: str, longest: int) -> str:
     return f"{text[:begin]}…{text[len(text) - (longest - begin - 1) :]}"
 
 
-def describe_exit(replica: Replica, *, has_chief: bool = False) -> str:
+def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     """Return the end of a replica's termination message, prefixed with the signal or OOM kill, if any."""
     text = replica.message.strip()[-MESSAGE_LIMIT:]
     if replica.container:  # an init container failed, so advice about the program would mislead
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:
-        advice = "lower spec.training.batchSize, raise spec.training.accumulate"
-        if has_chief or replica.id.role == "chief":
-            advice = "lower the script's batch size"
-        advice = "raise spec.aggregation.shards" if replica.id.role == "shard" else advice
+        advice = _MEMORY_ADVICE.get(replica.id.role, memory_advice)
         remedy = f"exit code 137, which usually means out of memory; {advice}, or give it more memory"
         return f"{remedy}; {text}" if text else remedy
     signal = killed_by(replica.exit_code)
@@ -83,10 +84,10 @@ def location_first(stack: str) -> str:
     return f"{last}\n{stack}" if before and last.startswith(HANG_PREFIXES) else stack
 
 
-def explain(lines: Iterable[str | Action]) -> tuple[str, ...]:
+def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT) -> tuple[str, ...]:
     """Return a plan's notes and actions as lines, in order and without duplicates."""
-    text = (line for _, group in groupby(lines, _merge_key) for line in _merge_lines(list(group)))
-    return tuple(dict.fromkeys(text))
+    merged = (line for _, group in groupby(lines, _merge_key) for line in _merge_lines(list(group)))
+    return tuple(dict.fromkeys(_describe_action(line, shutdown_request) for line in merged))
 
 
 def format_ranks(numbers: Iterable[int]) -> str:
@@ -107,24 +108,21 @@ def _merge_key(line: str | Action) -> object:
     return line
 
 
-def _merge_lines(group: list[str | Action]) -> Iterator[str]:
+def _merge_lines(group: list[str | Action]) -> Iterator[str | Action]:
     first = group[0]
     if len(group) == 1 or not isinstance(first, Start | Stop):
-        yield from (_describe_action(line) for line in group)
+        yield from group
         return
     verb = "start" if isinstance(first, Start) else "stop"
     ranks = format_ranks(line.replica.rank for line in group if isinstance(line, Start | Stop))
     yield f"{verb} {first.replica.role}s {ranks} (attempt {first.replica.attempt}): {first.reason}"
 
 
-def _describe_desired(desired: Desired) -> str:
+def _describe_desired(desired: Desired, shutdown_request: str) -> str:
     if desired.outcome is not None:
         return f"complete the trace, because the job has {desired.outcome.phase.lower()}"
     if desired.stop or desired.suspend:
-        why = "end" if desired.stop else "be suspended"
-        if desired.chief:
-            return f"tell the chief to save, and all replicas to exit, because the job will {why}"
-        return f"write a checkpoint and tell the workers to exit, because the job will {why}"
+        return f"{shutdown_request}, because the job will {'end' if desired.stop else 'be suspended'}"
     ranks = format_ranks(member.rank for member in desired.members)
     text = [
         f"train with {desired.workers} workers and {desired.backup_workers} backup workers (ranks {ranks})"
@@ -149,7 +147,7 @@ def _describe_desired(desired: Desired) -> str:
     return "; ".join(text)
 
 
-def _describe_action(line: str | Action) -> str:
+def _describe_action(line: str | Action, shutdown_request: str) -> str:
     match line:
         case str():
             return line
@@ -158,7 +156,7 @@ def _describe_action(line: str | Action) -> str:
         case Stop(replica=replica, reason=reason):
             return f"stop {name_of(replica)}: {reason}"
         case SendDesired(desired=desired):
-            return f"tell the aggregator: {_describe_desired(desired)}"
+            return f"tell the aggregator: {_describe_desired(desired, shutdown_request)}"
         case EmitEvent(message=message):
             return message
         case Delete(reason=reason):

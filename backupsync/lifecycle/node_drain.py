@@ -14,7 +14,6 @@ from backupsync.lifecycle.aggregator import briefly_silent, durable
 from backupsync.lifecycle.backoff import exponential
 from backupsync.lifecycle.descriptions import format_ranks, name_of
 from backupsync.lifecycle.membership import id_of, nodes_to_avoid, with_candidate
-from backupsync.lifecycle.pending_pods import cannot_train
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Migration, Replica, ReplicaId
 from backupsync.stragglers.remediation_history import RUNNING_FACTOR
@@ -52,7 +51,7 @@ def notice_text(replica: Replica) -> str:
 
 def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
     """Return an unschedulable pod that training needs. It has priority over surge replicas."""
-    if not cannot_train(draft) or briefly_silent(draft):
+    if not draft.kind.cannot_train(draft) or briefly_silent(draft):
         return None
     refused = {rejection.replica for rejection in draft.observed.rejections}
     refused |= {replica.id for replica in draft.observed.replicas if replica.reason == reasons.UNSCHEDULABLE}
@@ -99,7 +98,7 @@ def _why_unneeded(
 def _why_timed_out(draft: PlanBuilder, candidate: MemberIntent, move: Migration) -> str:
     """Return why a surge replica has timed out, if it has. Until then it blocks straggler remediation."""
     timeout, runs = draft.spec.stragglers.surge.pending_seconds, _is_running(draft, candidate)
-    if runs and (cannot_train(draft) or draft.paused_by_chief):
+    if runs and (draft.kind.cannot_train(draft) or draft.paused_by_chief):
         return ""  # no gradients are being delivered or observed
     if runs:
         timeout = RUNNING_FACTOR * max(timeout, draft.history(move.rank).start_seconds)
@@ -181,7 +180,7 @@ def _report_chief_notice(draft: PlanBuilder) -> None:
 def _report_notice(draft: PlanBuilder, replica: Replica) -> None:
     role = replica.id.role
     message = f"{notice_text(replica)}, and {name_of(replica.id)} runs there until it is evicted"
-    if role != draft.checkpoint_owner:
+    if role != draft.kind.checkpoint_owner:
         draft.emit_event("Normal", reasons.NODE_LEAVING, f"{message}; replacing it costs no step")
     elif durable(draft):
         draft.emit_event(

@@ -82,7 +82,7 @@ def _describe_pending(draft: PlanBuilder, replica: Replica) -> PendingPod:
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.checkpoint.volume_claim_template
-    mounts = replica.id.role in (*_MOUNT_CLAIM, draft.checkpoint_owner)
+    mounts = replica.id.role in (*_MOUNT_CLAIM, draft.kind.checkpoint_owner)
     if mounts and claim is not None and "unbound immediate" in message:
         named = (claim.get("spec") or {}).get("storageClassName")
         message = message if named else f"{message.rstrip('.')}; {_NO_CLASS}"
@@ -155,7 +155,7 @@ def watch_pending(draft: PlanBuilder) -> None:
     stuck = list_pending(draft)
     _emit_pending_events(draft, stuck)
     if (
-        not cannot_train(draft)
+        not draft.kind.cannot_train(draft)
         or _aggregator_unreachable(draft)
         or (not stuck and not may_be_rejected(draft))
     ):
@@ -199,11 +199,8 @@ def below_quorum(draft: PlanBuilder) -> bool:
     return live < (agg.required or draft.spec.aggregation.workers)
 
 
-def cannot_train(draft: PlanBuilder) -> bool:
+def lacks_replicas(draft: PlanBuilder) -> bool:
     """Whether training lacks the aggregator, a running chief, a shard or workers."""
-    if draft.spec.is_ddp:  # it needs all workers, and nothing else
-        members, succeeded = draft.status.members, draft.status.group.succeeded
-        return not all(draft.is_running(id_of(m)) or m.rank in succeeded for m in members)
     no_chief = draft.status.chief is not None and not draft.is_running(draft.status.chief.id)
     return below_quorum(draft) or no_chief or bool(draft.missing_shards)
 

@@ -1,6 +1,6 @@
 """The builder that collects a plan's status, actions and explanation during one call of `plan`."""
 
-from typing import Any, Literal, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_type_hints
 
 from msgspec import structs
 
@@ -30,7 +30,9 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.stragglers import Assessment
 
-KEEP_MODEL = "set spec.checkpoint.volumeClaimTemplate, or set spec.checkpoint.path to an s3:// URL"
+if TYPE_CHECKING:
+    from backupsync.lifecycle.job_kinds import JobKind
+
 BUSY_CHIEF_SECONDS = 10.0
 """A chief that is busy for longer is probably evaluating or saving."""
 # Action order: the aggregator releases a rank before its replica stops, and stops free capacity for starts.
@@ -54,8 +56,11 @@ def with_condition(
 class PlanBuilder:
     """A plan under construction. It never leaves `plan`, so the planner stays a pure function."""
 
-    def __init__(self, job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) -> None:
+    def __init__(
+        self, job: BackupSyncJob, observed: Observed, status: JobStatus, now: float, kind: "JobKind"
+    ) -> None:
         self.job = job
+        self.kind = kind
         self.observed = observed
         self.before = status
         self.status = status
@@ -78,18 +83,8 @@ class PlanBuilder:
     @property
     def get_model_command(self) -> str:
         """The command that downloads this job's model."""
-        command = "get-files" if self.spec.script_owns_state else "get-model"
-        return f"backupsync {command} {self.job.metadata.name} -n {self.job.metadata.namespace or 'default'}"
-
-    @property
-    def checkpoint_owner(self) -> Role:
-        """The role that holds the training state and writes the checkpoints."""
-        return "worker" if self.spec.is_ddp else "chief" if self.spec.has_chief else "aggregator"
-
-    @property
-    def keep_model(self) -> str:
-        """What to set so that the model outlives the job's pods."""
-        return "set spec.checkpoint.volumeClaimTemplate" if self.spec.script_owns_state else KEEP_MODEL
+        name, namespace = self.job.metadata.name, self.job.metadata.namespace or "default"
+        return f"backupsync {self.kind.download_command} {name} -n {namespace}"
 
     @property
     def iteration(self) -> int:
@@ -117,7 +112,7 @@ class PlanBuilder:
     @property
     def awaits_chief(self) -> bool:
         """Whether the aggregator has no chief to train with. It may then list no workers."""
-        if not self.spec.has_chief or self.aggregator is None or self.script_finished:
+        if self.status.chief is None or self.aggregator is None or self.script_finished:
             return False
         return self.aggregator.reason == WAITING_FOR_CHIEF or not self.chief_is_live
 
@@ -132,7 +127,7 @@ class PlanBuilder:
         """Whether the chief has told the current aggregator that its script has finished."""
         progress = self.status.progress
         reported = progress is not None and progress.phase == "Succeeded"
-        return self.spec.has_chief and reported and self.has_responded
+        return self.status.chief is not None and reported and self.has_responded
 
     @property
     def finished(self) -> bool:
@@ -329,7 +324,7 @@ class PlanBuilder:
     def succeed(self, reason: reasons.Reason, message: str) -> None:
         """Mark the job as Succeeded."""
         if self.observed.durable is False:
-            message = f"{message}; the model was not kept; to keep it next time, {self.keep_model}"
+            message = f"{message}; the model was not kept; to keep it next time, {self.kind.keep_model}"
         self._finish("Succeeded", reason, message)
         self.emit_event("Normal", reason, f"the job has succeeded: {message}")
 
@@ -363,6 +358,6 @@ class PlanBuilder:
             actions=tuple(ordered),
             status=self.status,
             requeue_after=requeue,
-            explanation=explain(self._explanation),
+            explanation=explain(self._explanation, self.kind.shutdown_request),
             assessment=self.assessment,
         )

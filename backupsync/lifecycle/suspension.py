@@ -31,8 +31,11 @@ class SuspensionSteps(NamedTuple):
 
     announce: Callable[[PlanBuilder, str], None]
     """Emits the event that starts it, given its cause."""
-    wait: Callable[[PlanBuilder], None]
-    """Runs in each plan until it calls `finish_suspending`."""
+    wait: Callable[[PlanBuilder, float], None]
+    """Runs in each plan, given the time of the start, until it calls `finish_suspending`."""
+    message: str
+    """The message of the Suspended condition until then."""
+    allowed: Callable[[PlanBuilder], bool] = can_restart
 
 
 def requested_suspension(draft: PlanBuilder) -> str:
@@ -49,18 +52,17 @@ def queued(draft: PlanBuilder) -> bool:
     return held and (draft.observed.evicted or suspending or can_restart(draft))
 
 
-def suspend_if_requested(draft: PlanBuilder, steps: SuspensionSteps | None = None) -> bool:
+def suspend_if_requested(draft: PlanBuilder) -> bool:
     """Suspend the job or keep it suspended, if requested. Return whether the job must not run."""
-    steps = steps or SuspensionSteps(_announce_checkpoint, _wait_for_checkpoint)
     wanted = _allowed_suspension(draft, requested_suspension(draft))
     status = draft.status
     if wanted and wanted != status.halt:
         draft.update(halt=wanted)
     if status.phase != "Suspended":
         if status.halting_since is None and wanted:
-            _start_suspending(draft, steps)
+            _start_suspending(draft)
         if draft.status.halting_since is not None:
-            steps.wait(draft)
+            draft.kind.suspension.wait(draft, draft.status.halting_since)
     if draft.status.phase != "Suspended":
         return draft.status.halting_since is not None
     if wanted:
@@ -71,7 +73,7 @@ def suspend_if_requested(draft: PlanBuilder, steps: SuspensionSteps | None = Non
 def _allowed_suspension(draft: PlanBuilder, wanted: str) -> str:
     """Refuse a suspension from which the job could not resume. An explicit stop is always honoured."""
     in_progress = draft.status.halting_since is not None or draft.status.phase == "Suspended"
-    allowed = can_restart(draft) or draft.observed.evicted or draft.spec.is_ddp  # which says what it loses
+    allowed = draft.kind.suspension.allowed(draft) or draft.observed.evicted
     refused = wanted == "Suspended" and not in_progress and not allowed
     if refused and not draft.status.suspend_refused:
         draft.emit_event("Warning", reasons.SUSPEND_REFUSED, why_refused(draft))
@@ -86,7 +88,7 @@ def why_refused(draft: PlanBuilder) -> str:
     """Return why the job is not suspended although its spec requests it."""
     if losing := draft.observed.losing:
         return f"spec.runPolicy.suspend is true, but training continues: {losing}"
-    return SUSPEND_REFUSED.replace("aggregator", draft.checkpoint_owner)
+    return SUSPEND_REFUSED.replace("aggregator", draft.kind.checkpoint_owner)
 
 
 def resume(draft: PlanBuilder) -> None:
@@ -138,7 +140,7 @@ def _discard_progress(draft: PlanBuilder) -> str:
     return f"training restarts from the beginning: {why}"
 
 
-def _start_suspending(draft: PlanBuilder, steps: SuspensionSteps) -> None:
+def _start_suspending(draft: PlanBuilder) -> None:
     if draft.status.start_time is None:
         draft.note("the job has not been started")
         if queued(draft):
@@ -151,29 +153,31 @@ def _start_suspending(draft: PlanBuilder, steps: SuspensionSteps) -> None:
         return
     draft.update(halting_since=draft.now)
     why = "the user stopped the job" if draft.status.halt == "Stopped" else "spec.runPolicy.suspend is true"
-    steps.announce(draft, draft.observed.held if queued(draft) else why)
+    draft.kind.suspension.announce(draft, draft.observed.held if queued(draft) else why)
 
 
 def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
     if can_restart(draft):
         draft.emit_event(
-            "Normal", reasons.SUSPENDING, f"{why}; waiting for the {draft.checkpoint_owner}'s checkpoint"
+            "Normal", reasons.SUSPENDING, f"{why}; waiting for the {draft.kind.checkpoint_owner}'s checkpoint"
         )
     else:
         message = "its checkpoints are not durable, so training will restart from the beginning"
         draft.emit_event("Warning", reasons.SUSPENDING, f"{why}: {message}")
 
 
-def _wait_for_checkpoint(draft: PlanBuilder) -> None:
-    since, agg = draft.status.halting_since, draft.last_aggregator_status
-    assert since is not None
+def request_suspension(draft: PlanBuilder) -> None:
+    """Ask the aggregator to suspend, or to stop if the user has stopped the job."""
     stopped = draft.status.halt == "Stopped"
     request_shutdown(draft, suspend=not stopped, stop=stopped)
+
+
+def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
+    request_suspension(draft)
+    agg = draft.last_aggregator_status
     until = since + draft.spec.run_policy.suspend_grace_seconds
     runs = draft.aggregator_id in {replica.id for replica in draft.running_replicas("aggregator")}
-    if draft.spec.has_chief:
-        _wait_for_chief(draft, since)
-    elif agg is not None and agg.phase == "Suspended":
+    if agg is not None and agg.phase == "Suspended":
         lost = agg.iteration - (agg.checkpoint_iteration or 0)
         finish_suspending(draft, _describe_checkpoint(agg, lost), lossless=not lost)
     elif not draft.has_responded:
@@ -194,6 +198,7 @@ def _wait_for_checkpoint(draft: PlanBuilder) -> None:
 
 def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
     """Finish the suspension once the chief has exited and the aggregator has dismissed the workers."""
+    request_suspension(draft)
     until = since + draft.spec.run_policy.suspend_grace_seconds
     release_chief(draft, since, "the job is being suspended")
     saving, replica = draft.running_replicas("chief"), draft.chief_replica
@@ -240,3 +245,10 @@ def _stay_suspended(draft: PlanBuilder) -> None:
     drain(draft, since=since, dismissed=draft.dismissed, reason="the job is suspended")
     if draft.observed.pods:
         remove_exited(draft, "a suspended job keeps no pods")
+
+
+_WAITING: Final = "waiting for the {}'s checkpoint before suspending the job"
+AGGREGATOR_SAVES: Final = SuspensionSteps(
+    _announce_checkpoint, _wait_for_aggregator, _WAITING.format("aggregator")
+)
+CHIEF_SAVES: Final = SuspensionSteps(_announce_checkpoint, _wait_for_chief, _WAITING.format("chief"))

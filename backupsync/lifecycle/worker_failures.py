@@ -174,7 +174,7 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
             unserved = draft.aggregator is None or bool(draft.missing_shards)
             unreachable = replica.exit_code == Exit.UNAVAILABLE and unserved
             what = "hung" if replica.exit_code == Exit.HUNG else "crashed"
-            detail = describe_exit(replica, has_chief=draft.spec.has_chief)
+            detail = describe_exit(replica, draft.kind.memory_advice)
             detail = location_first(detail) if draft.observed.pods else detail
             _replace(draft, member, what, detail, "loss" if requested or unreachable else "crash")
 
@@ -196,10 +196,7 @@ def _handle_clean_exit(draft: PlanBuilder, member: MemberIntent) -> None:
     if draft.waits_until(exited_since(draft, id_of(member)) + EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(id_of(member))} exited with code 0; waiting to see whether the job has ended")
     else:
-        remedy = 'to end the job from the program, call session.finish("reason")'
-        if draft.spec.has_chief:
-            remedy = "the script must run its training loop on the workers too, not only on the chief"
-        message = f"it exited with code 0 before the job ended; {remedy}"
+        message = f"it exited with code 0 before the job ended; {draft.kind.early_exit_advice}"
         _replace(draft, member, "stopped early", message, "crash")
 
 

@@ -13,7 +13,7 @@ from backupsync.lifecycle.ddp.workers import (
     update_group,
     why_no_restart,
 )
-from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exit, name_of
 from backupsync.lifecycle.failures import add_failure, describe_disruption, permanent_reason
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of
@@ -127,4 +127,4 @@ def _exit_failure(replica: Replica) -> _Failure:
     if code == Exit.RESTART:
         return _Failure(worker, f"{who} was terminated externally (SIGTERM)")
     reason = permanent_reason(replica) if replica.exit is ExitKind.PERMANENT else reasons.DDP_WORKER_LOST
-    return _Failure(worker, f"{who} failed: {describe_exit(replica, has_chief=True)}", "crash", reason)
+    return _Failure(worker, f"{who} failed: {describe_exit(replica, SMALLER_SCRIPT_BATCH)}", "crash", reason)

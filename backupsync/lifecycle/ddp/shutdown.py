@@ -6,12 +6,17 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
-from backupsync.lifecycle.aggregator_desired_state import report_outcome, request_shutdown, send_desired
+from backupsync.lifecycle.aggregator_desired_state import report_outcome, send_desired
 from backupsync.lifecycle.completion import DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.conditions import forward_warnings
 from backupsync.lifecycle.ddp.workers import update_group
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.suspension import SuspensionSteps, end_suspension, finish_suspending
+from backupsync.lifecycle.suspension import (
+    SuspensionSteps,
+    end_suspension,
+    finish_suspending,
+    request_suspension,
+)
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
@@ -78,18 +83,20 @@ def _announce_suspension(draft: PlanBuilder, why: str) -> None:
     draft.emit_event("Normal" if keeps else "Warning", reasons.SUSPENDING, message)
 
 
-def _wait_for_workers(draft: PlanBuilder) -> None:
+def _wait_for_workers(draft: PlanBuilder, _since: float) -> None:
     _stop_workers(draft, "the job is being suspended")
     if draft.running_replicas("worker"):
         return
-    stopped = draft.status.halt == "Stopped"
-    request_shutdown(draft, suspend=not stopped, stop=stopped)
+    request_suspension(draft)
     if not _awaits_aggregator(draft, "Suspended"):
         keeps, loss = _describe_loss(draft)
         finish_suspending(draft, loss, lossless=keeps)
 
 
-SUSPENSION: Final = SuspensionSteps(_announce_suspension, _wait_for_workers)
+SUSPENSION: Final = SuspensionSteps(
+    _announce_suspension, _wait_for_workers, "waiting for the workers to exit", allowed=lambda _: True
+)
+"""It is never refused, because its event says what is lost."""
 
 
 def resume(draft: PlanBuilder) -> None:

@@ -22,6 +22,12 @@ def update_group(draft: PlanBuilder, **changes: Any) -> None:
     draft.update(group=structs.replace(draft.status.group, **changes))
 
 
+def lacks_workers(draft: PlanBuilder) -> bool:
+    """Whether a worker is neither running nor finished. Training needs all of them, and nothing else."""
+    members, succeeded = draft.status.members, draft.status.group.succeeded
+    return not all(draft.is_running(id_of(m)) or m.rank in succeeded for m in members)
+
+
 def allocate_workers(draft: PlanBuilder) -> None:
     """Allocate N + b workers for a job that is new, resumed or restored from a backup."""
     if len(draft.status.members) == draft.spec.aggregation.total:

@@ -1,0 +1,240 @@
+"""The three kinds of job, with the order of their steps. `job_kind` chooses one at the start of each plan."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import aggregator, completion, crash_accounting, membership, pending_pods
+from backupsync.lifecycle.aggregator_desired_state import pass_on_progress, send_desired, update_desired
+from backupsync.lifecycle.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
+from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregator, set_ready_with_ddp
+from backupsync.lifecycle.ddp import failures as ddp_failures
+from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
+from backupsync.lifecycle.ddp import workers as ddp_workers
+from backupsync.lifecycle.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, SMALLER_SCRIPT_BATCH
+from backupsync.lifecycle.gpus import warn_of_idle_gpus
+from backupsync.lifecycle.node_drain import drain_nodes
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.script_completion import ends_with_scripts, wait_for_scripts
+from backupsync.lifecycle.shard_failures import check_shards
+from backupsync.lifecycle.shard_moves import move_shards
+from backupsync.lifecycle.shards import assign_shards, start_shards, stop_unwanted_shards
+from backupsync.lifecycle.straggler_remediation import handle_stragglers
+from backupsync.lifecycle.suspension import (
+    AGGREGATOR_SAVES,
+    CHIEF_SAVES,
+    SuspensionSteps,
+    resume,
+    suspend_if_requested,
+)
+from backupsync.lifecycle.types import Role
+from backupsync.lifecycle.worker_failures import check_workers, record_start_times
+from backupsync.spec import JobSpec
+
+_Step = Callable[[PlanBuilder], None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobKind:
+    """What depends on who holds the training state. The defaults apply when the aggregator does."""
+
+    reconcile: _Step
+    checkpoint_owner: Role = "aggregator"
+    """The role that holds the training state and writes the checkpoints."""
+    keeps_checkpoints: Callable[[PlanBuilder], bool] = aggregator.has_durable_storage
+    cannot_train: Callable[[PlanBuilder], bool] = pending_pods.lacks_replicas
+    set_ready: Callable[[PlanBuilder, list[pending_pods.PendingPod], str], None] = set_ready_with_aggregator
+    suspension: SuspensionSteps = AGGREGATOR_SAVES
+    needs_aggregator: bool = True
+    """Whether the aggregator's failures can fail the job."""
+    # The other fields are parts of messages.
+    aggregator_origin: str = ""
+    """What a new aggregator resumes from, if not from a checkpoint."""
+    why_aggregator_left: str = "was asked to exit by something other than BackupSync"
+    shutdown_request: str = SAVE_AND_EXIT
+    download_command: str = "get-model"
+    keep_model: str = "set spec.checkpoint.volumeClaimTemplate, or set spec.checkpoint.path to an s3:// URL"
+    memory_advice: str = SMALLER_BATCH
+    early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'
+
+
+def job_kind(spec: JobSpec) -> JobKind:
+    """Return the kind of the job with this spec."""
+    return _DDP if spec.is_ddp else _CHIEF if spec.has_chief else _AGGREGATOR
+
+
+def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
+    if ends_with_scripts(draft):
+        wait_for_scripts(draft)
+    else:
+        completion.check_completion(draft)
+    if _keeps_running(draft):
+        _run(draft, resume, completion.check_deadline, _set_start_time, *_STEPS)
+    _stop_if_finished(draft)
+
+
+def _reconcile_with_chief(draft: PlanBuilder) -> None:
+    completion.check_training_failed(draft)  # only the chief's exit makes the job succeed
+    # The chief is checked before the aggregator, which is replaced with it.
+    if _keeps_running(draft) and _run(draft, resume, completion.check_deadline, _set_start_time, check_chief):
+        if draft.script_finished:  # the other replicas are exiting, as they should
+            draft.note("the script has finished; the job is waiting for the chief to exit")
+        else:
+            _run(draft, *_STEPS)
+    _stop_if_finished(draft)
+
+
+def _reconcile_ddp(draft: PlanBuilder) -> None:
+    outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
+    if not draft.finished and outcome is None and not suspend_if_requested(draft):
+        ddp_shutdown.resume(draft)
+        outcome = ddp_failures.check_failures(draft)
+        if outcome is None:
+            _run(draft, *_DDP_STEPS)
+    if outcome is not None:
+        ddp_shutdown.finish(draft, outcome)
+    if draft.finished:
+        ddp_shutdown.stop_finished(draft)
+
+
+def _keeps_running(draft: PlanBuilder) -> bool:
+    """End or suspend the job if that is due, and return whether it should train instead."""
+    ending = end_with_chief(draft) or draft.status.scripts is not None
+    return not draft.finished and not ending and not suspend_if_requested(draft)
+
+
+def _run(draft: PlanBuilder, *steps: _Step) -> bool:
+    """Run the steps in order. Return False as soon as one of them finishes the job."""
+    for step in steps:
+        step(draft)
+        if draft.finished:
+            return False
+    return True
+
+
+def _stop_if_finished(draft: PlanBuilder) -> None:
+    if draft.finished:
+        crash_accounting.report_hung_workers(draft)
+        completion.clean_up(draft)
+
+
+def _set_start_time(draft: PlanBuilder) -> None:
+    if is_editable(draft):
+        draft.update(start_time=None)  # a job that has not started can be edited freely
+    elif draft.status.start_time is None:
+        draft.update(start_time=draft.now)
+
+
+def _report_phase(draft: PlanBuilder) -> None:
+    agg = draft.aggregator
+    if agg is not None and agg.phase in ("Training", "Evaluating") and draft.status.phase == "Pending":
+        draft.update(phase="Running")
+        draft.emit_event("Normal", reasons.RUNNING, f"training is running at iteration {agg.iteration}")
+    if draft.is_empty:
+        draft.note(
+            f"no action is needed: the job is in phase {draft.status.phase} and should have "
+            f"{len(draft.status.members)} workers"
+        )
+
+
+def _report_scaling(draft: PlanBuilder) -> None:
+    current, wanted = draft.status.desired, draft.spec.aggregation
+    if current is None or (current.workers, current.backup_workers) == (
+        wanted.workers,
+        wanted.backup_workers,
+    ):
+        return
+    draft.emit_event(
+        "Normal",
+        reasons.SCALED,
+        f"scaled from {current.workers} workers and {current.backup_workers} backup workers to "
+        f"{wanted.workers} workers and {wanted.backup_workers} backup workers",
+    )
+
+
+_STEPS: Final = (
+    check_shards,  # while the aggregator that reports a loss is still the current one
+    aggregator.check_aggregator,
+    check_shards,  # again, because no shard holds state once the aggregator is replaced
+    assign_shards,
+    # Update membership and progress before handling failures.
+    membership.drop_surplus,
+    membership.promote_candidates,
+    crash_accounting.count_commits,
+    record_start_times,
+    crash_accounting.report_hung_workers,
+    check_workers,
+    crash_accounting.count_commits,  # again, for surge replicas that have just taken over
+    crash_accounting.reset_crashes_after_skipped_batch,  # including the crashes just counted
+    # Handle missing, slow and pending workers.
+    membership.clear_finished_restarts,
+    membership.fill_ranks,
+    move_shards,  # before workers, because a lost shard costs more
+    drain_nodes,  # first, so that a worker that must move anyway uses no remediation budget
+    handle_stragglers,
+    drain_nodes,  # again, for a straggler whose surge replica was just cancelled
+    pending_pods.watch_pending,  # before the desired state, which says whether pods are awaited
+    pending_pods.free_quota_for_aggregator,
+    warn_of_idle_gpus,
+    # Derive the actions. The aggregator is updated first, because it rejects unknown workers.
+    _report_scaling,
+    update_desired,
+    aggregator.stop_old_aggregators,
+    stop_old_chiefs,
+    membership.stop_unwanted,
+    stop_unwanted_shards,
+    membership.prune_exited_pods,
+    send_desired,
+    aggregator.start_aggregator,
+    start_chief,
+    start_shards,
+    membership.start_missing,
+    _report_phase,
+)
+"""The steps that reconcile a running job with a parameter server."""
+_DDP_STEPS: Final = (
+    completion.check_deadline,
+    _set_start_time,
+    aggregator.check_aggregator,
+    ddp_workers.allocate_workers,
+    ddp_workers.replace_straggler,
+    pending_pods.watch_pending,
+    warn_of_idle_gpus,
+    _report_scaling,
+    update_desired,
+    pass_on_progress,
+    aggregator.stop_old_aggregators,
+    membership.prune_exited_pods,
+    send_desired,
+    aggregator.start_aggregator,
+    ddp_workers.start_workers,
+    _report_phase,
+)
+"""The same for a DDP job."""
+
+_AGGREGATOR: Final = JobKind(reconcile=_reconcile_with_aggregator)
+_CHIEF: Final = JobKind(
+    reconcile=_reconcile_with_chief,
+    checkpoint_owner="chief",
+    suspension=CHIEF_SAVES,
+    aggregator_origin="the chief's parameters",
+    why_aggregator_left="was terminated, or handed over because the chief had to reconnect",
+    shutdown_request="tell the chief to save, and all replicas to exit",
+    download_command="get-files",
+    keep_model="set spec.checkpoint.volumeClaimTemplate",
+    memory_advice=SMALLER_SCRIPT_BATCH,
+    early_exit_advice="the script must run its training loop on the workers too, not only on the chief",
+)
+_DDP: Final = JobKind(
+    reconcile=_reconcile_ddp,
+    checkpoint_owner="worker",
+    keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
+    cannot_train=ddp_workers.lacks_workers,
+    set_ready=set_ready_with_ddp,
+    suspension=ddp_shutdown.SUSPENSION,
+    needs_aggregator=False,
+    aggregator_origin="the workers' next iteration, and until then they skip no backward pass",
+    download_command="get-files",
+    keep_model=_CHIEF.keep_model,
+)
