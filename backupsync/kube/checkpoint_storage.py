@@ -87,7 +87,7 @@ def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool
 
 def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
     """Whether each shard writes its own file of a checkpoint."""
-    return not job.spec.has_chief and can_share(job, place, "shard")
+    return _writer(job) == "aggregator" and can_share(job, place, "shard")
 
 
 def _writer(job: BackupSyncJob) -> Role:

@@ -127,7 +127,7 @@ class Executor:
         _log.info("job %s: stopping %s: %s", record.key, name, action.reason)
         # Use the pod's own grace period, or the shortest graceful one; force deletion only on lost nodes.
         grace = 0.0 if action.force else 1.0 if action.grace_seconds <= 0 else None
-        saves = context.job.spec.script_owns_state and action.replica.role == context.place.role
+        saves = action.replica.role == context.kind.script_role
         if grace is None and saves:  # suspendGraceSeconds may have changed since
             grace = math.ceil(action.grace_seconds)
         async with gate:

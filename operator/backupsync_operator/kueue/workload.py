@@ -83,7 +83,7 @@ def pod_sets(context: JobContext) -> list[dict[str, Any]]:
     """Return the pod sets for one aggregator, N + b workers, and the shards and the chief, if any."""
     spec = context.job.spec
     counts = {"aggregator": 1, "worker": spec.aggregation.total, "shard": context.shards}
-    counts["chief"] = int(spec.has_chief)
+    counts["chief"] = context.kind.chiefs
     return [
         {"name": role, "count": counts[role], "template": {"spec": _scheduling_spec(context, role)}}
         for role in ROLES

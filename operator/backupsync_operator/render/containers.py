@@ -41,11 +41,10 @@ _GPU_SHARES: Final = ("nvidia.com/mig-", "nvidia.com/gpu.shared")
 _SHM_PATH: Final = "/dev/shm"  # noqa: S108  a mount point
 USER: Final = 65532
 """uid and gid of the images' user (the nonroot user of distroless images)."""
-_KEY, _SCRATCH, _TMP, CHECKPOINT_VOLUME, _WARM_START, _SHM = (
+_KEY, _SCRATCH, _TMP, _WARM_START, _SHM = (
     "backupsync-key",
     "backupsync-scratch",
     "backupsync-tmp",
-    "backupsync-checkpoint",
     "backupsync-earlier",
     "backupsync-shm",
 )
@@ -119,12 +118,8 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         scratch_directory=names.SCRATCH_DIRECTORY,
         metrics_port=names.METRICS_PORT,
         threads=threads,
-        working_directory=names.WORKING_DIRECTORY if context.job.spec.has_chief else UNSET,
     )
-    if not context.job.spec.is_ddp:
-        return launch
-    rendezvous = names.rendezvous(context.namespace, context.name, replica.attempt)
-    return structs.replace(launch, rendezvous=rendezvous, working_directory=context.place.directory)
+    return context.kind.complete_launch(launch)
 
 
 def _chief(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunch:
@@ -227,11 +222,11 @@ def _first_desired(context: JobContext) -> Desired:
         workers=aggregation.workers,
         backup_workers=aggregation.backup_workers,
         shards=tuple(DesiredShard(index, 1) for index in range(context.shards)),
-        chief=int(context.job.spec.has_chief),
+        chief=context.kind.chiefs,
     )
 
 
-OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, CHECKPOINT_VOLUME, _WARM_START, _SHM)
+OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
 def complete_container(
@@ -304,9 +299,9 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
         result.append({"name": _SHM, "emptyDir": {"medium": "Memory"}})
     if context.writes_checkpoints(role) and context.place.kind == "Claim":
         claim = {"claimName": names.claim_name(context.name)}
-        result.append({"name": CHECKPOINT_VOLUME, "persistentVolumeClaim": claim})
+        result.append({"name": names.CHECKPOINT_VOLUME, "persistentVolumeClaim": claim})
     elif role == context.place.role and context.place.kind == "Scratch":
-        result.append({"name": CHECKPOINT_VOLUME, "emptyDir": {}})
+        result.append({"name": names.CHECKPOINT_VOLUME, "emptyDir": {}})
     if role == "aggregator" and (earlier := _warm_start_claim(context)):
         result.append({"name": _WARM_START, "persistentVolumeClaim": {"claimName": earlier}})
     return [*kept, *result]
@@ -323,7 +318,7 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
         {"name": _SCRATCH, "mountPath": names.SCRATCH_DIRECTORY},
     ]
     if context.writes_checkpoints(role) and context.place.kind in ("Claim", "Scratch"):
-        ours.append({"name": CHECKPOINT_VOLUME, "mountPath": names.CHECKPOINT_DIRECTORY})
+        ours.append({"name": names.CHECKPOINT_VOLUME, "mountPath": names.CHECKPOINT_DIRECTORY})
     if role == "aggregator" and _warm_start_claim(context):
         ours.append({"name": _WARM_START, "mountPath": names.WARM_START_DIRECTORY, "readOnly": True})
     places = {m["mountPath"] for m in ours}
@@ -338,7 +333,7 @@ def _needs_shared_memory(
 ) -> bool:
     """Whether the pod has several processes and only the default 64 MiB of /dev/shm, too little for NCCL."""
     has_its_own = pod_spec.get("hostIPC") or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
-    several = context.job.spec.worker.process_count > 1 or context.job.spec.is_ddp  # with its DataLoader's
+    several = context.job.spec.worker.process_count > 1 or context.kind.needs_shared_memory
     return role == "worker" and several and not has_its_own
 
 

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from backupsync.kube import names
@@ -20,6 +21,7 @@ from backupsync.lifecycle.types import JobStatus, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync_operator.k8s.nodes import Taints
+from backupsync_operator.render.job_kinds import JobKind, job_kind
 from backupsync_operator.render.pod_defaults import PodDefaults
 from backupsync_operator.render.scheduling import Placement
 
@@ -67,6 +69,11 @@ class JobContext:
     def name(self) -> str:
         """The job's name."""
         return self.job.metadata.name
+
+    @cached_property
+    def kind(self) -> JobKind:
+        """The parts of the job's objects that depend on its kind."""
+        return job_kind(self.job, self.namespace, self.place)
 
     @property
     def run_uid(self) -> str:

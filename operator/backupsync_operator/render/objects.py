@@ -9,14 +9,10 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 
 
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
-    """Return the job's Services.
-
-    Workers connect to shards by pod address, so only a service mesh needs the shards' Service. The workers'
-    Service gives the pods of a DDP job their DNS names.
-    """
+    """Return the job's Services. Workers reach shards by pod address, so only a service mesh needs theirs."""
     of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
-    of_workers = [_service(context, "worker", context.selector("worker"))] if context.job.spec.is_ddp else []
-    return [service(context, epoch), *of_shards, *of_workers]
+    others = (_service(context, role, context.selector(role)) for role in context.kind.extra_services)
+    return [service(context, epoch), *of_shards, *others]
 
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
@@ -56,8 +52,7 @@ def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
 def ports_of(context: JobContext, role: Role) -> dict[str, int]:
     """Return the ports on which a role listens, by name."""
     if role == "worker":
-        for_ddp = {"rendezvous": names.RENDEZVOUS_PORT} if context.job.spec.is_ddp else {}
-        return {"metrics": names.METRICS_PORT, **for_ddp}
+        return context.kind.worker_ports
     if role == "chief":
         return {}
     if role == "shard":
@@ -107,28 +102,15 @@ def claim(context: JobContext) -> dict[str, Any] | None:
 
 
 def budgets(context: JobContext) -> list[dict[str, Any]]:
-    """Return the job's PodDisruptionBudgets.
-
-    The workers' budget lets b workers be drained at a time. An aggregator or a chief without durable
-    checkpoints gets one while it trains, so that a drain is blocked instead of ending the job. Shards have
-    none, because an evicted shard passes its state to its replacement during its grace period. A DDP job
-    needs every worker, so it blocks a drain unless its script resumes.
-    """
-    if (spec := context.job.spec).is_ddp:
-        return [] if spec.program.resumes else [_budget(context, "worker", spec.aggregation.total)]
-    result = [of_workers] if (of_workers := budget(context)) else []
-    if context.status.phase == "Running" and not context.place.durable:
-        result.append(_budget(context, context.place.role, 1))
-    return result
+    """Return the job's PodDisruptionBudgets."""
+    roles: tuple[Role, ...] = ("worker", "aggregator", "chief")
+    return [found for role in roles if (found := budget(context, role))]
 
 
-def budget(context: JobContext) -> dict[str, Any] | None:
-    """Return the workers' PodDisruptionBudget, or None if b = 0."""
-    aggregation = context.job.spec.aggregation
-    return _budget(context, "worker", aggregation.workers) if aggregation.backup_workers else None
-
-
-def _budget(context: JobContext, role: Role, stay: int) -> dict[str, Any]:
+def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
+    """Return a role's PodDisruptionBudget, or None if it needs none."""
+    if not (stay := context.kind.min_available(role, training=context.status.phase == "Running")):
+        return None
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",

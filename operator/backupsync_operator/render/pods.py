@@ -12,7 +12,7 @@ from backupsync.kube import names
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
-from backupsync_operator.render import ddp, shards
+from backupsync_operator.render import shards
 from backupsync_operator.render.colocation import place_beside
 from backupsync_operator.render.containers import (
     USER,
@@ -29,8 +29,6 @@ from backupsync_operator.render.scheduling import Placement, apply_placement, av
 
 _GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60, "chief": 60}
 """Default termination grace periods, in which an aggregator or a chief saves and a shard moves."""
-_PARTNERS: dict[Role, Role] = {"aggregator": "chief", "chief": "aggregator"}
-"""These exchange the whole model twice in each iteration, so each prefers the other's node."""
 
 
 def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
@@ -53,8 +51,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
     _keep_init_logs(spec.get("initContainers"))
     spec["volumes"] = volumes(context, replica.role, spec)
-    if replica.role == "worker" and context.job.spec.is_ddp:
-        ddp.complete_worker(context, replica, spec)
+    if replica.role == "worker":
+        context.kind.complete_worker(replica, spec)
     _avoid_suspected_nodes(context, replica, spec)
     apply_defaults(spec, context.defaults[replica.role], _peers(context, replica.role))
     if replica.role == "shard":
@@ -62,8 +60,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     elif replica.role in ("worker", "chief") and (nodes := context.status.nodes_without_gpu):
         # Such a chief does not prefer the aggregator's node, which may be one of them.
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=False)
-    elif context.job.spec.has_chief and replica.role in _PARTNERS:
-        place_beside(context, spec, replica.role, _PARTNERS[replica.role], weight=100)
+    elif partner := context.kind.partners.get(replica.role):
+        place_beside(context, spec, replica.role, partner, weight=100)
     body = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -77,7 +75,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
 
 def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
     """Return a pod's default security context. An aggregator on a script's volume runs as the same user."""
-    shares = role == "aggregator" and context.job.spec.script_owns_state and context.writes_checkpoints(role)
+    shares = role == "aggregator" and role != context.place.role and context.writes_checkpoints(role)
     user = user_of(context.job, context.place.role) if shares else {}
     return {"fsGroup": USER, "fsGroupChangePolicy": "OnRootMismatch", **user}
 
@@ -85,7 +83,7 @@ def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
 def _grace_seconds(context: JobContext, role: Role) -> int:
     """Return a role's default grace period. A shard waits for a move, and else for a checkpoint."""
     needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
-    saves = role in ("shard", "chief") or (role == "worker" and context.job.spec.is_ddp)
+    saves = role in ("shard", context.kind.script_role)
     return max(_GRACE_SECONDS[role], needed if saves else 0)
 
 
