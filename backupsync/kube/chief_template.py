@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from backupsync.kube.quantities import parse_quantity
-from backupsync.spec.job import GPU_RESOURCES, JobSpec
+from backupsync.spec.job import JobSpec
+from backupsync.spec.pods import GPU_RESOURCES
 
 Object = dict[str, Any]
 

@@ -13,7 +13,7 @@ from backupsync.kube.quantities import is_quantity
 from backupsync.lifecycle.types import Role
 from backupsync.run_warnings.checks import Remark
 from backupsync.spec import BackupSyncJob, Problem
-from backupsync.spec.job import RoleSpec, gpus_in
+from backupsync.spec.pods import RoleSpec, gpus_in
 
 _TYPO_SIMILARITY: Final = 0.85
 """Similarity at which a name counts as a typo of a known field."""

@@ -15,7 +15,7 @@ from backupsync.lifecycle.types import MemberIntent, Replica
 from backupsync.run_warnings import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.spec import BelowQuorum
-from backupsync.spec.job import gpus_in
+from backupsync.spec.pods import gpus_in
 
 GPU_UNUSABLE: Final = reasons.GPU_UNUSABLE
 _GPUS_IDLE: Final = reasons.GPUS_IDLE

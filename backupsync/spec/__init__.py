@@ -11,7 +11,7 @@ from backupsync.spec.aggregation import (
     WireDtype,
     WireSpec,
 )
-from backupsync.spec.job import BackupSyncJob, CheckpointSpec, JobSpec, Metadata, ProgramSpec, RunPolicy
+from backupsync.spec.job import BackupSyncJob, JobSpec, Metadata, RunPolicy
 from backupsync.spec.manifest import (
     ManifestError,
     ManifestFile,
@@ -20,6 +20,8 @@ from backupsync.spec.manifest import (
     parse_manifest,
     parse_manifest_file,
 )
+from backupsync.spec.program import ProgramSpec
+from backupsync.spec.storage import CheckpointSpec
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.spec.training import OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec, WarmupSpec
 

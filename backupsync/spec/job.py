@@ -1,44 +1,32 @@
-"""The `BackupSyncJob` model, with the sections for program, checkpoints, run policy and pods."""
+"""The `BackupSyncJob` model, with its run policy and the rules that span several sections."""
 
 import json
-import re
 from collections.abc import Collection
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self
 
 from pydantic import (
     Field,
     SerializerFunctionWrapHandler,
-    StringConstraints,
     ValidationInfo,
     ValidatorFunctionWrapHandler,
-    WithJsonSchema,
     field_serializer,
     field_validator,
     model_validator,
 )
 from pydantic.alias_generators import to_camel, to_snake
 
-from backupsync.best_and_mean_metrics import Direction
 from backupsync.checkpoints.object_store import is_store_url, store_url_problem
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Choose, Mode, Transport
 from backupsync.spec.ddp import SECTIONS, DdpTrainingSpec, refuse_unused_fields
+from backupsync.spec.pods import RoleSpec, WorkerSpec, value_at
+from backupsync.spec.program import ProgramSpec
+from backupsync.spec.storage import CheckpointSpec, JobName, TraceSpec
 from backupsync.spec.stragglers import StragglerMode, StragglerSpec
 from backupsync.spec.training import OWNED_BY_SCRIPT, ChiefTrainingSpec, OptimizerSpec, Scaling, TrainingSpec
 from backupsync.spec.validation import SpecModel
 
-GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
-_VERSION = r"(===?|[<>]=?|[~!]=) *[\w.*+-]+"
-_REQUIREMENT = re.compile(
-    rf"[A-Za-z0-9][\w.-]*(\[[\w, .-]+\])? *({_VERSION}( *, *{_VERSION})*|@ *[^\s;]+)?( *;.+)?"
-    r"|(\.{0,2}/|[a-z][a-z+]*://)\S+"
-)
-"""A name with extras, versions or a URL, and markers; or a path or URL alone."""
-# Leaves space for "-worker-999-99" within the 63 characters of a DNS label (RFC 1123).
-JobName = Annotated[
-    str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", min_length=1, max_length=45)
-]
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
 SERVER_METADATA: Final = frozenset(
     {
@@ -46,197 +34,7 @@ SERVER_METADATA: Final = frozenset(
         "generation", "managedFields", "ownerReferences", "resourceVersion", "selfLink", "uid",
     }
 )  # fmt: skip
-_MAX_PROCESSES: Final = 64
-_NUMBER_OR_AUTO: Final = WithJsonSchema(
-    {
-        "oneOf": [{"type": "integer", "minimum": 1, "maximum": _MAX_PROCESSES}, {"const": "Auto"}],
-        "x-kubernetes-int-or-string": True,  # the only union that a CRD allows
-    }
-)
 _OUTER: Final = OptimizerSpec.model_validate(DEFAULT_OUTER_OPTIMIZER)
-
-
-def gpus_in(template: dict[str, Any] | None) -> int:
-    """Return the GPU limit of the `worker` container; 0 if it has none or the template is malformed."""
-    containers = _at(template, "spec", "containers")
-    for container in containers if isinstance(containers, list) else ():
-        if _at(container, "name") == "worker":
-            limits = (str(_at(container, "resources", "limits", name)) for name in GPU_RESOURCES)
-            return sum(int(limit) for limit in limits if limit.isdecimal())
-    return 0
-
-
-def _at(found: Any, *keys: str) -> Any:
-    for key in keys:
-        found = found.get(key) if isinstance(found, dict) else None
-    return found
-
-
-class ProgramSpec(SpecModel):
-    """The training code: a Program class that workers import, or a script with its own training loop."""
-
-    entrypoint: str | None = Field(
-        default=None, max_length=512, pattern=r"^[A-Za-z_][A-Za-z0-9_.]*:[A-Za-z_][A-Za-z0-9_]*$"
-    )
-    """A Program as `module:Class`, importable from the manifest's directory or from the image."""
-    script: str | None = Field(default=None, min_length=1, max_length=4096)
-    """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
-    the worker's working directory."""
-    module: str | None = Field(default=None, max_length=512, pattern=r"^\w[\w-]*(\.\w[\w-]*)*$")
-    """With ddp, a module such as `package.train` to run instead of a script, as `python -m` does."""
-    ddp: bool | None = None
-    """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
-    skip their backward pass, and there is no parameter server."""
-    resumes: bool | None = None
-    """With ddp, declares that the script resumes from its own checkpoints when it is started again. A lost or
-    slow worker can then be replaced, which restarts all workers. On a cluster, they must share a volume."""
-    chief: bool | None = None
-    """Runs one more copy of the script, the chief, which receives the mean gradient and runs the script's own
-    optimizer, scheduler, evaluation and saving. Use it with Transformers, Lightning or
-    `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()` and `training` is
-    required."""
-    args: dict[str, Any] = {}
-    """Keyword arguments for the Program class. A script reads them from `session.args`."""
-    argv: list[str] | None = None
-    """Command-line arguments (`sys.argv[1:]`) for the script or the Program's module, such as `["--lr",
-    "0.1"]`. They do not pass through a shell."""
-    requirements: list[str] | None = None
-    """On a cluster, packages that pip installs when the pod of a worker or chief starts, such as
-    `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
-
-    @field_validator("requirements", mode="before")
-    @classmethod
-    def _pip_requirements(cls, given: Any) -> Any:
-        if isinstance(given, str):
-            raise ValueError('must be a list with one string for each package, such as ["timm", "peft"]')  # noqa: TRY004 -- pydantic's
-        for item in given if isinstance(given, list) else ():
-            if not (isinstance(item, str) and _REQUIREMENT.fullmatch(item)):
-                raise ValueError(
-                    f'{item!r} is not a requirement such as "peft>=0.15"; list each package by itself, and '
-                    "set pip's options as variables, such as PIP_INDEX_URL, in the worker's template"
-                )
-        return given
-
-    @field_validator("argv", mode="before")
-    @classmethod
-    def _strings(cls, given: Any) -> Any:
-        if isinstance(given, str):
-            raise ValueError('must be a list with one string for each argument, such as ["--lr", "0.1"]')  # noqa: TRY004 -- pydantic's
-        for item in given if isinstance(given, list) else ():
-            if not isinstance(item, str):
-                raise ValueError(f"every argument must be a string, and {item!r} is not: put it in quotes")  # noqa: TRY004
-        return given
-
-    @model_validator(mode="after")
-    def _entrypoint_or_script(self) -> Self:
-        if not self.ddp and self.module is None and (self.entrypoint is None) == (self.script is None):
-            raise ValueError("set exactly one of entrypoint (module:Class) and script (path)")
-        return self
-
-    @model_validator(mode="after")
-    def _script_or_module(self) -> Self:
-        if self.ddp and (self.entrypoint is not None or (self.script is None) == (self.module is None)):
-            raise ValueError("with ddp, set exactly one of script (path) and module, and no entrypoint")
-        return self
-
-    @model_validator(mode="after")
-    def _module_needs_ddp(self) -> Self:
-        if self.module is not None and not self.ddp:
-            raise ValueError("module requires ddp: set ddp to true, or set script instead of module")
-        return self
-
-    @model_validator(mode="after")
-    def _resumes_needs_ddp(self) -> Self:
-        if self.resumes and not self.ddp:
-            raise ValueError("resumes requires ddp: set ddp to true, or remove resumes")
-        return self
-
-    @model_validator(mode="after")
-    def _chief_runs_a_script(self) -> Self:
-        if self.chief and self.entrypoint is not None:
-            raise ValueError("a chief runs a script: set script instead of entrypoint, or remove chief")
-        return self
-
-    @model_validator(mode="after")
-    def _chief_has_no_args(self) -> Self:
-        if self.chief and self.args:
-            raise ValueError("a script with a chief cannot read args: pass its command line in argv instead")
-        return self
-
-
-class WarmStartSpec(SpecModel):
-    """The checkpoint or model from which a new job warm-starts."""
-
-    job: JobName | None = None
-    """Name of a job whose last checkpoint is used.
-    On a cluster, that job must be in this namespace and have a volumeClaimTemplate; it may have been deleted
-    since. The new job waits while it is still training."""
-    claim: str | None = Field(default=None, min_length=1, max_length=253)
-    """On a cluster, a PersistentVolumeClaim in this namespace that holds checkpoints or a model."""
-    path: str | None = Field(default=None, min_length=1, max_length=4096)
-    """A checkpoint directory, a model.safetensors file, or an object store URL. With `claim`, the path is
-    inside that volume. On a cluster without `claim`, it must be absolute and on a volume of the aggregator's
-    pod template."""
-
-    @model_validator(mode="after")
-    def _one_source(self) -> Self:
-        has_location = self.claim is not None or self.path is not None
-        if (self.job is not None) == has_location:
-            raise ValueError("set either the field `job`, or at least one of the fields `claim` and `path`")
-        return self
-
-
-class BestSpec(SpecModel):
-    """The metric that selects the parameters saved as model-best.safetensors."""
-
-    metric: str = Field(min_length=1, max_length=512)
-    """Name of a metric that the program's `evaluate` returns."""
-    direction: Direction
-    """Whether lower (Minimize) or higher (Maximize) values are better."""
-
-
-class CheckpointSpec(SpecModel):
-    """Where and how often checkpoints are written."""
-
-    path: str | None = Field(default=None, min_length=1, max_length=4096)
-    """Directory or object store URL (`s3://bucket/run`) for checkpoints and models. Locally it is relative to
-    the working directory of `backupsync run`, and defaults to the job's state directory. On a cluster it is
-    relative to the checkpoint volume, or absolute and on a volume of the aggregator's pod template."""
-    from_: WarmStartSpec | None = Field(default=None, alias="from")
-    """Warm-starts the job from an earlier job's parameters, and from its optimizer state if that is
-    compatible. The iteration count and the schedule start at 0."""
-    every_iterations: int = Field(default=100, ge=1)
-    """Iterations between checkpoints. At most this many are lost if the aggregator fails."""
-    keep: int = Field(default=3, ge=1)
-    """Number of most recent checkpoints to keep."""
-    best: BestSpec | None = None
-    """Also saves the parameters of the best evaluation so far."""
-    retention: Literal["Retain", "Delete"] = "Retain"
-    """Whether the checkpoints are kept (Retain) or removed (Delete) when the job is deleted."""
-    volume_claim_template: dict[str, Any] | None = None
-    """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Without it
-    or a volume at `path`, checkpoints are lost with the aggregator's pod. In a job with a chief, it holds the
-    chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
-    """
-
-    @field_validator("volume_claim_template")
-    @classmethod
-    def _is_a_claim(cls, given: dict[str, Any] | None) -> dict[str, Any] | None:
-        return _check_template("claim", given)
-
-
-class TraceSpec(SpecModel):
-    """The trace records the outcome of every gradient. Reports, plots and replays are built from it."""
-
-    limit_mebibytes: int = Field(default=64, ge=0, le=1024 * 1024)
-    """Maximum size of the trace in MiB; it never takes more than a quarter of the available storage. At the
-    limit, the oldest records are summarized: reports and plots still cover the whole run, but a replay starts
-    at a later checkpoint. 0 disables the trace and the report."""
-
-    @property
-    def limit_bytes(self) -> int:
-        """The limit in bytes."""
-        return self.limit_mebibytes << 20
 
 
 class RunPolicy(SpecModel):
@@ -276,48 +74,6 @@ class SecuritySpec(SpecModel):
     """Curve encrypts and authenticates every message (CurveZMQ)."""
 
 
-class RoleSpec(SpecModel):
-    """The pod template of one role. BackupSync runs in the container named after the role."""
-
-    template: dict[str, Any] | None = None
-    """A PodTemplateSpec (metadata and spec), all of which is passed on to the pods."""
-
-    @field_validator("template")
-    @classmethod
-    def _is_a_pod_template(cls, given: dict[str, Any] | None) -> dict[str, Any] | None:
-        return _check_template("pod", given)
-
-
-class WorkerSpec(RoleSpec):
-    """The workers' process count and pod template. BackupSync runs in the container named `worker`."""
-
-    processes: Annotated[int | Literal["Auto"], _NUMBER_OR_AUTO] | None = None
-    """Number of processes per worker, from 1 to 64. They share its mini-batch and use one GPU each. Auto
-    starts one for each GPU that the template requests. Defaults to 1, whatever the number of GPUs."""
-    install_backup_sync: bool | None = None
-    """Installs BackupSync when the pod of a worker or chief starts, so that the template can name any image
-    with Python 3.11 to 3.13 and torch 2.6 or newer. An init container brings the packages, so no network is
-    needed. program.requirements implies it."""
-
-    @property
-    def process_count(self) -> int:
-        """The number of processes, with Auto resolved."""
-        return (gpus_in(self.template) if self.processes == "Auto" else self.processes) or 1
-
-    @model_validator(mode="before")
-    @classmethod
-    def _accept_role_spec(cls, given: Any) -> Any:
-        """Accept a plain `RoleSpec` from programs that build a job in Python."""
-        return given.model_dump(exclude_unset=True) if type(given) is RoleSpec else given
-
-    @field_validator("processes", mode="before")
-    @classmethod
-    def _number_or_auto(cls, given: Any) -> Any:
-        if given in (None, "Auto") or (type(given) is int and 1 <= given <= _MAX_PROCESSES):
-            return given
-        raise ValueError(f"must be Auto, or a number from 1 to {_MAX_PROCESSES}")
-
-
 class _Optional(dict[str, Any]):
     """Marks an optional section, whose validator cannot see `program` if that is invalid."""
 
@@ -326,11 +82,11 @@ class _Optional(dict[str, Any]):
 
 def _training_model(document: Any) -> type[TrainingSpec] | None:
     """Return the model of `training` if this spec leaves the optimizer to its script."""
-    program = _at(document, "program")
+    program = value_at(document, "program")
     fields = vars(program) if isinstance(program, ProgramSpec) else program
-    if _at(fields, "ddp") is True:
+    if value_at(fields, "ddp") is True:
         return DdpTrainingSpec
-    return ChiefTrainingSpec if _at(fields, "chief") is True else None
+    return ChiefTrainingSpec if value_at(fields, "chief") is True else None
 
 
 class JobSpec(SpecModel):
@@ -616,16 +372,6 @@ class NewJob(BackupSyncJob):
 
     spec: NewJobSpec
     """The desired state of the job."""
-
-
-def _check_template(kind: str, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Check the top-level shape of a template; the API server validates the contents."""
-    if stray := sorted(str(key) for key in (given or {}).keys() - {"metadata", "spec"}):
-        raise ValueError(f"a {kind} template may only contain metadata and spec, not {', '.join(stray)}")
-    for part, inside in (given or {}).items():
-        if not isinstance(inside, dict):
-            raise ValueError(f"{part} of a {kind} template must be a mapping")  # noqa: TRY004 -- pydantic's
-    return given
 
 
 def _without(given: Any, names: Collection[str]) -> Any:

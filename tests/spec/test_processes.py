@@ -8,7 +8,8 @@ from pydantic import ValidationError
 from backupsync.kube.template_validation import gpu_warnings
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId
-from backupsync.spec.job import JobSpec, RoleSpec
+from backupsync.spec.job import JobSpec
+from backupsync.spec.pods import RoleSpec
 from backupsync_client.local.launch_config import Gpus
 
 

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from backupsync.checkpoints.object_store import ObjectStore, StoreError, store_url_problem
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
-from backupsync.spec.job import BestSpec
+from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Iteration
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema

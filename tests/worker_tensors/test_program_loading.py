@@ -12,7 +12,7 @@ from torch import nn
 
 import backupsync_worker
 from backupsync.errors import ProgramError
-from backupsync.spec.job import ProgramSpec
+from backupsync.spec.program import ProgramSpec
 from backupsync_worker.program import Program, build_dataset, build_model, load_program
 
 PROGRAM = """

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import module_name_conflict, prepend_import_path
-from backupsync.spec.job import ProgramSpec
+from backupsync.spec.program import ProgramSpec
 from backupsync_worker.runtime.program_errors import is_transient
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -16,7 +16,7 @@ import torch
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
-from backupsync.spec.job import BestSpec
+from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
 from backupsync.wire.frames import Buffer
 from backupsync.wire.schema import Slot

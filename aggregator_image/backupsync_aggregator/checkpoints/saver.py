@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync.checkpoints.layout import BEST, PROGRESS
 from backupsync.errors import CheckpointError
-from backupsync.spec.job import BestSpec
+from backupsync.spec.storage import BestSpec
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker, write_models
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore

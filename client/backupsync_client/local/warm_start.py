@@ -7,7 +7,7 @@ from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore, is_store_url
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.job import WarmStartSpec
+from backupsync.spec.storage import WarmStartSpec
 from backupsync_client.local.state_directory import JobDirectory, has_checkpoint
 
 _FIELD: Final = "spec.checkpoint.from"

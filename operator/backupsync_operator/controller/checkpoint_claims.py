@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.quantities import parse_quantity
-from backupsync.spec.job import KIND, WarmStartSpec
+from backupsync.spec.job import KIND
+from backupsync.spec.storage import WarmStartSpec
 from backupsync_operator.k8s.api import Api, Invalid, NotFound
 from backupsync_operator.k8s.kinds import CLAIMS, JOBS
 from backupsync_operator.render import JobContext

@@ -23,7 +23,7 @@ from backupsync.launch_config import (
 )
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.runtime import termination_message
-from backupsync.spec.job import GPU_RESOURCES
+from backupsync.spec.pods import GPU_RESOURCES
 from backupsync_operator.render import installer
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.objects import ports_of, wire_port

@@ -12,7 +12,7 @@ from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environ
 from backupsync.run_warnings import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU
 from backupsync.spec import BackupSyncJob, JobSpec
-from backupsync.spec.job import gpus_in
+from backupsync.spec.pods import gpus_in
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.gpu_check import GpuProblem, find_gpu_problem, machine_has_gpu
 

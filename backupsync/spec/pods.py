@@ -1,0 +1,85 @@
+"""The sections of the four roles: their pod templates, and the workers' processes and GPUs."""
+
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import WithJsonSchema, field_validator, model_validator
+
+from backupsync.spec.validation import SpecModel
+
+GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
+_MAX_PROCESSES: Final = 64
+_NUMBER_OR_AUTO: Final = WithJsonSchema(
+    {
+        "oneOf": [{"type": "integer", "minimum": 1, "maximum": _MAX_PROCESSES}, {"const": "Auto"}],
+        "x-kubernetes-int-or-string": True,  # the only union that a CRD allows
+    }
+)
+
+
+class RoleSpec(SpecModel):
+    """The pod template of one role. BackupSync runs in the container named after the role."""
+
+    template: dict[str, Any] | None = None
+    """A PodTemplateSpec (metadata and spec), all of which is passed on to the pods."""
+
+    @field_validator("template")
+    @classmethod
+    def _is_a_pod_template(cls, given: dict[str, Any] | None) -> dict[str, Any] | None:
+        return check_template("pod", given)
+
+
+class WorkerSpec(RoleSpec):
+    """The workers' process count and pod template. BackupSync runs in the container named `worker`."""
+
+    processes: Annotated[int | Literal["Auto"], _NUMBER_OR_AUTO] | None = None
+    """Number of processes per worker, from 1 to 64. They share its mini-batch and use one GPU each. Auto
+    starts one for each GPU that the template requests. Defaults to 1, whatever the number of GPUs."""
+    install_backup_sync: bool | None = None
+    """Installs BackupSync when the pod of a worker or chief starts, so that the template can name any image
+    with Python 3.11 to 3.13 and torch 2.6 or newer. An init container brings the packages, so no network is
+    needed. program.requirements implies it."""
+
+    @property
+    def process_count(self) -> int:
+        """The number of processes, with Auto resolved."""
+        return (gpus_in(self.template) if self.processes == "Auto" else self.processes) or 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_role_spec(cls, given: Any) -> Any:
+        """Accept a plain `RoleSpec` from programs that build a job in Python."""
+        return given.model_dump(exclude_unset=True) if type(given) is RoleSpec else given
+
+    @field_validator("processes", mode="before")
+    @classmethod
+    def _number_or_auto(cls, given: Any) -> Any:
+        if given in (None, "Auto") or (type(given) is int and 1 <= given <= _MAX_PROCESSES):
+            return given
+        raise ValueError(f"must be Auto, or a number from 1 to {_MAX_PROCESSES}")
+
+
+def gpus_in(template: dict[str, Any] | None) -> int:
+    """Return the GPU limit of the `worker` container; 0 if it has none or the template is malformed."""
+    containers = value_at(template, "spec", "containers")
+    for container in containers if isinstance(containers, list) else ():
+        if value_at(container, "name") == "worker":
+            limits = (str(value_at(container, "resources", "limits", name)) for name in GPU_RESOURCES)
+            return sum(int(limit) for limit in limits if limit.isdecimal())
+    return 0
+
+
+def value_at(found: Any, *keys: str) -> Any:
+    """Return the value at a path of keys in nested mappings, or None."""
+    for key in keys:
+        found = found.get(key) if isinstance(found, dict) else None
+    return found
+
+
+def check_template(kind: str, given: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Check the top-level shape of a template; the API server validates the contents."""
+    if stray := sorted(str(key) for key in (given or {}).keys() - {"metadata", "spec"}):
+        raise ValueError(f"a {kind} template may only contain metadata and spec, not {', '.join(stray)}")
+    for part, inside in (given or {}).items():
+        if not isinstance(inside, dict):
+            raise ValueError(f"{part} of a {kind} template must be a mapping")  # noqa: TRY004 -- pydantic's
+    return given

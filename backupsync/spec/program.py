@@ -1,0 +1,107 @@
+"""The `program` section: the training code, and the kind of job that runs it."""
+
+import re
+from typing import Any, Self
+
+from pydantic import Field, field_validator, model_validator
+
+from backupsync.spec.validation import SpecModel
+
+_VERSION = r"(===?|[<>]=?|[~!]=) *[\w.*+-]+"
+_REQUIREMENT = re.compile(
+    rf"[A-Za-z0-9][\w.-]*(\[[\w, .-]+\])? *({_VERSION}( *, *{_VERSION})*|@ *[^\s;]+)?( *;.+)?"
+    r"|(\.{0,2}/|[a-z][a-z+]*://)\S+"
+)
+"""A name with extras, versions or a URL, and markers; or a path or URL alone."""
+
+
+class ProgramSpec(SpecModel):
+    """The training code: a Program class that workers import, or a script with its own training loop."""
+
+    entrypoint: str | None = Field(
+        default=None, max_length=512, pattern=r"^[A-Za-z_][A-Za-z0-9_.]*:[A-Za-z_][A-Za-z0-9_]*$"
+    )
+    """A Program as `module:Class`, importable from the manifest's directory or from the image."""
+    script: str | None = Field(default=None, min_length=1, max_length=4096)
+    """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
+    the worker's working directory."""
+    module: str | None = Field(default=None, max_length=512, pattern=r"^\w[\w-]*(\.\w[\w-]*)*$")
+    """With ddp, a module such as `package.train` to run instead of a script, as `python -m` does."""
+    ddp: bool | None = None
+    """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
+    skip their backward pass, and there is no parameter server."""
+    resumes: bool | None = None
+    """With ddp, declares that the script resumes from its own checkpoints when it is started again. A lost or
+    slow worker can then be replaced, which restarts all workers. On a cluster, they must share a volume."""
+    chief: bool | None = None
+    """Runs one more copy of the script, the chief, which receives the mean gradient and runs the script's own
+    optimizer, scheduler, evaluation and saving. Use it with Transformers, Lightning or
+    `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()` and `training` is
+    required."""
+    args: dict[str, Any] = {}
+    """Keyword arguments for the Program class. A script reads them from `session.args`."""
+    argv: list[str] | None = None
+    """Command-line arguments (`sys.argv[1:]`) for the script or the Program's module, such as `["--lr",
+    "0.1"]`. They do not pass through a shell."""
+    requirements: list[str] | None = None
+    """On a cluster, packages that pip installs when the pod of a worker or chief starts, such as
+    `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
+
+    @field_validator("requirements", mode="before")
+    @classmethod
+    def _pip_requirements(cls, given: Any) -> Any:
+        if isinstance(given, str):
+            raise ValueError('must be a list with one string for each package, such as ["timm", "peft"]')  # noqa: TRY004 -- pydantic's
+        for item in given if isinstance(given, list) else ():
+            if not (isinstance(item, str) and _REQUIREMENT.fullmatch(item)):
+                raise ValueError(
+                    f'{item!r} is not a requirement such as "peft>=0.15"; list each package by itself, and '
+                    "set pip's options as variables, such as PIP_INDEX_URL, in the worker's template"
+                )
+        return given
+
+    @field_validator("argv", mode="before")
+    @classmethod
+    def _strings(cls, given: Any) -> Any:
+        if isinstance(given, str):
+            raise ValueError('must be a list with one string for each argument, such as ["--lr", "0.1"]')  # noqa: TRY004 -- pydantic's
+        for item in given if isinstance(given, list) else ():
+            if not isinstance(item, str):
+                raise ValueError(f"every argument must be a string, and {item!r} is not: put it in quotes")  # noqa: TRY004
+        return given
+
+    @model_validator(mode="after")
+    def _entrypoint_or_script(self) -> Self:
+        if not self.ddp and self.module is None and (self.entrypoint is None) == (self.script is None):
+            raise ValueError("set exactly one of entrypoint (module:Class) and script (path)")
+        return self
+
+    @model_validator(mode="after")
+    def _script_or_module(self) -> Self:
+        if self.ddp and (self.entrypoint is not None or (self.script is None) == (self.module is None)):
+            raise ValueError("with ddp, set exactly one of script (path) and module, and no entrypoint")
+        return self
+
+    @model_validator(mode="after")
+    def _module_needs_ddp(self) -> Self:
+        if self.module is not None and not self.ddp:
+            raise ValueError("module requires ddp: set ddp to true, or set script instead of module")
+        return self
+
+    @model_validator(mode="after")
+    def _resumes_needs_ddp(self) -> Self:
+        if self.resumes and not self.ddp:
+            raise ValueError("resumes requires ddp: set ddp to true, or remove resumes")
+        return self
+
+    @model_validator(mode="after")
+    def _chief_runs_a_script(self) -> Self:
+        if self.chief and self.entrypoint is not None:
+            raise ValueError("a chief runs a script: set script instead of entrypoint, or remove chief")
+        return self
+
+    @model_validator(mode="after")
+    def _chief_has_no_args(self) -> Self:
+        if self.chief and self.args:
+            raise ValueError("a script with a chief cannot read args: pass its command line in argv instead")
+        return self

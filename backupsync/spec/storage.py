@@ -1,0 +1,94 @@
+"""The `checkpoint` and `trace` sections: what a job stores, and what it warm-starts from."""
+
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import (
+    Field,
+    StringConstraints,
+    field_validator,
+    model_validator,
+)
+
+from backupsync.best_and_mean_metrics import Direction
+from backupsync.spec.pods import check_template
+from backupsync.spec.validation import SpecModel
+
+# Leaves space for "-worker-999-99" within the 63 characters of a DNS label (RFC 1123).
+JobName = Annotated[
+    str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", min_length=1, max_length=45)
+]
+
+
+class WarmStartSpec(SpecModel):
+    """The checkpoint or model from which a new job warm-starts."""
+
+    job: JobName | None = None
+    """Name of a job whose last checkpoint is used.
+    On a cluster, that job must be in this namespace and have a volumeClaimTemplate; it may have been deleted
+    since. The new job waits while it is still training."""
+    claim: str | None = Field(default=None, min_length=1, max_length=253)
+    """On a cluster, a PersistentVolumeClaim in this namespace that holds checkpoints or a model."""
+    path: str | None = Field(default=None, min_length=1, max_length=4096)
+    """A checkpoint directory, a model.safetensors file, or an object store URL. With `claim`, the path is
+    inside that volume. On a cluster without `claim`, it must be absolute and on a volume of the aggregator's
+    pod template."""
+
+    @model_validator(mode="after")
+    def _one_source(self) -> Self:
+        has_location = self.claim is not None or self.path is not None
+        if (self.job is not None) == has_location:
+            raise ValueError("set either the field `job`, or at least one of the fields `claim` and `path`")
+        return self
+
+
+class BestSpec(SpecModel):
+    """The metric that selects the parameters saved as model-best.safetensors."""
+
+    metric: str = Field(min_length=1, max_length=512)
+    """Name of a metric that the program's `evaluate` returns."""
+    direction: Direction
+    """Whether lower (Minimize) or higher (Maximize) values are better."""
+
+
+class CheckpointSpec(SpecModel):
+    """Where and how often checkpoints are written."""
+
+    path: str | None = Field(default=None, min_length=1, max_length=4096)
+    """Directory or object store URL (`s3://bucket/run`) for checkpoints and models. Locally it is relative to
+    the working directory of `backupsync run`, and defaults to the job's state directory. On a cluster it is
+    relative to the checkpoint volume, or absolute and on a volume of the aggregator's pod template."""
+    from_: WarmStartSpec | None = Field(default=None, alias="from")
+    """Warm-starts the job from an earlier job's parameters, and from its optimizer state if that is
+    compatible. The iteration count and the schedule start at 0."""
+    every_iterations: int = Field(default=100, ge=1)
+    """Iterations between checkpoints. At most this many are lost if the aggregator fails."""
+    keep: int = Field(default=3, ge=1)
+    """Number of most recent checkpoints to keep."""
+    best: BestSpec | None = None
+    """Also saves the parameters of the best evaluation so far."""
+    retention: Literal["Retain", "Delete"] = "Retain"
+    """Whether the checkpoints are kept (Retain) or removed (Delete) when the job is deleted."""
+    volume_claim_template: dict[str, Any] | None = None
+    """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Without it
+    or a volume at `path`, checkpoints are lost with the aggregator's pod. In a job with a chief, it holds the
+    chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
+    """
+
+    @field_validator("volume_claim_template")
+    @classmethod
+    def _is_a_claim(cls, given: dict[str, Any] | None) -> dict[str, Any] | None:
+        return check_template("claim", given)
+
+
+class TraceSpec(SpecModel):
+    """The trace records the outcome of every gradient. Reports, plots and replays are built from it."""
+
+    limit_mebibytes: int = Field(default=64, ge=0, le=1024 * 1024)
+    """Maximum size of the trace in MiB; it never takes more than a quarter of the available storage. At the
+    limit, the oldest records are summarized: reports and plots still cover the whole run, but a replay starts
+    at a later checkpoint. 0 disables the trace and the report."""
+
+    @property
+    def limit_bytes(self) -> int:
+        """The limit in bytes."""
+        return self.limit_mebibytes << 20
