@@ -9,18 +9,9 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST
+from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.descriptions import describe_exit, name_of
-from backupsync.lifecycle.failures import (
-    DISAPPEARED,
-    LOST_TIMEOUTS,
-    add_failure,
-    fail_permanently,
-    on_lost_node,
-    record_failure,
-    record_progress,
-    track_silence,
-)
 from backupsync.lifecycle.membership import waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId, Start
@@ -37,7 +28,7 @@ HANDOVER_SECONDS = 5.0
 def allocate_epoch(draft: PlanBuilder) -> None:
     """Allocate the next aggregator epoch and make it the current one."""
     draft.update_aggregator(attempt=draft.next_attempt(0, "aggregator"), seen=False)
-    track_silence(draft, draft.aggregator_id, silent=False)
+    failures.track_silence(draft, draft.aggregator_id, silent=False)
 
 
 def briefly_silent(draft: PlanBuilder) -> bool:
@@ -103,12 +94,12 @@ def check_aggregator(draft: PlanBuilder) -> None:
     if draft.status.aggregator.attempt == 0:
         allocate_epoch(draft)
         return
-    record_progress(draft, draft.aggregator_id, draft.status.aggregator.iteration)
+    failures.record_progress(draft, draft.aggregator_id, draft.status.aggregator.iteration)
     mark_dismissed(draft)
     replica = draft.replicas.get(draft.aggregator_id)
     if replica is None:
         if draft.status.aggregator.seen:
-            _replace(draft, *DISAPPEARED)
+            _replace(draft, *failures.DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
     elif replica.node_lost:
@@ -131,13 +122,9 @@ def mark_dismissed(draft: PlanBuilder) -> None:
         return
     members = () if draft.aggregator is None else draft.aggregator.members
     live = {(m.rank, m.attempt) for m in members if m.state in ("Live", "Candidate")}
-    if any(m.dismissed and (m.rank, m.attempt) in live for m in draft.status.members):
-        draft.update(
-            members=tuple(
-                structs.replace(m, dismissed=m.dismissed and (m.rank, m.attempt) not in live)
-                for m in draft.status.members
-            )
-        )
+    for member in draft.status.members:
+        if member.dismissed and (member.rank, member.attempt) in live:
+            draft.replace_member(member, structs.replace(member, dismissed=False))
 
 
 def start_aggregator(draft: PlanBuilder) -> None:
@@ -169,7 +156,7 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
-        fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
+        failures.fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
     elif replica.exit is ExitKind.DISRUPTED:
         _replace(draft, f"was terminated externally ({replica.disruption})", detail, "eviction")
     elif replica.exit is ExitKind.SUCCEEDED:
@@ -200,7 +187,7 @@ def _why_handed_over(draft: PlanBuilder) -> str:
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
     """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
-    failure = on_lost_node(replica)
+    failure = failures.on_lost_node(replica)
     if _can_replace(draft) or replica.stopping:
         _replace(draft, *failure)
     else:
@@ -212,10 +199,10 @@ def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running aggregator that has stopped responding, if that is safe."""
-    since = track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
+    since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
         return
-    timeout = max(SILENCE_SECONDS, LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
+    timeout = max(SILENCE_SECONDS, failures.LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(replica.id)} is not responding; it is replaced unless it recovers")
     elif not replica.node_ready:
@@ -239,8 +226,8 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     old = draft.aggregator_id
     draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
     if not draft.kind.needs_aggregator:
-        add_failure(draft, old, kind)
-    elif not record_failure(draft, old, what, detail, kind):
+        failures.count(draft, old, kind)
+    elif not failures.record(draft, old, what, detail, kind):
         return
     if check_resumable(draft, f"{what}: {detail}"):
         allocate_epoch(draft)

@@ -9,24 +9,12 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.lifecycle import failures
 from backupsync.lifecycle.aggregator import allocate_epoch, mark_dismissed, start_replica
 from backupsync.lifecycle.aggregator_desired_state import send_desired
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.completion import DRAIN_SECONDS
 from backupsync.lifecycle.descriptions import describe_exit, name_of
-from backupsync.lifecycle.failures import (
-    DISAPPEARED,
-    EXIT_GRACE_SECONDS,
-    describe_disruption,
-    exited_since,
-    fail_permanently,
-    hung,
-    lost_timeout,
-    on_lost_node,
-    record_failure,
-    record_progress,
-    track_silence,
-)
 from backupsync.lifecycle.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -103,7 +91,7 @@ def _fail(draft: PlanBuilder, replica: Replica) -> None:
         message = f"the job had reached iteration {draft.iteration}, but {who} did not resume: {detail}"
         draft.fail(reasons.NO_CHECKPOINT, message)
     else:
-        fail_permanently(draft, replica)
+        failures.fail_permanently(draft, replica)
 
 
 def _succeed(draft: PlanBuilder) -> None:
@@ -119,10 +107,10 @@ def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
     agg = draft.last_aggregator_status
     if not draft.is_running(draft.aggregator_id) or (agg and agg.phase in ("Suspended", "Succeeded")):
         return False
-    since = exited_since(draft, replica.id, refresh=True)
+    since = failures.exited_since(draft, replica.id, refresh=True)
     if replica.exit_code == Exit.SUCCESS and (agg is None or agg.chief is not None):
         return draft.waits_until(since + DRAIN_SECONDS)
-    return not draft.desired_applied and draft.waits_until(since + EXIT_GRACE_SECONDS)
+    return not draft.desired_applied and draft.waits_until(since + failures.EXIT_GRACE_SECONDS)
 
 
 def check_chief(draft: PlanBuilder) -> None:
@@ -136,11 +124,11 @@ def check_chief(draft: PlanBuilder) -> None:
         _restart_scripts(draft)
     elif replica is None:
         if _chief(draft).seen:
-            _replace(draft, *DISAPPEARED)
+            _replace(draft, *failures.DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, replica)
     elif replica.node_lost and not draft.chief_is_live:
-        _replace(draft, *on_lost_node(replica))
+        _replace(draft, *failures.on_lost_node(replica))
     elif replica.stopping:
         draft.note(f"{name_of(replica.id)} is being terminated; it is replaced once it has saved and exited")
     else:
@@ -153,14 +141,14 @@ def _record_progress(draft: PlanBuilder) -> None:
     if agg is None or not draft.chief_is_live:
         return
     draft.update_history(0, "chief", gpu_failures=0)
-    record_progress(draft, chief.id, chief.iteration)
+    failures.record_progress(draft, chief.id, chief.iteration)
     trained = {RestartIntent(rank=m.rank, attempt=m.attempt, start=m.start) for m in agg.members if m.commits}
     _update(draft, followers=tuple(worker for worker in chief.followers if worker not in trained))
 
 
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     if _interrupted(replica):
-        _replace(draft, "was terminated externally", *describe_disruption(replica))
+        _replace(draft, "was terminated externally", *failures.describe_disruption(replica))
     elif has_unusable_gpu(replica):
         _handle_unusable_gpu(draft, replica)
     elif replica.exit_code in _LEFT:
@@ -184,14 +172,14 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running chief that is frozen or that the aggregator has lost. A busy one has no deadline."""
     reported = draft.chief_status
     lost = reported is not None and reported.state == "Lost" and not draft.script_finished
-    since = track_silence(draft, replica.id, silent=lost or replica.frozen)
+    since = failures.track_silence(draft, replica.id, silent=lost or replica.frozen)
     if since is None:
         return
-    timeout = lost_timeout(draft)
+    timeout = failures.lost_timeout(draft)
     if draft.waits_until(since + timeout):
         draft.note(f"{name_of(replica.id)} is running but not responding; it is replaced unless it recovers")
     else:
-        _replace(draft, *hung(replica, timeout))
+        _replace(draft, *failures.hung(replica, timeout))
 
 
 def _restart_scripts(draft: PlanBuilder) -> None:
@@ -214,7 +202,7 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     """Count the chief's failure and allocate its next attempt, or fail the job at the backoff limit."""
     old = _chief(draft)
     _update(draft, iteration=max(old.iteration, draft.iteration))
-    if not record_failure(draft, old.id, what, detail, kind):
+    if not failures.record(draft, old.id, what, detail, kind):
         return
     _restart(draft)
     how = "resumes from the script's latest checkpoint" if draft.status.begun else "starts the script again"

@@ -102,8 +102,7 @@ def drain(
         # After its final status an aggregator stops responding, but still needs time to exit.
         notified = draft.aggregator is not None or draft.dismissed
         is_current = replica.id == draft.aggregator_id and notified
-        if is_current and draft.finished and draft.now < until:
-            draft.requeue_at(until)
+        if is_current and draft.finished and draft.waits_until(until):
             draft.note("waiting for the aggregator to write its final output and exit")
         else:
             draft.stop(replica, reason)

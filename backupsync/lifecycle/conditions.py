@@ -19,11 +19,8 @@ from backupsync.lifecycle.suspension import queued, why_refused
 from backupsync.lifecycle.types import JobCondition, Rejection
 from backupsync.run_warnings.checks import SUMMED_UP
 
-TEMPLATE_REFUSED: Final = reasons.TEMPLATE_REFUSED
-CLAIM_DIFFERS: Final = reasons.CLAIM_DIFFERS
+_REJECTED: Final = (reasons.TEMPLATE_REFUSED, reasons.CLAIM_DIFFERS)
 """Reasons for Accepted=False, which last until the user edits the manifest or removes the conflict."""
-CHECKPOINTS_DOOMED: Final = reasons.CHECKPOINTS_DOOMED
-MODEL_NOT_KEPT: Final = reasons.MODEL_NOT_KEPT
 _FIX_BEFORE_START: Final = "correct the manifest and apply it again"
 _FIX_AFTER_START: Final = "set spec.runPolicy.suspend to true, correct the template, then set it to false"
 """The API server rejects template edits while a job runs."""
@@ -39,15 +36,10 @@ _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
 
 def set_accepted(draft: PlanBuilder) -> None:
     """Update the Accepted condition from the API server's rejections."""
-    refused, accepted = _permanent_rejections(draft), _accepted_condition(draft)
+    refused, accepted = _permanent_rejections(draft), draft.find_condition("Accepted")
     if refused and not draft.finished:
         return _reject(draft, refused)
-    if (
-        accepted is not None
-        and accepted.reason in (TEMPLATE_REFUSED, CLAIM_DIFFERS)
-        and may_be_rejected(draft)
-        and not draft.finished
-    ):
+    if _may_still_be_rejected(draft) and not draft.finished:
         return None  # keep it until a create succeeds or is rejected again
     if draft.observed.losing and draft.status.begun and not draft.finished:
         return _warn_checkpoints_lost(draft, accepted)
@@ -56,7 +48,7 @@ def set_accepted(draft: PlanBuilder) -> None:
         message = (
             f"the model will be deleted with the {owner}'s pod when the job ends; {draft.kind.keep_model}"
         )
-        draft.emit_event("Warning", MODEL_NOT_KEPT, message)
+        draft.emit_event("Warning", reasons.MODEL_NOT_KEPT, message)
     place = f"; {draft.observed.place}" if draft.observed.place else ""
     message = f"the manifest is valid and the job was accepted{place}"
     return draft.condition("Accepted", "True", reasons.ACCEPTED, message)
@@ -64,30 +56,30 @@ def set_accepted(draft: PlanBuilder) -> None:
 
 def is_editable(draft: PlanBuilder) -> bool:
     """Whether the job was rejected before anything ran, so that its whole spec can be edited."""
-    status, accepted = draft.status, _accepted_condition(draft)
+    status = draft.status
     seen = status.aggregator.seen or any(m.seen for m in status.members) or any(s.seen for s in status.shards)
     seen = seen or (status.chief is not None and status.chief.seen)
     if seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
         return False
-    was_rejected = accepted is not None and accepted.reason in (TEMPLATE_REFUSED, CLAIM_DIFFERS)
-    return bool(_permanent_rejections(draft)) or (was_rejected and may_be_rejected(draft))
+    return bool(_permanent_rejections(draft)) or _may_still_be_rejected(draft)
 
 
-def _accepted_condition(draft: PlanBuilder) -> JobCondition | None:
-    return next((c for c in draft.status.conditions if c.type == "Accepted"), None)
+def _may_still_be_rejected(draft: PlanBuilder) -> bool:
+    accepted = draft.find_condition("Accepted")
+    return accepted is not None and accepted.reason in _REJECTED and may_be_rejected(draft)
 
 
 def _permanent_rejections(draft: PlanBuilder) -> list[Rejection]:
     """Return the rejections that only the user can resolve."""
-    return [r for r in draft.observed.rejections if r.reason in (reasons.INVALID, CLAIM_DIFFERS)]
+    return [r for r in draft.observed.rejections if r.reason in (reasons.INVALID, reasons.CLAIM_DIFFERS)]
 
 
 def _reject(draft: PlanBuilder, refused: list[Rejection]) -> None:
     message = "; ".join(dict.fromkeys(map(_describe_rejection, refused)))
-    if refused[0].reason == CLAIM_DIFFERS:  # its message already includes the fix
-        return draft.condition("Accepted", "False", CLAIM_DIFFERS, message)
+    if refused[0].reason == reasons.CLAIM_DIFFERS:  # its message already includes the fix
+        return draft.condition("Accepted", "False", reasons.CLAIM_DIFFERS, message)
     remedy = _FIX_BEFORE_START if draft.status.start_time is None else _FIX_AFTER_START
-    return draft.condition("Accepted", "False", TEMPLATE_REFUSED, f"{remedy}: {message}")
+    return draft.condition("Accepted", "False", reasons.TEMPLATE_REFUSED, f"{remedy}: {message}")
 
 
 def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
@@ -96,9 +88,9 @@ def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) ->
         f"{draft.observed.losing}. Training cannot resume if the {draft.kind.checkpoint_owner} stops; run "
         f"`{draft.get_model_command}` before then to save the model"
     )
-    if accepted is None or accepted.reason != CHECKPOINTS_DOOMED:
-        draft.emit_event("Warning", CHECKPOINTS_DOOMED, message)
-    draft.condition("Accepted", "True", CHECKPOINTS_DOOMED, message)
+    if accepted is None or accepted.reason != reasons.CHECKPOINTS_DOOMED:
+        draft.emit_event("Warning", reasons.CHECKPOINTS_DOOMED, message)
+    draft.condition("Accepted", "True", reasons.CHECKPOINTS_DOOMED, message)
 
 
 def _describe_rejection(rejection: Rejection) -> str:
@@ -119,12 +111,11 @@ def refresh_conditions(draft: PlanBuilder) -> None:
     _set_suspended(draft)
     _set_straggler_conditions(draft)
     _set_crash_looping(draft)
-    _reset_slow_shards(draft)
-    known = {c.type for c in draft.status.conditions}
-    if "Succeeded" not in known:
-        draft.condition("Succeeded", "False", reasons.NOT_FINISHED)
-    if "Failed" not in known:
-        draft.condition("Failed", "False", reasons.NOT_FINISHED)
+    if not draft.status.shards:
+        draft.update(conditions=tuple(c for c in draft.status.conditions if c.type != "SlowShards"))
+    for kind in ("Succeeded", "Failed"):
+        if draft.find_condition(kind) is None:
+            draft.condition(kind, "False", reasons.NOT_FINISHED)
 
 
 def _set_ready(draft: PlanBuilder) -> None:
@@ -248,12 +239,6 @@ def _set_crash_looping(draft: PlanBuilder) -> None:
         draft.condition("CrashLooping", "False", reasons.NOT_LOOPING, "no replica is crashing repeatedly")
 
 
-def _reset_slow_shards(draft: PlanBuilder) -> None:
-    """Remove SlowShards while the job runs no shards."""
-    if not draft.status.shards:
-        draft.update(conditions=tuple(c for c in draft.status.conditions if c.type != "SlowShards"))
-
-
 def _set_straggler_conditions(draft: PlanBuilder) -> None:
     """Set the straggler conditions where detection did not run."""
     if draft.finished:
@@ -261,18 +246,10 @@ def _set_straggler_conditions(draft: PlanBuilder) -> None:
     elif draft.status.phase == "Suspended":
         reason, message = reasons.SUSPENDED, "straggler detection is off while the job is suspended"
     else:
-        known = {c.type for c in draft.status.conditions}
-        if "StragglersPresent" not in known:
-            draft.condition(
-                "StragglersPresent", "False", reasons.NOT_JUDGED, "straggler detection has not run yet"
-            )
-        if "MetricsAvailable" not in known:
-            draft.condition(
-                "MetricsAvailable", "Unknown", reasons.NOT_JUDGED, "straggler detection has not run yet"
-            )
-        return
-    draft.condition("StragglersPresent", "False", reason, message)
-    draft.condition("MetricsAvailable", "Unknown", reason, message)
+        reason, message = reasons.NOT_JUDGED, "straggler detection has not run yet"
+    for kind, value in (("StragglersPresent", "False"), ("MetricsAvailable", "Unknown")):
+        if not draft.status.active or draft.find_condition(kind) is None:
+            draft.condition(kind, value, reason, message)
 
 
 def _root_cause(stuck: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:

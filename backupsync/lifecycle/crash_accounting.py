@@ -132,11 +132,10 @@ def _has_computed_gradient(draft: PlanBuilder) -> bool:
 
 def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:
     """Whether a worker that never crashed is still starting. It may be fetching what the others lack."""
-    running = {replica.id for replica in draft.running_replicas("worker") if replica.phase == "Running"}
     return any(
         other.rank != member.rank
         and not other.joined
-        and id_of(other) in running
+        and draft.is_running(id_of(other))
         and not draft.history(other.rank).crashes
         for other in draft.status.members
     )

@@ -58,15 +58,15 @@ def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
     return message, "eviction" if replica.disruption else "loss"
 
 
-def add_failure(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
+def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
     """Count a failure, and set the backoff before the next attempt."""
     history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.pods)
     draft.status = with_rank(draft.status, history, id_.role)
 
 
-def record_failure(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
+def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
     """Count a failure. Fail the job and return False if it exceeds `backoffLimit`."""
-    add_failure(draft, id_, kind)
+    count(draft, id_, kind)
     crashes, limit = draft.history(id_.rank, id_.role).crashes, draft.spec.run_policy.backoff_limit
     if crashes > limit:
         reason, who = _OVER_LIMIT[id_.role]

@@ -17,8 +17,6 @@ from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.spec import BelowQuorum
 from backupsync.spec.pods import gpus_in
 
-GPU_UNUSABLE: Final = reasons.GPU_UNUSABLE
-_GPUS_IDLE: Final = reasons.GPUS_IDLE
 _MAX_NODES: Final = 32
 """At most this many nodes are remembered, to bound the size of the status and of each pod."""
 
@@ -35,7 +33,7 @@ def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
     draft.update(gpu_problem=problem)
     if replica.node not in (known := draft.status.nodes_without_gpu):
         draft.update(nodes_without_gpu=(*known, replica.node)[-_MAX_NODES:] if replica.node else known)
-        draft.emit_event("Warning", GPU_UNUSABLE, problem)
+        draft.emit_event("Warning", reasons.GPU_UNUSABLE, problem)
 
 
 def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
@@ -62,7 +60,7 @@ def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
         f"{who} found no usable GPU in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most "
         f"recently, {draft.status.gpu_problem}"
     )
-    draft.fail(GPU_UNUSABLE, message)
+    draft.fail(reasons.GPU_UNUSABLE, message)
 
 
 def describe_missing_gpus(draft: PlanBuilder) -> str:
@@ -75,17 +73,17 @@ def describe_missing_gpus(draft: PlanBuilder) -> str:
 def warn_of_idle_gpus(draft: PlanBuilder) -> None:
     """Warn once if a running worker has several GPUs, and the manifest does not say how to use them."""
     gpus = gpus_in(draft.spec.worker.template)
-    others = tuple(remark for remark in draft.status.remarks if remark.reason != _GPUS_IDLE)
+    others = tuple(remark for remark in draft.status.remarks if remark.reason != reasons.GPUS_IDLE)
     warned = others != draft.status.remarks
     if draft.spec.worker.processes is not None or gpus < 2:
         if warned:  # the job was edited while it was suspended
             draft.update(remarks=others)
     elif not warned and (pod := next((r.pod for r in draft.running_replicas("worker") if r.pod), None)):
         remark = Remark(
-            _GPUS_IDLE,
+            reasons.GPUS_IDLE,
             f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker",
             "set spec.worker.processes to Auto for one process per GPU, or to 1 if the program uses the "
             "other GPUs itself",
         )
         draft.update(remarks=(*others, remark))
-        draft.emit_event("Warning", _GPUS_IDLE, remark.message)
+        draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)

@@ -103,14 +103,19 @@ def promote_candidates(draft: PlanBuilder) -> None:
         old = next(m for m in draft.status.members if m.rank == candidate.rank and not m.candidate)
         promoted = state.get((candidate.rank, candidate.attempt)) == "Live"
         if promoted or state.get((old.rank, old.attempt)) == "Fenced":
-            replace_worker(draft, old)
-            message = f"{name_of(id_of(candidate))} has replaced attempt {old.attempt}"
-            draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
+            promote(draft, old)
         else:
             draft.note(
                 f"{name_of(id_of(candidate))} replaces the old worker once it has delivered its first "
                 "gradient"
             )
+
+
+def promote(draft: PlanBuilder, old: MemberIntent) -> None:
+    """Replace a worker whose surge replica has taken over."""
+    successor = id_of(replace_worker(draft, old))
+    message = f"{name_of(successor)} has replaced attempt {old.attempt}"
+    draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
 
 
 def clear_finished_restarts(draft: PlanBuilder) -> None:

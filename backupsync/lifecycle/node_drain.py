@@ -109,8 +109,7 @@ def _why_timed_out(draft: PlanBuilder, candidate: MemberIntent, move: Migration)
 
 
 def _is_running(draft: PlanBuilder, candidate: MemberIntent) -> bool:
-    replica = draft.replicas.get(id_of(candidate))
-    return candidate.joined or (replica is not None and replica.phase == "Running")
+    return candidate.joined or draft.is_running(id_of(candidate))
 
 
 def _start_migrations(draft: PlanBuilder) -> None:

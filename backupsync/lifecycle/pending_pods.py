@@ -99,9 +99,8 @@ def _hide_transient_reason(draft: PlanBuilder, stuck: PendingPod) -> PendingPod:
     usual = (
         unbound or stuck.reason in (*TRANSIENT_REASONS, *SLOW_REASONS) or (not stuck.reason and stuck.message)
     )
-    if not usual or draft.now >= since + SETTLING_SECONDS:
+    if not usual or not draft.waits_until(since + SETTLING_SECONDS):
         return stuck
-    draft.requeue_at(since + SETTLING_SECONDS)
     return stuck._replace(reason=reasons.NONE, message="")
 
 
@@ -168,7 +167,7 @@ def watch_pending(draft: PlanBuilder) -> None:
         since = draft.now
         draft.update(pending_since=since)
     limit = draft.spec.run_policy.pending_deadline_seconds
-    if draft.now >= since + limit:
+    if not draft.waits_until(since + limit):
         message = (
             f"training has waited {draft.now - since:.0f} s for pods to start "
             f"(spec.runPolicy.pendingDeadlineSeconds is {limit:g}): "
@@ -179,7 +178,6 @@ def watch_pending(draft: PlanBuilder) -> None:
             "; ".join(filter(None, (message, describe_missing_gpus(draft)))),
         )
     else:
-        draft.requeue_at(since + limit)
         draft.note(describe_pending(stuck))
 
 
@@ -223,8 +221,7 @@ def _emit_pending_events(draft: PlanBuilder, stuck: list[PendingPod]) -> None:
         if message and reason not in reported:
             reported = (*reported, reason)
             draft.emit_event("Normal" if reason in SLOW_REASONS else "Warning", reason, message)
-    if reported != draft.status.pending_told:
-        draft.update(pending_told=reported)
+    draft.update(pending_told=reported)
 
 
 def aggregator_over_quota(rejection: Rejection) -> bool:

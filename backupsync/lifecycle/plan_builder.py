@@ -277,6 +277,10 @@ class PlanBuilder:
         kept = (m for m in self.status.members if m != old)
         self.update(members=tuple(sorted((*kept, *new), key=lambda m: (m.rank, m.attempt))))
 
+    def find_condition(self, kind: str) -> JobCondition | None:
+        """Return a condition, if it is set."""
+        return next((c for c in self.status.conditions if c.type == kind), None)
+
     def condition(self, kind: Any, value: Any, reason: reasons.Reason, message: str = "") -> None:
         """Set a condition."""
         wanted = JobCondition(type=kind, status=value, reason=reason, message=message)

@@ -6,19 +6,9 @@ If the shard held state, the aggregator reports the loss, and `check_aggregator`
 from typing import Final
 
 from backupsync import reasons
+from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.descriptions import describe_exit, name_of
-from backupsync.lifecycle.failures import (
-    DISAPPEARED,
-    EXIT_GRACE_SECONDS,
-    describe_disruption,
-    fail_permanently,
-    lost_timeout,
-    on_lost_node,
-    record_failure,
-    record_progress,
-    track_silence,
-)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.shards import candidate_for, replace_shard
 from backupsync.lifecycle.types import Replica, ShardIntent
@@ -32,7 +22,7 @@ def check_shards(draft: PlanBuilder) -> None:
     """Complete moves, and handle an exit, loss or hang of each shard. This may fail the job."""
     for shard in draft.current_shards:
         if draft.shard_states.get(shard.id) == "Live":
-            record_progress(draft, shard.id, draft.status.aggregator.iteration)
+            failures.record_progress(draft, shard.id, draft.status.aggregator.iteration)
         if (candidate := candidate_for(draft, shard)) is not None and _took_over(draft, candidate, shard):
             replace_shard(draft, shard)
             message = f"{name_of(candidate.id)} has taken over from attempt {shard.attempt}"
@@ -53,7 +43,7 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
     replica = draft.replicas.get(shard.id)
     if replica is None:
         if shard.seen:
-            _replace(draft, shard, *DISAPPEARED)
+            _replace(draft, shard, *failures.DISAPPEARED)
     elif replica.phase == "Exited":
         _handle_exit(draft, shard, replica)
     elif not (replica.stopping or replica.node_lost):
@@ -61,22 +51,22 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
     elif draft.may_hold_state(shard.id):
         draft.note(f"{name_of(shard.id)} keeps serving until its replacement has taken over")
     elif replica.node_lost:
-        _replace(draft, shard, *on_lost_node(replica))
+        _replace(draft, shard, *failures.on_lost_node(replica))
     elif shard.candidate and draft.is_running(shard.id) and draft.is_running(draft.aggregator_id):
         draft.note(
             f"the replacement {name_of(shard.id)} is being terminated; the job is waiting to see whether it "
             "had already taken over from the old shard"
         )
     else:
-        _replace(draft, shard, "is being terminated externally", *describe_disruption(replica))
+        _replace(draft, shard, "is being terminated externally", *failures.describe_disruption(replica))
 
 
 def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
     detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT and not shard.candidate:
-        fail_permanently(draft, replica)
+        failures.fail_permanently(draft, replica)
     elif replica.exit is ExitKind.DISRUPTED:
-        _replace(draft, shard, "was terminated externally", *describe_disruption(replica))
+        _replace(draft, shard, "was terminated externally", *failures.describe_disruption(replica))
     elif replica.exit_code == Exit.FENCED:
         # One that had connected was replaced by a candidate that is now gone.
         refused = draft.desired_applied and not shard.joined
@@ -91,7 +81,7 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
     """Replace a running shard that the aggregator has lost or that does not connect, after a timeout."""
     agg, state = draft.aggregator, draft.shard_states.get(shard.id)
     unconnected = state == "Lost" or (state is None and replica.phase == "Running")
-    since = track_silence(draft, shard.id, silent=agg is not None and unconnected)
+    since = failures.track_silence(draft, shard.id, silent=agg is not None and unconnected)
     if agg is None or since is None:
         return
     timeout = _timeout(draft, shard, lost=state == "Lost")
@@ -113,8 +103,8 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
 def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
     """Return the seconds for which a running shard may be without a connection."""
     if lost:
-        return POD_EXIT_SECONDS if draft.observed.pods else EXIT_GRACE_SECONDS
-    timeout = lost_timeout(draft)
+        return POD_EXIT_SECONDS if draft.observed.pods else failures.EXIT_GRACE_SECONDS
+    timeout = failures.lost_timeout(draft)
     return timeout if shard.joined else max(timeout, draft.spec.stragglers.surge.pending_seconds)
 
 
@@ -124,7 +114,7 @@ def _replace(
     """Replace a failed shard after its backoff, or fail the job at the backoff limit."""
     if shard.candidate:
         cancel_move(draft, shard, f"it {what}: {detail}")
-    elif record_failure(draft, shard.id, what, detail, kind):
+    elif failures.record(draft, shard.id, what, detail, kind):
         successor = replace_shard(draft, shard, suspect=suspect)
         pause = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
         when = "takes over" if successor.seen else f"starts in {pause:g} s"

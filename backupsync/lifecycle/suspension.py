@@ -77,8 +77,7 @@ def _allowed_suspension(draft: PlanBuilder, wanted: str) -> str:
     refused = wanted == "Suspended" and not in_progress and not allowed
     if refused and not draft.status.suspend_refused:
         draft.emit_event("Warning", reasons.SUSPEND_REFUSED, why_refused(draft))
-    if refused != draft.status.suspend_refused:
-        draft.update(suspend_refused=refused)
+    draft.update(suspend_refused=refused)
     if refused:
         draft.note(why_refused(draft))
     return "" if refused else wanted
@@ -184,14 +183,13 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
         finish_suspending(draft, "the aggregator had not started")
     elif not runs:
         finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
-    elif draft.now >= until:
+    elif not draft.waits_until(until):
         message = (
             "no checkpoint was written within spec.runPolicy.suspendGraceSeconds; the previous checkpoint "
             "remains valid"
         )
         finish_suspending(draft, message)
     else:
-        draft.requeue_at(until)
         draft.note("waiting for the aggregator's checkpoint before stopping any replica")
         send_desired(draft)
 

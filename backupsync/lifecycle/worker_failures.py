@@ -5,24 +5,12 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.crash_accounting import is_broken
 from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of
-from backupsync.lifecycle.failures import (
-    DISAPPEARED,
-    EXIT_GRACE_SECONDS,
-    Failure,
-    describe_disruption,
-    exited_since,
-    fail_permanently,
-    hung,
-    lost_timeout,
-    on_lost_node,
-    record_failure,
-    track_silence,
-)
 from backupsync.lifecycle.gpus import fail_if_too_few_gpus, has_unusable_gpu, record_unusable_gpu
-from backupsync.lifecycle.membership import id_of, replace_worker
+from backupsync.lifecycle.membership import id_of, promote, replace_worker
 from backupsync.lifecycle.pending_pods import below_quorum
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId, RestartIntent
@@ -32,7 +20,7 @@ _RESTART_FACTOR: Final = 2.0
 """An in-place restart may take this many times as long as the worker's previous start."""
 _JOIN_FACTOR: Final = 4.0
 """A start may take this many times as long as the slowest so far, as a new node may have to fetch data."""
-_SUPERSEDED: Final = Failure(
+_SUPERSEDED: Final = failures.Failure(
     "is no longer accepted by the aggregator", "its replacement took over and has since disappeared", "loss"
 )
 """A worker whose surge replica took over unnoticed and was then cancelled."""
@@ -42,12 +30,11 @@ def record_start_times(draft: PlanBuilder) -> None:
     """Record how long each worker takes to join. Loading data or compiling a model can take minutes."""
     members = []
     for member in draft.status.members:
-        replica = draft.replicas.get(ReplicaId("worker", member.rank, member.attempt))
         since = member.running_since
         if member.joined and since is not None:
             draft.update_history(member.rank, start_seconds=draft.now - since)
             since = None
-        elif since is None and not member.joined and replica is not None and replica.phase == "Running":
+        elif since is None and not member.joined and draft.is_running(id_of(member)):
             since = draft.now
         members.append(structs.replace(member, running_since=since))
     draft.update(members=tuple(members))
@@ -78,7 +65,7 @@ def join_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
 
 def response_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
     """Return the seconds that a worker may be unresponsive while its replica is running."""
-    aggregation, timeout = draft.spec.aggregation, lost_timeout(draft)
+    aggregation, timeout = draft.spec.aggregation, failures.lost_timeout(draft)
     if (member.rank, member.attempt) not in draft.lost:
         # It joins a new aggregator only after its micro-batch, but must do so before the quorum deadline.
         slow = min(aggregation.wire.stall_seconds, aggregation.below_quorum.deadline_seconds / 2)
@@ -109,12 +96,12 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
     replica = draft.replicas.get(id_of(member))
     if replica is None:
         if member.seen:
-            _replace(draft, member, *DISAPPEARED)
+            _replace(draft, member, *failures.DISAPPEARED)
     elif replica.phase != "Exited" and replica.node_lost:
-        _replace(draft, member, *on_lost_node(replica))
+        _replace(draft, member, *failures.on_lost_node(replica))
     elif replica.phase != "Exited" and replica.stopping:
         # Replace it now: the new attempt has another name and need not wait for the grace period.
-        _replace(draft, member, "is being terminated externally", *describe_disruption(replica))
+        _replace(draft, member, "is being terminated externally", *failures.describe_disruption(replica))
     elif replica.phase != "Exited" and not member.candidate and (member.rank, member.attempt) in draft.fenced:
         _replace(draft, member, *_SUPERSEDED)
     elif replica.phase != "Exited":
@@ -142,10 +129,10 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
         return False
     if draft.aggregator is not None and (member.rank, member.attempt) in (draft.aggregator.after_loop or ()):
         return True  # the final evaluation still runs
-    since = exited_since(draft, replica.id, refresh=True)
+    since = failures.exited_since(draft, replica.id, refresh=True)
     # An aggregator that responds but has not caught up may be writing the final checkpoint.
     until = since + (
-        EXIT_GRACE_SECONDS if draft.aggregator is None else draft.spec.aggregation.wire.stall_seconds
+        failures.EXIT_GRACE_SECONDS if draft.aggregator is None else draft.spec.aggregation.wire.stall_seconds
     )
     return not draft.desired_applied and draft.waits_until(until)
 
@@ -153,9 +140,9 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     match replica.exit:
         case ExitKind.PERMANENT:
-            fail_permanently(draft, replica)
+            failures.fail_permanently(draft, replica)
         case ExitKind.DISRUPTED:
-            _replace(draft, member, "was terminated externally", *describe_disruption(replica))
+            _replace(draft, member, "was terminated externally", *failures.describe_disruption(replica))
         case ExitKind.SUCCEEDED:
             _handle_clean_exit(draft, member)
         case ExitKind.ASKED if replica.exit_code == Exit.FENCED:
@@ -193,7 +180,7 @@ def _handle_clean_exit(draft: PlanBuilder, member: MemberIntent) -> None:
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
-    if draft.waits_until(exited_since(draft, id_of(member)) + EXIT_GRACE_SECONDS):
+    if draft.waits_until(failures.exited_since(draft, id_of(member)) + failures.EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(id_of(member))} exited with code 0; waiting to see whether the job has ended")
     else:
         message = f"it exited with code 0 before the job ended; {draft.kind.early_exit_advice}"
@@ -202,9 +189,7 @@ def _handle_clean_exit(draft: PlanBuilder, member: MemberIntent) -> None:
 
 def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     if any(m.candidate and m.rank == member.rank for m in draft.status.members):
-        successor = replace_worker(draft, member)
-        message = f"{name_of(id_of(successor))} has replaced attempt {member.attempt}"
-        draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
+        promote(draft, member)
     elif (member.rank, member.attempt) in draft.fenced:
         _replace(draft, member, *_SUPERSEDED)
     else:  # rejected although it is desired, which is a crash only if the aggregator had the desired state
@@ -222,7 +207,7 @@ def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica
         draft.note(f"{name_of(replica.id)} restarted because it was ahead of the new chief")
     elif _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarted as requested")
-    elif record_failure(draft, id_of(member), "restarted in place", describe_exit(replica), "crash"):
+    elif failures.record(draft, id_of(member), "restarted in place", describe_exit(replica), "crash"):
         message = (
             f"{name_of(replica.id)} was restarted in place after a crash (restart number {replica.starts})"
         )
@@ -263,7 +248,7 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
         draft.emit_event(
             "Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} is restarting as requested"
         )
-    elif record_failure(
+    elif failures.record(
         draft,
         id_of(member),
         "exited in order to restart, although no restart was requested",
@@ -281,7 +266,9 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
     not_joined = is_late_to_join(draft, member)
     lost = not_joined or draft.is_unresponsive(member)
     # Without the shards and the chief, no worker can join.
-    since = track_silence(draft, replica.id, silent=lost and not (draft.missing_shards or draft.awaits_chief))
+    since = failures.track_silence(
+        draft, replica.id, silent=lost and not (draft.missing_shards or draft.awaits_chief)
+    )
     if since is None:
         return
     timeout = join_timeout(draft, member) if not_joined else response_timeout(draft, member)
@@ -299,7 +286,7 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
         message = f"it has not rejoined the job within {timeout:g} s of an in-place restart"
         _replace(draft, member, "timed out", message, "loss")
     else:
-        _replace(draft, member, *hung(replica, timeout))
+        _replace(draft, member, *failures.hung(replica, timeout))
         if replica.node_ready:
             draft.update_history(member.rank, hung_attempt=member.attempt)
 
@@ -317,7 +304,7 @@ def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, k
     """Replace a failed worker after its backoff, or fail the job at the backoff limit."""
     if member.candidate:
         _drop_surge_replica(draft, member, detail)
-    elif record_failure(draft, id_of(member), what, detail, kind):
+    elif failures.record(draft, id_of(member), what, detail, kind):
         old = id_of(member)
         successor = replace_worker(draft, member)
         pause = max(0.0, draft.history(member.rank).retry_at - draft.now)

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
+from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.ddp.workers import (
     describe_restart_limit,
@@ -14,7 +15,6 @@ from backupsync.lifecycle.ddp.workers import (
     why_no_restart,
 )
 from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exit, name_of
-from backupsync.lifecycle.failures import add_failure, describe_disruption, permanent_reason
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -54,7 +54,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     first = min(_failures(draft), key=lambda failure: (failure.lost_a_peer, failure.time), default=None)
     if first is None or (first.time and _awaits_other_workers(draft, first)):
         return None
-    add_failure(draft, first.worker, first.kind)
+    failures.count(draft, first.worker, first.kind)
     draft.update_history(first.worker.rank, crashes=0, losses=0)  # only the totals
     replica = draft.replicas.get(first.worker)
     if replica is not None and has_unusable_gpu(replica):
@@ -110,7 +110,7 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
         elif replica.phase != "Exited" and replica.node_lost:
             yield _Failure(worker, f"{who} is on node {replica.node}, which is unreachable")
         elif replica.stopping or replica.exit is ExitKind.DISRUPTED:
-            cause, kind = describe_disruption(replica)
+            cause, kind = failures.describe_disruption(replica)
             yield _Failure(worker, f"{who} was terminated externally ({cause})", kind)
         elif replica.phase == "Exited":
             yield _exit_failure(replica)
@@ -126,5 +126,7 @@ def _exit_failure(replica: Replica) -> _Failure:
         return _Failure(worker, f"{who} failed: {describe_exit(replica)}", lost_a_peer=True, time=math.inf)
     if code == Exit.RESTART:
         return _Failure(worker, f"{who} was terminated externally (SIGTERM)")
-    reason = permanent_reason(replica) if replica.exit is ExitKind.PERMANENT else reasons.DDP_WORKER_LOST
+    reason = (
+        failures.permanent_reason(replica) if replica.exit is ExitKind.PERMANENT else reasons.DDP_WORKER_LOST
+    )
     return _Failure(worker, f"{who} failed: {describe_exit(replica, SMALLER_SCRIPT_BATCH)}", "crash", reason)

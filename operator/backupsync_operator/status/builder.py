@@ -271,18 +271,11 @@ def _chief(memory: JobStatus, view: StatusInputs) -> dict[str, Any] | None:
         return None
     reported = memory.progress.chief if memory.progress is not None else None
     current = reported if reported and reported.attempt == intent.attempt and _is_current(memory) else None
-    phase, pod, node = _pod(view, intent.id)
     last_known = ChiefMetrics(step_seconds=reported.step_seconds if reported else None)
     chief = Chief(
         **values_of(ChiefMetrics, current or last_known),
-        attempt=intent.attempt,
-        pod=pod,
-        node=node,
-        phase=phase,
+        **_replica_fields(view, intent.id, intent.history),
         state=current.state if current is not None else "",
-        crashes_total=intent.history.crashes_total,
-        losses=intent.history.losses_total,
-        evictions=intent.history.evictions,
     )
     return _stored(chief)
 
@@ -319,17 +312,10 @@ def _rank(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Member
     )
     reported = memory.progress.members if memory.progress is not None else ()
     metrics = next((m for m in reported if m.rank == rank and m.attempt == attempt), WorkerMetrics(rank=rank))
-    phase, pod, node = _pod(view, ReplicaId("worker", rank, attempt))
     return Member(
         **values_of(WorkerMetrics, metrics),
-        attempt=attempt,
-        pod=pod,
-        node=node,
-        phase=phase,
+        **_replica_fields(view, ReplicaId("worker", rank, attempt), history),
         crashes=history.crashes,
-        crashes_total=history.crashes_total,
-        losses=history.losses_total,
-        evictions=history.evictions,
         restarts=history.restarts_total,
     )
 
@@ -345,17 +331,10 @@ def _shard(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Shard
     attempt = attempts.get(False, history.attempts)
     reported = memory.progress.shards if memory.progress is not None else ()
     metrics = next((s for s in reported if (s.index, s.attempt) == (index, attempt)), None)
-    phase, pod, node = _pod(view, ReplicaId("shard", index, attempt))
     return Shard(
         **values_of(ShardMetrics, metrics or ShardMetrics(index=index)),
-        attempt=attempt,
-        pod=pod,
-        node=node,
-        phase=phase,
+        **_replica_fields(view, ReplicaId("shard", index, attempt), history),
         state=metrics.state if metrics is not None and _is_current(memory) else "",
-        crashes_total=history.crashes_total,
-        losses=history.losses_total,
-        evictions=history.evictions,
     )
 
 
@@ -363,6 +342,17 @@ def live_shards(memory: JobStatus) -> list[ShardStatus]:
     """Return the shards that hold their part of the parameters for the current aggregator."""
     reported = memory.progress.shards if memory.progress is not None and _is_current(memory) else ()
     return [shard for shard in reported if shard.state in ("Live", "Leaving")]
+
+
+def _replica_fields(view: StatusInputs, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
+    """Return the fields that a worker, a shard and the chief have in common."""
+    phase, pod, node = _pod(view, id_)
+    failures = {
+        "crashes_total": history.crashes_total,
+        "losses": history.losses_total,
+        "evictions": history.evictions,
+    }
+    return {"attempt": id_.attempt, "pod": pod, "node": node, "phase": phase, **failures}
 
 
 def _pod(view: StatusInputs, id_: ReplicaId) -> tuple[str, str, str]:
