@@ -17,6 +17,7 @@ from backupsync.lifecycle import plan, strip_metrics
 from backupsync.lifecycle.plan_builder import with_condition
 from backupsync.lifecycle.types import (
     AggregatorIntent,
+    ChiefIntent,
     JobCondition,
     JobStatus,
     MemberIntent,
@@ -153,6 +154,7 @@ MEMORIES = some(
     moves=st.lists(some(Migration, at=TIME), max_size=2).map(tuple),
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
     aggregator=some(AggregatorIntent, history=st.builds(RankHistory, rank=st.just(0), retry_at=TIME)),
+    chief=st.none() | some(ChiefIntent, history=some(RankHistory, **times_of(RankHistory))),
     group=some(WorkerGroup, **times_of(WorkerGroup)),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
