@@ -235,6 +235,7 @@ _DDP: Final = JobKind(
     suspension=ddp_shutdown.SUSPENSION,
     needs_aggregator=False,
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",
+    shutdown_request="complete the trace",
     download_command="get-files",
     keep_model=_CHIEF.keep_model,
 )

@@ -348,6 +348,7 @@ class PlanBuilder:
         self.update(phase=phase, completion_time=self.now, **over)
         self.clear_members()
         self.condition(phase, "True", reason, message)
+        self.condition("Failed" if phase == "Succeeded" else "Succeeded", "False", reasons.FINISHED)
 
     def clear_members(self) -> None:
         """Remove all workers and shards, and all restarts, migrations and remediations in progress."""

@@ -130,7 +130,14 @@ CHECKPOINT_FAILED = groups.READY.declare(
 FINISHED = groups.READY.declare(
     "Finished",
     "The job has ended. The condition `Succeeded` or `Failed` says how.",
-    also=[groups.SUSPENDED, groups.CRASH_LOOPING, groups.STRAGGLERS_PRESENT, groups.METRICS_AVAILABLE],
+    also=[
+        groups.SUSPENDED,
+        groups.SUCCEEDED,
+        groups.FAILED,
+        groups.CRASH_LOOPING,
+        groups.STRAGGLERS_PRESENT,
+        groups.METRICS_AVAILABLE,
+    ],
 )
 
 QUEUED = groups.SUSPENDED.declare(

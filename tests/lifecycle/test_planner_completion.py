@@ -18,7 +18,7 @@ def test_the_aggregator_decides_success_and_its_metrics_are_kept(make_world):
     assert result.status.progress.iteration == 100
     assert world.condition("Succeeded").status == "True"
     assert world.condition("Failed").status == "False"
-    assert world.condition("Ready").reason == "Finished"
+    assert world.condition("Ready").reason == world.condition("Failed").reason == "Finished"
 
 
 def test_failure_keeps_the_aggregators_reason(make_world):

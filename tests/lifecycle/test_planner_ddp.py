@@ -164,6 +164,9 @@ def test_a_pending_backup_worker_counts_against_the_deadline():
 def test_a_suspension_says_what_it_loses_and_allows_another_size(pods, resumes, loss):
     world = new_job(pods=pods, resumes=resumes).up()
     world.policy["suspend"] = True
+    world.reconcile()
+    world.reap()
+    assert "tell the aggregator: complete the trace" in " ".join(world.reconcile().explanation)
     world.settle()
     assert loss in message(world, "Suspending")
     assert (world.status.phase, world.alive()) == ("Suspended", [])
