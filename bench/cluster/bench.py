@@ -116,7 +116,9 @@ def options() -> argparse.Namespace:
     parser.add_argument(
         "--jobs", type=int, nargs="*", default=[50, 100, 200], help="job counts for the scale part"
     )
-    parser.add_argument("--turns", type=int, default=3, help="number of trials of the stragglers part")
+    parser.add_argument(
+        "--trials", "--turns", type=int, default=3, help="number of trials of the stragglers part"
+    )
     parser.add_argument(
         "--before", type=int, default=200, help="minimum iterations before the workers slow down"
     )
