@@ -12,14 +12,8 @@ from replacement_analysis import PHASES
 
 SMOOTHED: Final = 9
 """Window of the running median."""
-BACKGROUNDS: Final = dict(zip(PHASES, ("white", "#FBE3D6", "#FFF4D6", "#E1F3EC"), strict=True))
-TITLES: Final = dict(
-    zip(
-        PHASES,
-        ("all healthy", "two stragglers: more than b", "one straggler: hidden", "both replaced"),
-        strict=True,
-    )
-)
+BACKGROUNDS: Final = ("white", "#FBE3D6", "#FFF4D6", "#E1F3EC")
+TITLES: Final = ("all healthy", "two slow: more than b", "one slow: hidden by b", "both replaced")
 MARKS: Final = {
     "found": ("detected", "v"),
     "started": ("replacement started", "^"),
@@ -45,15 +39,14 @@ def draw(trial: dict[str, Any], out: Path, title: str) -> None:
     for axes in (whole, close):
         _iteration_time(axes, seconds)
         _shade_phases(axes, edges)
-    _titles(whole, trial, edges)
     whole.set_xlim(0, len(seconds))
     marks = trial["marks"].values()
     left = max(0, trial["slow_at"] - MARGIN)
     right = min(len(seconds), max(step for steps in marks for step in steps.values()) + MARGIN)
     _lanes(lanes, trial, right)
-    _lines(close, trial)
+    _titles(close, trial, [left, *edges[1:-1], right])
     close.set(xlim=(left, right), xticklabels=[])
-    lanes.set(xlim=(left, right), xlabel="iteration")
+    lanes.set(xlim=(left, right), xlabel="iteration (close-up)")
     whole.set_xlabel("iteration (since all workers were found healthy)")
     for axes in (whole, close, lanes):
         axes.spines[["top", "right"]].set_visible(False)
@@ -76,26 +69,15 @@ def _iteration_time(axes: Axes, seconds: list[float]) -> None:
 
 
 def _shade_phases(axes: Axes, edges: list[int]) -> None:
-    for colour, (left, right) in zip(BACKGROUNDS.values(), pairwise(edges), strict=True):
+    for colour, (left, right) in zip(BACKGROUNDS, pairwise(edges), strict=True):
         axes.axvspan(left, right, color=colour, lw=0, zorder=0)
 
 
 def _titles(axes: Axes, trial: dict[str, Any], edges: list[int]) -> None:
-    """Label each phase with its name and median, staggering the narrow ones."""
-    for number, (phase, (left, right)) in enumerate(zip(PHASES, pairwise(edges), strict=True)):
-        text = f"{TITLES[phase]}\nmedian {trial['phases'][phase]['median_seconds']:.3f} s"
-        at = (left + right) / 2, 0.99 if number != 2 else 0.8
-        axes.annotate(text, at, ha="center", **_TEXT)
-
-
-def _lines(axes: Axes, trial: dict[str, Any]) -> None:
-    """Mark where the workers slowed down and where each was replaced."""
-    axes.axvline(trial["slow_at"], color="black", lw=1, ls=":")
-    upright = {"rotation": 90, "ha": "right", **_TEXT}
-    axes.annotate("quotas set ", (trial["slow_at"], 0.97), **upright)
-    for rank, steps in trial["marks"].items():
-        axes.axvline(steps["promoted"], color="black", lw=0.9)
-        axes.annotate(f"worker {rank} replaced ", (steps["promoted"], 0.97), **upright)
+    """Label each phase with its name and median."""
+    for phase, title, (left, right) in zip(PHASES, TITLES, pairwise(edges), strict=True):
+        text = f"{title}\nmedian {trial['phases'][phase]['median_seconds']:.3f} s"
+        axes.annotate(text, ((left + right) / 2, 0.97), ha="center", **_TEXT)
 
 
 def _lanes(axes: Axes, trial: dict[str, Any], right: int) -> None:

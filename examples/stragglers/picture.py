@@ -19,8 +19,8 @@ SMOOTHED: Final = 9
 """Window of the running median, in iterations."""
 PHASES: Final = {
     "before": ("all healthy", "white"),
-    "both slow": ("two slow: more than b", "#FBE3D6"),
-    "one slow, and hidden": ("one slow: covered by b", "#FFF4D6"),
+    "both slow": ("two slow:\nmore than b", "#FBE3D6"),
+    "one slow, and hidden": ("one slow:\nhidden by b", "#FFF4D6"),
     "after": ("both replaced", "#E1F3EC"),
 }
 """The run's phases, with their titles and background colours."""
@@ -156,7 +156,7 @@ def _marks(above: Axes, below: Axes, story: Sequence[Event], started: float) -> 
     for (word, at), ranks in reported.items():
         for axes in (above, below):
             axes.axvline(at, color="black", lw=0.9, ls="-" if word == "replaced" else ":")
-        text = f"{' and '.join(map(str, ranks))} {word} "
-        place = {"xycoords": ("data", "axes fraction"), "rotation": 90, "va": "bottom", "fontsize": 9}
-        side = "right" if word == "detected" else "left"
-        above.annotate(text if side == "right" else f" {text}", (at, 0.34), ha=side, **place)
+        side, offset = ("right", -3) if word == "detected" else ("left", 3)
+        place = {"xycoords": ("data", "axes fraction"), "textcoords": "offset points", "ha": side}
+        text = f"{' and '.join(map(str, ranks))}\n{word}"
+        above.annotate(text, (at, 0.03), (offset, 0), fontsize=9, **place)
