@@ -10,9 +10,8 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import parse_manifest
-from backupsync.spec.overrides import Overrides
 from backupsync_client.cli.ddp_notes import local_rank_warning
-from backupsync_client.cli.job_source import ddp_fields, job_source
+from backupsync_client.cli.job_source import JobOptions
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.formatting import with_option
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
@@ -75,7 +74,7 @@ def test_a_module_is_uploaded_with_its_package_and_what_that_imports():
 
 
 def test_a_suggested_option_goes_before_the_module():
-    source = job_source(Path("pkg.fit"), ["a b"], Overrides(), ddp_fields(True, False), module=True)
+    source = JobOptions(Path("pkg.fit"), ["a b"], ddp=True, module=True).source()
     program = job_of(with_option(source.command_line, "--script-resumes")).spec.program
     assert (program.module, program.argv, program.resumes) == ("pkg.fit", ["a b"], True)
 

@@ -11,8 +11,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import parse_manifest
-from backupsync.spec.overrides import Overrides
-from backupsync_client.cli.job_source import aggregation_fields, job_source
+from backupsync_client.cli.job_source import JobOptions
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cluster.submission import read_submission
 from backupsync_client.formatting import with_option
@@ -138,9 +137,8 @@ def test_a_manifests_program_is_uploaded_for_an_image_without_backupsync(install
 
 
 def test_the_hint_to_resume_selects_the_same_job():
-    changes = Overrides.parse(["training.seed=3"], "mine")
-    source = job_source(Path("train.py"), ["--note", "a b"], changes, aggregation_fields(6, 2, None))
-    job = parse_manifest(printed(f"run {with_option(source.command_line, '--dry-run')}"))
+    options = JobOptions(Path("train.py"), ["--note", "a b"], 6, 2, name="mine", settings=["training.seed=3"])
+    job = parse_manifest(printed(f"run {with_option(options.source().command_line, '--dry-run')}"))
     assert (job.metadata.name, job.spec.aggregation.total, job.spec.training.seed) == ("mine", 8, 3)
     assert job.spec.program.argv == ["--note", "a b"]
 

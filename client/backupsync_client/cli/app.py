@@ -12,12 +12,13 @@ from backupsync_client.cli.commands import (
     export,
     files,
     init,
-    inspect,
+    logs,
     manage,
     plan,
     plot,
     run,
     simulate,
+    status,
     submit,
 )
 from backupsync_client.cli.help import HelpCommand
@@ -61,8 +62,8 @@ def _register(section: str, *commands: Callable[..., None]) -> None:
 
 
 _register("Run jobs", init.init, run.run, submit.submit, run.validate, submit.wait)
-_register("Inspect jobs", inspect.list_jobs, inspect.status, inspect.events, inspect.explain)
-_register("Monitor jobs", inspect.logs, inspect.metrics, export.export)
+_register("Inspect jobs", status.list_jobs, status.status, status.events, status.explain)
+_register("Monitor jobs", logs.logs, export.metrics, export.export)
 _register("Manage jobs", manage.scale, manage.suspend, manage.resume, manage.delete)
 _register("Get results", checkpoints.get_model, files.files, files.get_files, checkpoints.checkpoints)
 _register("Get results", compare.compare_jobs, plot.plot)

@@ -1,13 +1,12 @@
 """Selects a command's backend, local or Kubernetes, from its options and the environment.
 
-`@targeted` adds the backend options to a command and passes it the backend as its first argument.
+`@with_backend` adds the backend options to a command and passes it the backend as its first argument.
 """
 
 import inspect
 import os
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
-from pathlib import Path
 from typing import Annotated, Any, Concatenate, Final, ParamSpec
 
 import typer
@@ -16,7 +15,7 @@ from backupsync.errors import BackupSyncError
 from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend, job_directories
-from backupsync_client.cli.options import PANEL, StateDir
+from backupsync_client.cli.options import PANEL, StateDir, option_group, options_of
 from backupsync_client.local.state_directory import state_root
 
 P = ParamSpec("P")
@@ -68,43 +67,27 @@ NamespaceOption = Annotated[
     ),
 ]
 
-_CLUSTER: Final[dict[str, tuple[Any, Any]]] = {
-    "cluster": (ClusterOption, False),
-    "context": (ContextOption, None),
-    "kubeconfig": (KubeconfigOption, None),
-    "namespace": (NamespaceOption, None),
-}
-_EITHER: Final[dict[str, tuple[Any, Any]]] = {
-    "local": (LocalOption, False),
-    "state_dir": (StateDir, None),
-    **_CLUSTER,
-}
-
 
 def with_backend(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
     """Add the backend options to a command, and require that a backend is selected."""
-    return _with_options(command, _EITHER, lambda given: select_backend(**given))
+    return _with_options(command, select_backend)
 
 
 def with_local_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
     """Like `with_backend`, but default to local jobs. For read-only commands."""
-    return _with_options(
-        command,
-        _EITHER,
-        lambda given: _resolve_with_default(os.environ.get(TARGET_VARIABLE) or "local", given),
-    )
+    return _with_options(command, partial(select_backend, fallback="local"))
 
 
 def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
     """Like `with_backend`, but default to the cluster. An error mentions a local job with the same name."""
-    call = _with_options(command, _EITHER, partial(_resolve_with_default, "cluster"))
+    call = _with_options(command, partial(select_backend, fallback="cluster", environment={}))
 
     @wraps(call)
     def hinting(**given: Any) -> None:
         try:
             call(**given)
         except BackupSyncError as error:
-            defaulted = not any(given[name] for name in _EITHER)
+            defaulted = not any(given[name] for name in options_of(select_backend))
             if defaulted and any(each.name == given["job"] for each in job_directories(state_root(None))):
                 raise BackupSyncError(
                     f"{error}\na local job named {given['job']} exists; pass --local to use it"
@@ -114,27 +97,23 @@ def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Ca
     return hinting
 
 
-def _resolve_with_default(place: str, given: dict[str, Any]) -> Backend:
-    default = "local" if given["state_dir"] else place
-    return select_backend(**given, environment={TARGET_VARIABLE: default})
-
-
 def with_cluster(command: Callable[Concatenate[ClusterBackend, P], None]) -> Callable[..., None]:
     """Add the cluster options to a command that works only on a cluster."""
-    return _with_options(command, _CLUSTER, _cluster)
+    return _with_options(command, _cluster)
 
 
 def select_backend(
     *,
-    local: bool = False,
-    state_dir: Path | None = None,
-    cluster: bool = False,
-    context: str | None = None,
-    kubeconfig: str | None = None,
-    namespace: str | None = None,
+    local: LocalOption = False,
+    state_dir: StateDir = None,
+    cluster: ClusterOption = False,
+    context: ContextOption = None,
+    kubeconfig: KubeconfigOption = None,
+    namespace: NamespaceOption = None,
+    fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
-    """Return the backend that the options or $BACKUPSYNC_TARGET select. Raises BackupSyncError."""
+    """Return the backend that the options, $BACKUPSYNC_TARGET or `fallback` select. Raises BackupSyncError."""
     named = {"--context": context, "--kubeconfig": kubeconfig, "--namespace": namespace}
     cluster_flags = [
         *(["--cluster"] if cluster else []),
@@ -145,7 +124,7 @@ def select_backend(
         raise BackupSyncError(
             f"{here} and {cluster_flags[0]} are mutually exclusive: a job runs either locally or on a cluster"
         )
-    default = environment.get(TARGET_VARIABLE, "")
+    default = "local" if fallback and state_dir else environment.get(TARGET_VARIABLE) or fallback
     if default not in ("", "local", "cluster"):
         raise BackupSyncError(
             f"environment variable ${TARGET_VARIABLE} = {default!r}: must be local or cluster"
@@ -161,28 +140,15 @@ def select_backend(
     )
 
 
-def _cluster(given: dict[str, Any]) -> ClusterBackend:
-    return ClusterBackend(given["context"], given["kubeconfig"], given["namespace"])
+def _cluster(
+    cluster: ClusterOption = False,  # noqa: ARG001 -- accepted for symmetry with the other commands
+    context: ContextOption = None,
+    kubeconfig: KubeconfigOption = None,
+    namespace: NamespaceOption = None,
+) -> ClusterBackend:
+    return ClusterBackend(context, kubeconfig, namespace)
 
 
-def _with_options(
-    command: Callable[..., None],
-    options: dict[str, tuple[Any, Any]],
-    target: Callable[[dict[str, Any]], Backend],
-) -> Callable[..., None]:
-    """Replace the command's first parameter with these options in the signature that typer sees."""
-
-    def call(**given: Any) -> None:
-        where = {name: given.pop(name) for name in options}
-        command(target(where), **given)
-
-    _, *own = inspect.signature(command).parameters.values()
-    added = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
-        for name, (annotation, default) in options.items()
-    ]
-    kept = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in own]
-    call.__doc__, call.__name__ = command.__doc__, command.__name__
-    call.__signature__ = inspect.Signature([*kept, *added])  # type: ignore[attr-defined]
-    call.__annotations__ = {parameter.name: parameter.annotation for parameter in (*kept, *added)}
-    return call
+def _with_options(command: Callable[..., None], select: Callable[..., Backend]) -> Callable[..., None]:
+    first, *_ = inspect.signature(command).parameters
+    return option_group(first, select)(command)

@@ -14,65 +14,10 @@ from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.overrides import Override, Overrides
 from backupsync.spec.validation import read_text
 from backupsync_client.cli.help import HelpCommand
+from backupsync_client.cli.options import NameOption, SetOption
 
 _MAX_NAME_LENGTH: Final = 45
 
-JobFile = Annotated[
-    Path,
-    typer.Argument(
-        metavar="JOB.yaml|SCRIPT.py",
-        help="A BackupSyncJob manifest, or a training script. A script keeps its own optimizer, and the job "
-        "is named after it. It runs with a chief unless you pass --ddp.",
-    ),
-]
-ScriptArguments = Annotated[
-    list[str] | None,
-    typer.Argument(
-        metavar="[ARGUMENTS]", help="The script's own arguments. Everything after SCRIPT.py is passed to it."
-    ),
-]
-WorkersOption = Annotated[
-    int | None,
-    typer.Option(
-        "--workers",
-        metavar="N",
-        help="Number of gradients that each step averages, like the world size under DDP. With --ddp it is "
-        "the minimum, and the script runs on N+B nodes. (default: 1 for a script)",
-    ),
-]
-BackupWorkersOption = Annotated[
-    int | None,
-    typer.Option(
-        "--backup-workers",
-        metavar="B",
-        help="Number of extra workers. No step waits for the B slowest. (default: 0 for a script)",
-    ),
-]
-ShardsOption = Annotated[
-    int | None,
-    typer.Option(
-        "--shards", metavar="S", help="Number of parameter server shards. (default: 1 for a script)"
-    ),
-]
-DdpOption = Annotated[
-    bool,
-    typer.Option(
-        "--ddp",
-        help="Run an unchanged torchrun script. Up to B late workers skip their backward pass.",
-    ),
-]
-ModuleOption = Annotated[
-    bool,
-    typer.Option("--module", "-m", help="With --ddp, run a module instead of SCRIPT.py: -m package.train."),
-]
-ScriptResumesOption = Annotated[
-    bool,
-    typer.Option(
-        "--script-resumes",
-        help="With --ddp, declare that the script resumes from its own checkpoints. All workers are then "
-        "restarted when one is lost.",
-    ),
-]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Print the job's manifest, and start nothing.")]
 
 
@@ -143,50 +88,103 @@ class JobSource(NamedTuple):
         return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
 
 
-def job_source(
-    file: Path,
-    argv: list[str] | None,
-    changes: Overrides,
-    fields: dict[str, tuple[str, int | None]],
-    module: bool = False,
-) -> JobSource:
-    """Combine the arguments; `fields` maps an option to its field and value. Raises BackupSyncError."""
-    if argv and not (module or is_script(file)):
-        raise BackupSyncError(
-            f"unexpected extra argument {argv[0]!r}: only a script (.py) takes arguments; for a manifest, "
-            "put them in spec.program.argv"
-        )
-    given = [
-        Override.of(field, value)._replace(option=option if value is True else f"{option} {value}")
-        for option, (field, value) in fields.items()
-        if value is not None
+class JobOptions(NamedTuple):
+    """The arguments and options with which both `run` and `submit` describe a job."""
+
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|SCRIPT.py",
+            help="A BackupSyncJob manifest, or a training script. A script keeps its own optimizer, and the "
+            "job is named after it. It runs with a chief unless you pass --ddp.",
+        ),
     ]
-    source = JobSource(file, argv or [], changes._replace(settings=(*given, *changes.settings)), module)
-    if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
-        raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-    if source.is_script and not source.enables("ddp") and (module or source.enables("resumes")):
-        option = f"-m {file}" if module else "--script-resumes"
-        raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
-    return source
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[ARGUMENTS]",
+            help="The script's own arguments. Everything after SCRIPT.py is passed to it.",
+        ),
+    ] = None
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            "--workers",
+            metavar="N",
+            help="Number of gradients that each step averages, like the world size under DDP. With --ddp "
+            "it is the minimum, and the script runs on N+B nodes. (default: 1 for a script)",
+        ),
+    ] = None
+    backup_workers: Annotated[
+        int | None,
+        typer.Option(
+            "--backup-workers",
+            metavar="B",
+            help="Number of extra workers. No step waits for the B slowest. (default: 0 for a script)",
+        ),
+    ] = None
+    shards: Annotated[
+        int | None,
+        typer.Option(
+            "--shards", metavar="S", help="Number of parameter server shards. (default: 1 for a script)"
+        ),
+    ] = None
+    ddp: Annotated[
+        bool,
+        typer.Option(
+            "--ddp",
+            help="Run an unchanged torchrun script. Up to B late workers skip their backward pass.",
+        ),
+    ] = False
+    module: Annotated[
+        bool,
+        typer.Option(
+            "--module", "-m", help="With --ddp, run a module instead of SCRIPT.py: -m package.train."
+        ),
+    ] = False
+    script_resumes: Annotated[
+        bool,
+        typer.Option(
+            "--script-resumes",
+            help="With --ddp, declare that the script resumes from its own checkpoints. All workers are then "
+            "restarted when one is lost.",
+        ),
+    ] = False
+    name: NameOption = None
+    settings: SetOption = None
 
+    def source(self, processes: int | None = None) -> JobSource:
+        """Combine the options and the number of processes per worker. Raises BackupSyncError."""
+        file, module = self.file, self.module
+        source = JobSource(file, self.arguments or [], self._changes(processes), module)
+        if source.argv and not source.is_script:
+            raise BackupSyncError(
+                f"unexpected extra argument {source.argv[0]!r}: only a script (.py) takes arguments; for a "
+                "manifest, put them in spec.program.argv"
+            )
+        if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
+            raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
+        if source.is_script and not source.enables("ddp") and (module or source.enables("resumes")):
+            option = f"-m {file}" if module else "--script-resumes"
+            raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
+        return source
 
-def ddp_fields(ddp: bool, script_resumes: bool) -> dict[str, tuple[str, int | None]]:
-    """Return the fields that the options for DDP mode set."""
-    return {
-        "--ddp": ("program.ddp", ddp or None),
-        "--script-resumes": ("program.resumes", script_resumes or None),
-    }
-
-
-def aggregation_fields(
-    workers: int | None, backup_workers: int | None, shards: int | None
-) -> dict[str, tuple[str, int | None]]:
-    """Return the fields that the options for the job's size set."""
-    return {
-        "--workers": ("aggregation.workers", workers),
-        "--backup-workers": ("aggregation.backupWorkers", backup_workers),
-        "--shards": ("aggregation.shards", shards),
-    }
+    def _changes(self, processes: int | None) -> Overrides:
+        fields = {
+            "--ddp": ("program.ddp", self.ddp or None),
+            "--script-resumes": ("program.resumes", self.script_resumes or None),
+            "--workers": ("aggregation.workers", self.workers),
+            "--backup-workers": ("aggregation.backupWorkers", self.backup_workers),
+            "--shards": ("aggregation.shards", self.shards),
+            "--processes": ("worker.processes", processes),
+        }
+        given = [
+            Override.of(field, value)._replace(option=option if value is True else f"{option} {value}")
+            for option, (field, value) in fields.items()
+            if value is not None
+        ]
+        changes = Overrides.parse(self.settings, self.name)
+        return changes._replace(settings=(*given, *changes.settings))
 
 
 def job_name_of(script: Path) -> str:

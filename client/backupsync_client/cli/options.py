@@ -1,8 +1,10 @@
 """Options that several commands share."""
 
+import inspect
+from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, get_origin
 
 import typer
 
@@ -61,3 +63,33 @@ StateDir = Annotated[
         "$XDG_STATE_HOME/backupsync, then ~/.local/state/backupsync)",
     ),
 ]
+
+
+def options_of(build: Callable[..., object]) -> dict[str, inspect.Parameter]:
+    """Return the parameters of a function or class that are annotated as options or arguments."""
+    parameters = inspect.signature(build).parameters
+    return {name: each for name, each in parameters.items() if get_origin(each.annotation) is Annotated}
+
+
+def option_group(
+    name: str, build: Callable[..., object]
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Replace a command's parameter `name` with the options of `build`, and pass it what `build` returns."""
+    options = options_of(build)
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        def call(**given: Any) -> None:
+            given[name] = build(**{option: given.pop(option) for option in options})
+            command(**given)
+
+        parameters = [
+            each.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+            for own in inspect.signature(command).parameters.values()
+            for each in (options.values() if own.name == name else [own])
+        ]
+        call.__doc__, call.__name__ = command.__doc__, command.__name__
+        call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        call.__annotations__ = {each.name: each.annotation for each in parameters}
+        return call
+
+    return decorate

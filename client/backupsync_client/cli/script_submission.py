@@ -3,7 +3,9 @@
 import ast
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+
+import typer
 
 from backupsync.errors import BackupSyncError
 from backupsync_client.cli.job_source import JobSource
@@ -14,12 +16,65 @@ _GPU: Final = "nvidia.com/gpu"
 
 
 class PodOptions(NamedTuple):
-    """The options that describe the pods of a script's job."""
+    """The options of `submit` that describe a job's pods and the code that is uploaded for them."""
 
-    image: str | None = None
-    gpus: int | None = None
-    storage: str | None = None
-    packages: list[str] | None = None
+    image: Annotated[
+        str | None,
+        typer.Option(
+            "--image",
+            metavar="IMAGE",
+            help="With a script, the image of the workers and the chief. Any image with Python 3.11 to 3.13 "
+            "and torch 2.6 or newer works. (default: the operator's worker image)",
+        ),
+    ] = None
+    packages: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--package",
+            metavar="REQUIREMENT",
+            help="With a script, a package that pip installs when a pod starts, such as 'peft>=0.15'; can be "
+            "repeated.",
+        ),
+    ] = None
+    gpus: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="COUNT",
+            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. A "
+            "chief then gets one GPU too.",
+        ),
+    ] = None
+    processes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, metavar="COUNT", help="Number of processes per worker. (default: --gpus, or else 1)"
+        ),
+    ] = None
+    storage: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="With a script, the size of the volume that holds its working directory. With "
+            f"--script-resumes, it is ReadWriteMany. (default: {DEFAULT_STORAGE})",
+        ),
+    ] = None
+    program: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PATH",
+            help="File or directory with your training code. It is uploaded in a ConfigMap and mounted at "
+            "/program. (default: a script with the modules beside it that it imports; for a manifest, the "
+            "code that spec.program names, unless the worker template has a custom image or mounts /program)",
+        ),
+    ] = None
+    no_program: Annotated[
+        bool,
+        typer.Option(
+            "--no-program",
+            help="Do not upload the training code. Use this if the worker image already contains it.",
+        ),
+    ] = False
 
     def sections(self, *, shared_volume: bool = False) -> dict[str, Any]:
         """Return the sections of `spec` that these options stand for. Raises BackupSyncError."""
@@ -42,8 +97,8 @@ class PodOptions(NamedTuple):
             sections["program"] = {"requirements": self.packages}
         return sections
 
-    def require_none(self, manifest: Path) -> None:
-        """Raise BackupSyncError if one of the options was given for a manifest."""
+    def reject_script_options(self, manifest: Path) -> None:
+        """Raise BackupSyncError if an option for scripts was given for a manifest."""
         fields = {
             "--image": (self.image, "spec.worker.template"),
             "--gpus": (self.gpus, "spec.worker.template"),
@@ -58,18 +113,13 @@ class PodOptions(NamedTuple):
 
 
 def submission_of(
-    source: JobSource,
-    pods: PodOptions,
-    namespace: str | None,
-    default_namespace: str,
-    program: Path | None,
-    *,
-    pack: bool,
+    source: JobSource, pods: PodOptions, namespace: str | None, default_namespace: str
 ) -> Submission:
     """Validate the job of a manifest or a script, and pack its program. Raises BackupSyncError."""
+    program, pack = pods.program, not pods.no_program
     modules: list[Path] = []
     if not source.is_script:
-        pods.require_none(source.file)
+        pods.reject_script_options(source.file)
     elif source.is_module:
         modules = _files_of_module(str(source.file)) if pack and program is None else []
     elif program is not None:

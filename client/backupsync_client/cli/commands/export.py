@@ -1,4 +1,4 @@
-"""`backupsync export`: writes a job's metrics to TensorBoard or CSV."""
+"""Commands that bring a job's metrics to other tools: `export` and `metrics`."""
 
 import csv
 import time
@@ -13,9 +13,9 @@ from backupsync.errors import BackupSyncError
 from backupsync.report.time_series import metric_samples
 from backupsync.trace import Header, Resumed, read_trace
 from backupsync_client.cli.backend import Backend
-from backupsync_client.cli.backend_selection import with_local_default
-from backupsync_client.cli.options import JobName
-from backupsync_client.cli.output import print_message
+from backupsync_client.cli.backend_selection import with_backend, with_local_default
+from backupsync_client.cli.options import JobName, Output, OutputOption
+from backupsync_client.cli.output import print_message, print_result
 
 _SUFFIX: Final = ".backupsync"
 """Marks the event files that were exported, which a later export replaces."""
@@ -80,6 +80,15 @@ class EventFile:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog  # noqa: PLC0415
 
         self._writer.add_event(Event(step=step, session_log=SessionLog(status=SessionLog.START)))
+
+
+@with_backend
+def metrics(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> None:
+    """Print the URLs of a job's Prometheus endpoints.
+
+    With -o json, prints them as Prometheus file_sd targets.
+    """
+    print_result(jobs.metrics(job), output)
 
 
 @with_local_default

@@ -17,24 +17,8 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync.spec.overrides import Overrides
 from backupsync_client.cli.ddp_notes import local_rank_warning
-from backupsync_client.cli.job_source import (
-    BackupWorkersOption,
-    DdpOption,
-    DryRunOption,
-    JobFile,
-    JobSource,
-    ModuleOption,
-    ScriptArguments,
-    ScriptResumesOption,
-    ShardsOption,
-    WorkersOption,
-    aggregation_fields,
-    ddp_fields,
-    is_script,
-    job_source,
-    to_yaml,
-)
-from backupsync_client.cli.options import Manifest, NameOption, SetOption, StateDir
+from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
+from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group
 from backupsync_client.cli.output import INTERRUPTED, print_message
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
@@ -129,17 +113,9 @@ _Processes = Annotated[
 ]
 
 
+@option_group("job_options", JobOptions)
 def run(
-    file: JobFile,
-    arguments: ScriptArguments = None,
-    workers: WorkersOption = None,
-    backup_workers: BackupWorkersOption = None,
-    shards: ShardsOption = None,
-    ddp: DdpOption = False,
-    module: ModuleOption = False,
-    script_resumes: ScriptResumesOption = False,
-    name: NameOption = None,
-    settings: SetOption = None,
+    job_options: JobOptions,
     inject: _Inject = None,
     trace: _Trace = None,
     report: _Report = None,
@@ -166,10 +142,9 @@ def run(
 
     With --ddp, Ctrl-C sends SIGTERM to the script, and the job resumes only with --script-resumes.
     """
-    fields = ddp_fields(ddp, script_resumes) | aggregation_fields(workers, backup_workers, shards)
-    if module or is_script(file):
-        fields["--processes"], processes = ("worker.processes", processes), None
-    source = job_source(file, arguments, Overrides.parse(settings, name), fields, module)
+    source = job_options.source()
+    if source.is_script:  # for a manifest, --processes belongs to --virtual
+        source, processes = job_options.source(processes), None
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
     job, manifest = _read(source, dry_run), source.manifest

@@ -1,34 +1,18 @@
 """`backupsync submit` and `backupsync wait`."""
 
-from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.import_path import program_directory_of
-from backupsync.spec.overrides import Overrides
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line
-from backupsync_client.cli.job_source import (
-    BackupWorkersOption,
-    DdpOption,
-    DryRunOption,
-    JobFile,
-    ModuleOption,
-    ScriptArguments,
-    ScriptResumesOption,
-    ShardsOption,
-    WorkersOption,
-    aggregation_fields,
-    ddp_fields,
-    job_source,
-    to_yaml,
-)
-from backupsync_client.cli.options import JobName, NameOption, Output, OutputOption, SetOption
+from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, to_yaml
+from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_message
-from backupsync_client.cli.script_submission import DEFAULT_STORAGE, PodOptions, submission_of
+from backupsync_client.cli.script_submission import PodOptions, submission_of
 from backupsync_client.cli.validation import check_entrypoint, raise_problems
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.submission import Submission
@@ -36,87 +20,25 @@ from backupsync_client.cluster.watch import UNTIL, failure_reason
 
 TIMED_OUT: Final = 124
 """Exit code for a timeout, as in timeout(1)."""
+_Follow = Annotated[
+    bool,
+    typer.Option(
+        "--follow",
+        "-f",
+        help="Watch the job until it ends. Exits with 0 if it succeeds, 1 if it fails. Ctrl-C leaves "
+        "the job running.",
+    ),
+]
 
 
 @with_cluster
+@option_group("job_options", JobOptions)
+@option_group("pods", PodOptions)
 def submit(
     target: ClusterBackend,
-    file: JobFile,
-    arguments: ScriptArguments = None,
-    workers: WorkersOption = None,
-    backup_workers: BackupWorkersOption = None,
-    shards: ShardsOption = None,
-    ddp: DdpOption = False,
-    module: ModuleOption = False,
-    script_resumes: ScriptResumesOption = False,
-    image: Annotated[
-        str | None,
-        typer.Option(
-            "--image",
-            metavar="IMAGE",
-            help="With a script, the image of the workers and the chief. Any image with Python 3.11 to 3.13 "
-            "and torch 2.6 or newer works. (default: the operator's worker image)",
-        ),
-    ] = None,
-    packages: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--package",
-            metavar="REQUIREMENT",
-            help="With a script, a package that pip installs when a pod starts, such as 'peft>=0.15'; can be "
-            "repeated.",
-        ),
-    ] = None,
-    gpus: Annotated[
-        int | None,
-        typer.Option(
-            min=0,
-            metavar="COUNT",
-            help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. A "
-            "chief then gets one GPU too.",
-        ),
-    ] = None,
-    processes: Annotated[
-        int | None,
-        typer.Option(
-            min=1, metavar="COUNT", help="Number of processes per worker. (default: --gpus, or else 1)"
-        ),
-    ] = None,
-    storage: Annotated[
-        str | None,
-        typer.Option(
-            metavar="SIZE",
-            help="With a script, the size of the volume that holds its working directory. With "
-            f"--script-resumes, it is ReadWriteMany. (default: {DEFAULT_STORAGE})",
-        ),
-    ] = None,
-    name: NameOption = None,
-    settings: SetOption = None,
-    program: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="PATH",
-            help="File or directory with your training code. It is uploaded in a ConfigMap and mounted at "
-            "/program. (default: a script with the modules beside it that it imports; for a manifest, the "
-            "code that spec.program names, unless the worker template has a custom image or mounts /program)",
-        ),
-    ] = None,
-    no_program: Annotated[
-        bool,
-        typer.Option(
-            "--no-program",
-            help="Do not upload the training code. Use this if the worker image already contains it.",
-        ),
-    ] = False,
-    follow: Annotated[
-        bool,
-        typer.Option(
-            "--follow",
-            "-f",
-            help="Watch the job until it ends. Exits with 0 if it succeeds, 1 if it fails. Ctrl-C leaves "
-            "the job running.",
-        ),
-    ] = False,
+    job_options: JobOptions,
+    pods: PodOptions,
+    follow: _Follow = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TEXT,
 ) -> None:
@@ -127,23 +49,14 @@ def submit(
     A script needs no manifest: `backupsync submit --workers 6 --backup-workers 2 train.py --lr 3e-4`.
     With --dry-run, the output includes the uploaded code, so that `kubectl apply` can create the job.
     """
-    if program is not None and no_program:
+    if pods.program is not None and pods.no_program:
         raise BackupSyncError("--program and --no-program are mutually exclusive; pass only one")
-    fields = ddp_fields(ddp, script_resumes) | aggregation_fields(workers, backup_workers, shards)
-    fields["--processes"] = ("worker.processes", processes)
-    source = job_source(file, arguments, Overrides.parse(settings, name), fields, module)
-
-    def read(default_namespace: str) -> Submission:
-        pods = PodOptions(image, gpus, storage, packages)
-        found = submission_of(source, pods, target.namespace, default_namespace, program, pack=not no_program)
-        _check_program(source.manifest, program, found)
-        return found
-
+    source = job_options.source(pods.processes)
     if dry_run:
-        _print_objects(read(""), output)
+        _print_objects(_read(source, pods, target.namespace, ""), output)
         return
     with target.client() as client:
-        submission = read(client.namespace)
+        submission = _read(source, pods, target.namespace, client.namespace)
         job = client.send(submission)
         print_message(
             f"job {job.name}: submitted to namespace {job.namespace}; program: {submission.program_source}"
@@ -155,11 +68,7 @@ def submit(
     if output is Output.JSON:
         print_json(job)
     elif not follow:
-        runs = submission.job["spec"]["program"]
-        whose = "--chief" if runs.get("chief") else "--rank 0" if runs.get("ddp") else "--all"
-        typer.echo(
-            f"job {job.name}: follow it with `backupsync logs {job.name} {whose} -f {_flags(target, job)}`"
-        )
+        typer.echo(f"job {job.name}: follow it with `{_logs_command(submission, target, job)}`")
     if follow and job.state != "Succeeded":
         raise typer.Exit(ENDED)
 
@@ -196,15 +105,22 @@ def wait(
         typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(found))
 
 
-def _check_program(manifest: Path, program: Path | None, submission: Submission) -> None:
-    """Raise ManifestError if the uploaded code lacks the entrypoint."""
+def _read(source: JobSource, pods: PodOptions, namespace: str | None, default_namespace: str) -> Submission:
+    """Return what is submitted. Raises ManifestError if the uploaded code lacks the entrypoint."""
+    submission = submission_of(source, pods, namespace, default_namespace)
     entrypoint = submission.job["spec"]["program"].get("entrypoint")
-    if submission.program is None or entrypoint is None:
-        return
-    place = program_directory_of(manifest)
-    if program is not None:
-        place = program if program.is_dir() else program.parent
-    raise_problems(manifest, check_entrypoint(entrypoint, place)[0])
+    if submission.program is not None and entrypoint is not None:
+        place = program_directory_of(source.manifest)
+        if pods.program is not None:
+            place = pods.program if pods.program.is_dir() else pods.program.parent
+        raise_problems(source.manifest, check_entrypoint(entrypoint, place)[0])
+    return submission
+
+
+def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> str:
+    runs = submission.job["spec"]["program"]
+    whose = "--chief" if runs.get("chief") else "--rank 0" if runs.get("ddp") else "--all"
+    return f"backupsync logs {job.name} {whose} -f {_flags(target, job)}"
 
 
 def _print_objects(submission: Submission, output: Output) -> None:

@@ -1,4 +1,4 @@
-"""Read-only commands: `list`, `status`, `events`, `explain`, `logs` and `metrics`."""
+"""`backupsync logs`."""
 
 from typing import Annotated
 
@@ -7,52 +7,6 @@ import typer
 from backupsync_client.cli.backend import Backend, LogOptions
 from backupsync_client.cli.backend_selection import with_backend
 from backupsync_client.cli.options import JobName, Output, OutputOption
-from backupsync_client.cli.output import print_result
-
-
-@with_backend
-def list_jobs(
-    jobs: Backend,
-    all_namespaces: Annotated[
-        bool, typer.Option("--all-namespaces", "-A", help="List jobs in all namespaces (cluster only).")
-    ] = False,
-    output: OutputOption = Output.TEXT,
-) -> None:
-    """List jobs."""
-    print_result(jobs.list(all_namespaces=all_namespaces), output)
-
-
-@with_backend
-def status(
-    jobs: Backend,
-    job: JobName,
-    follow: Annotated[
-        bool,
-        typer.Option(
-            "--follow",
-            "-f",
-            help="Keep showing the status until the job ends, and exit with 1 if it fails (cluster only).",
-        ),
-    ] = False,
-    output: OutputOption = Output.TEXT,
-) -> None:
-    """Show a job's state, progress and workers."""
-    print_result(jobs.status(job, follow=follow), output)
-
-
-@with_backend
-def events(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> None:
-    """List a job's events, oldest first."""
-    print_result(jobs.events(job), output)
-
-
-@with_backend
-def explain(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> None:
-    """Explain why a job is in its current state.
-
-    Shows the job's conditions, recent decisions, stragglers and anything that blocks it.
-    """
-    print_result(jobs.explain(job), output)
 
 
 @with_backend
@@ -108,12 +62,3 @@ def logs(
     choice = LogOptions(rank, aggregator, everyone, attempt, previous, follow, shard, chief)
     choice.check()
     jobs.print_logs(job, choice, output)
-
-
-@with_backend
-def metrics(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> None:
-    """Print the URLs of a job's Prometheus endpoints.
-
-    With -o json, prints them as Prometheus file_sd targets.
-    """
-    print_result(jobs.metrics(job), output)
