@@ -292,13 +292,26 @@ def heading(name: str, phase: str) -> Text:
     return Text.assemble((name, "bold"), "  ", (phase, PHASE_STYLES.get(phase, "bold cyan")))
 
 
-def aggregation_text(
-    mode: str, workers: int, backups: int, local_steps: int, shards: int | None = None
-) -> str:
-    """Format the aggregation mode with N, b, H and S."""
-    text = f"{workers} workers" if mode == "Async" else f"N={workers} b={backups}"
-    text += f" localSteps={local_steps}" if local_steps > 1 else ""
-    return f"  {mode}  {text}" + (f" shards={shards}" if shards and shards > 1 else "")
+class Title(NamedTuple):
+    """The first line of a job's status."""
+
+    name: str
+    phase: str
+    mode: str
+    workers: int
+    backups: int
+    local_steps: int
+    shards: int | None
+
+    def render(self, live: int | None, desired: int) -> Text:
+        """Render the line, with the number of live workers unless that is None."""
+        sizes = f"{self.workers} workers" if self.mode == "Async" else f"N={self.workers} b={self.backups}"
+        sizes += f" localSteps={self.local_steps}" if self.local_steps > 1 else ""
+        sizes += f" shards={self.shards}" if self.shards and self.shards > 1 else ""
+        text = heading(self.name, self.phase).append(f"  {self.mode}  {sizes}", "dim")
+        if live is not None:
+            text.append(f"  {live}/{desired} workers live", "red" if live < self.workers else "dim")
+        return text
 
 
 def progress_bar(status: AggregatorStatus) -> RenderableType:

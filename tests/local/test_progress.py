@@ -16,9 +16,9 @@ from backupsync.lifecycle.types import JobCondition, JobStatus
 from backupsync.report import read_report
 from backupsync.run_warnings import Remark
 from backupsync.spec import parse_manifest
+from backupsync_client import display
 from backupsync_client.formatting import clock, seconds, slowness
 from backupsync_client.local.events import Event, Snapshot
-from backupsync_client.local.progress import reporters
 from backupsync_client.local.progress.explain import explain_status
 from backupsync_client.local.progress.reporters import PlainProgress, progress_line
 from backupsync_client.local.progress.status import render, render_status
@@ -134,7 +134,7 @@ def test_plain_progress_shows_the_same_in_one_line():
 def test_an_asynchronous_job_shows_its_worker_count_although_one_gradient_is_an_update():
     shot = snapshot(mode="Async", required=1, backups=0)
     assert "3 of 3 workers live" in progress_line(shot)
-    assert "Async  3 workers  3 workers live" in drawn(shot, 80)
+    assert "Async  3 workers  3/3 workers live" in drawn(shot, 80)
 
 
 @pytest.mark.parametrize("phase", ["Suspended", "Succeeded", "Failed"])
@@ -297,7 +297,7 @@ def test_durations_are_human_readable():
 
 def test_an_hour_of_changing_metrics_takes_at_most_a_hundred_lines(monkeypatch):
     out, now = io.StringIO(), 0
-    monkeypatch.setattr(reporters, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(display, "time", SimpleNamespace(monotonic=lambda: now))
     progress, shots = PlainProgress(out), [snapshot(evaluation={"m": value}) for value in range(7)]
     for now in range(3600):
         progress.show(shots[now % 7])

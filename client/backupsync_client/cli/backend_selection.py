@@ -113,7 +113,7 @@ def select_backend(
     fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
-    """Return the backend that the options, $BACKUPSYNC_TARGET or `fallback` select. Raises BackupSyncError."""
+    """Select by the options, then $BACKUPSYNC_TARGET, then `fallback`. Raises BackupSyncError."""
     named = {"--context": context, "--kubeconfig": kubeconfig, "--namespace": namespace}
     cluster_flags = [
         *(["--cluster"] if cluster else []),

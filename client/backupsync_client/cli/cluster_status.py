@@ -2,14 +2,11 @@
 
 import sys
 import time
-from collections import deque
-from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Final
 
-from rich.console import Console, Group, RenderableType
-from rich.live import Live
-from rich.markup import escape
+from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -19,6 +16,7 @@ from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, Trainin
 from backupsync_client.cluster import Client, ClusterError, Forbidden
 from backupsync_client.cluster.connection import RetryPolicy
 from backupsync_client.cluster.types import Event, Job
+from backupsync_client.display import Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     chief_wait,
     clock,
@@ -34,11 +32,10 @@ from backupsync_client.status_view import (
     ConditionLines,
     ShardRow,
     ShardTable,
+    Title,
     WorkerRow,
     WorkerTable,
-    aggregation_text,
     device_line,
-    heading,
     metrics_line,
     progress_bar,
 )
@@ -51,8 +48,7 @@ _EVERY_SECONDS: Final = 1.0
 _LINE_SECONDS: Final = 2.0
 _FORBIDDEN_SECONDS: Final = 30.0
 """How long to wait before listing events again after a Forbidden error."""
-_EVENTS: Final = 4
-_OTHER_LINES: Final = 17
+_OTHER_LINES: Final = 16
 """Lines of the view other than worker rows."""
 
 
@@ -149,25 +145,13 @@ def age(since: datetime | None, now: datetime) -> str:
 
 def _title(job: Job, now: datetime) -> Text:
     state = "Suspending" if job.suspend and job.state == "Running" else job.state
-    text = heading(job.name, state)
+    size, mode = job.aggregation, "DDP" if job.ddp else job.aggregation.mode
+    title = Title(
+        job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, size.shards
+    )
+    text = title.render(None if job.finished else job.workers.live, job.workers.desired)
     if job.deleting:
         text.append("  being deleted", "bold yellow")
-    aggregation = job.aggregation
-    text.append(
-        aggregation_text(
-            "DDP" if job.ddp else aggregation.mode,
-            aggregation.workers,
-            aggregation.backup_workers,
-            aggregation.local_steps or 1,
-            aggregation.shards,
-        ),
-        "dim",
-    )
-    if not job.finished:
-        live = job.workers.live
-        text.append(
-            f"  {live}/{job.workers.desired} workers live", "dim" if live >= aggregation.workers else "red"
-        )
     took = job.completion_time - job.start_time if job.completion_time and job.start_time else None
     text.append(f"  took {clock(took.total_seconds())}" if took else f"  age {age(job.created, now)}", "dim")
     return text.append(f"  in {job.namespace}", "dim")
@@ -249,23 +233,25 @@ def _has_pod_or_history(member: Member | Shard) -> bool:
 
 def follow_job(client: Client, name: str) -> Job:
     """Show the job until it ends, and return its final state. Survives restarts of the API server."""
-    screen = _LiveScreen() if sys.stderr.isatty() else _PlainScreen()
+    display = LiveDisplay() if sys.stderr.isatty() else PlainDisplay(max_interval=_LINE_SECONDS)
     feed = _EventFeed()
     retry = RetryPolicy()
-    try:
+    with closing(display):
         while True:
             try:
                 job = client.get(name)
-                screen.show(job)
-                feed.show_new(client, job, screen.show_event)
+                _show(job, display)
+                feed.show_new(client, job, display)
                 retry.record_success()
                 if job.finished:
                     return job
             except ClusterError as error:
                 retry.raise_if_fatal(error)
             time.sleep(_EVERY_SECONDS)
-    finally:
-        screen.close()
+
+
+def _show(job: Job, display: Display) -> None:
+    display.update(job.state, job_line(job), lambda height: render_job(job, max(3, height - _OTHER_LINES)))
 
 
 class _EventFeed:
@@ -275,7 +261,7 @@ class _EventFeed:
         self._seen: set[tuple[str, str, str]] = set()
         self._next = 0.0
 
-    def show_new(self, client: Client, job: Job, show_event: Callable[[Event], None]) -> None:
+    def show_new(self, client: Client, job: Job, display: Display) -> None:
         if time.monotonic() < self._next:
             return
         try:
@@ -287,52 +273,7 @@ class _EventFeed:
             key = (event.object, event.reason, event.message)
             if key not in self._seen and _is_relevant(event):
                 self._seen.add(key)
-                show_event(event)
-
-
-class _PlainScreen:
-    """Prints a line every two seconds, on each state change, and for each relevant event."""
-
-    def __init__(self) -> None:
-        self._line, self._state, self._printed_at = "", "", 0.0
-
-    def show(self, job: Job) -> None:
-        line = job_line(job)
-        recent = time.monotonic() - self._printed_at < _LINE_SECONDS
-        if line == self._line or (job.state == self._state and recent):
-            return
-        self._line, self._state, self._printed_at = line, job.state, time.monotonic()
-        print(line, file=sys.stderr, flush=True)  # noqa: T201
-
-    def show_event(self, event: Event) -> None:
-        print(event_line(event), file=sys.stderr, flush=True)  # noqa: T201
-
-    def close(self) -> None:
-        sys.stderr.flush()
-
-
-class _LiveScreen:
-    """Redraws the status in place. Warnings stay above it; other events appear briefly below."""
-
-    def __init__(self) -> None:
-        self._console = Console(stderr=True, highlight=False)
-        self._events: deque[Event] = deque(maxlen=_EVENTS)
-        self._live = Live(console=self._console, refresh_per_second=4, transient=True, redirect_stdout=False)
-        self._live.start()
-
-    def show(self, job: Job) -> None:
-        rows = max(3, self._console.height - _OTHER_LINES)
-        recent = [Text(event_line(e), style="dim", overflow="ellipsis", no_wrap=True) for e in self._events]
-        self._live.update(Group(render_job(job, rows), *([Text()] if recent else []), *recent))
-
-    def show_event(self, event: Event) -> None:
-        if event.kind == "Warning":
-            self._console.print(escape(event_line(event)), style="yellow", soft_wrap=True)
-        else:
-            self._events.append(event)
-
-    def close(self) -> None:
-        self._live.stop()
+                display.add_event(event_line(event), warning=event.kind == "Warning")
 
 
 def _is_relevant(event: Event) -> bool:

@@ -1,22 +1,17 @@
 """Reports a running job's progress and events: live on a terminal, as plain lines otherwise."""
 
 import os
-import sys
 import time
-from collections import deque
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import IO
 
 import msgspec
-from rich.console import Console, Group
-from rich.live import Live
-from rich.markup import escape
-from rich.spinner import Spinner
-from rich.text import Text
 
 from backupsync import reasons
 from backupsync.report.comparison import disambiguate
+from backupsync_client.display import Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     chief_wait,
     clock,
@@ -30,12 +25,9 @@ from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.progress.status import phase_of, render
 from backupsync_client.local.state_directory import JobDirectory
 
-EVERY_SECONDS = 2.0
-_MAX_INTERVAL_SECONDS = 60.0
 _QUIET_SECONDS = 10.0
 _ANNOUNCED = frozenset({"Stopping", "Suspended"})
 _ROUTINE = frozenset({"Started", "Exited"})
-_EVENTS = 3
 _OTHER_LINES = 12
 """Lines of the view other than worker rows."""
 
@@ -57,39 +49,30 @@ class TracebackDeduplicator:
         return event
 
 
-class PlainProgress:
-    """An observer that prints progress and events as plain lines."""
+class _Reporter(Display):
+    """Makes a display an observer of a local job."""
 
-    def __init__(self, stream: IO[str] | None = None) -> None:
-        self._stream = stream or sys.stderr
-        self._printed_at = 0.0
-        self._began = time.monotonic()
-        self._line = ""
-        self._phase = ""
-        self._once = TracebackDeduplicator()
+    @cached_property
+    def _tracebacks(self) -> TracebackDeduplicator:
+        return TracebackDeduplicator()
 
     def show(self, snapshot: Snapshot) -> None:
-        """Print progress on each phase change, and every two seconds, slowing to once a minute."""
-        line = progress_line(snapshot)
-        phase = phase_of(snapshot)
-        pause = min(_MAX_INTERVAL_SECONDS, max(EVERY_SECONDS, (self._printed_at - self._began) / 10))
-        recent = time.monotonic() - self._printed_at < pause
-        if line == self._line or (phase == self._phase and recent):
-            return
-        self._line, self._phase, self._printed_at = line, phase, time.monotonic()
-        self._print(line)
+        """Show the job's latest state."""
+        phase, line = phase_of(snapshot), progress_line(snapshot)
+        self.update(phase, line, lambda height: render(snapshot, max(3, height - _OTHER_LINES)))
 
     def show_event(self, event: Event) -> None:
-        """Print an event, unless it is routine."""
+        """Show an event, unless it is routine."""
         if not is_routine(event):
-            self._print(event_line(self._once.shorten(event)))
+            self.add_event(event_line(self._tracebacks.shorten(event)), warning=event.kind == "Warning")
 
-    def close(self) -> None:
-        """Flush the stream."""
-        self._stream.flush()
 
-    def _print(self, line: str) -> None:
-        print(line, file=self._stream, flush=True)
+class LiveProgress(LiveDisplay, _Reporter):
+    """An observer that redraws the job's status in place."""
+
+
+class PlainProgress(PlainDisplay, _Reporter):
+    """An observer that prints progress and events as plain lines."""
 
 
 class ChiefProgress(PlainProgress):
@@ -187,35 +170,3 @@ def event_line(event: Event) -> str:
     mark = "warning: " if event.kind == "Warning" else ""
     detail = "".join(f"\n    {line}" for line in event.detail.splitlines())
     return f"{timestamp} {mark}{event.reason}: {event.message}{detail}"
-
-
-class LiveProgress:
-    """An observer that redraws the job's status in place."""
-
-    def __init__(self, console: Console | None = None) -> None:
-        self._console = console or Console(stderr=True, highlight=False)
-        self._events: deque[Event] = deque(maxlen=_EVENTS)
-        self._once = TracebackDeduplicator()
-        self._spinner = Spinner("dots", Text("starting …", style="dim"))
-        self._live = Live(
-            self._spinner, console=self._console, refresh_per_second=8, transient=True, redirect_stdout=False
-        )
-        self._live.start()
-
-    def show(self, snapshot: Snapshot) -> None:
-        """Redraw the status."""
-        rows = max(3, self._console.height - _OTHER_LINES)
-        recent = [Text(event_line(e), style="dim", overflow="ellipsis", no_wrap=True) for e in self._events]
-        gap = [Text()] if recent else []
-        self._live.update(Group(render(snapshot, rows, self._console.width), *gap, *recent))
-
-    def show_event(self, event: Event) -> None:
-        """Print a warning permanently above the view. Other events appear briefly below it."""
-        if event.kind == "Warning":
-            self._console.print(escape(event_line(self._once.shorten(event))), style="yellow")
-        elif not is_routine(event):
-            self._events.append(event)
-
-    def close(self) -> None:
-        """Erase the view."""
-        self._live.stop()

@@ -11,15 +11,15 @@ from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
-from backupsync_client.formatting import clock, plural, slowness
+from backupsync_client.formatting import clock, slowness
 from backupsync_client.local.events import Snapshot
 from backupsync_client.status_view import (
     ConditionLines,
     ShardRow,
     ShardTable,
+    Title,
     WorkerRow,
     WorkerTable,
-    aggregation_text,
     chief_line,
     device_line,
     heading,
@@ -136,19 +136,15 @@ def _all_left(status: AggregatorStatus) -> bool:
 
 
 def _title(snapshot: Snapshot) -> Text:
-    aggregation = snapshot.job.spec.aggregation
-    title = heading(snapshot.job.metadata.name, phase_of(snapshot))
-    n, b = aggregation.workers, aggregation.backup_workers
-    live = None
-    if (status := snapshot.aggregator) is not None:
-        n, b = aggregation.in_force(status.required, status.backups)
-        live = sum(member.state == "Live" for member in status.members)
-        if status.epoch > 1:
-            title.append(f"  aggregator attempt {status.epoch}", "dim")
-    mode = "DDP" if snapshot.job.spec.is_ddp else aggregation.mode
-    title.append(aggregation_text(mode, n, b, aggregation.steps, aggregation.shards), "dim")
-    if live is not None and snapshot.status.active:
-        title.append(f"  {plural(live, 'worker')} live", "red" if live < n else "dim")
+    size, status = snapshot.job.spec.aggregation, snapshot.aggregator
+    n, b, live = size.workers, size.backup_workers, None
+    if status is not None:
+        n, b = size.in_force(status.required, status.backups)
+        live = sum(member.state == "Live" for member in status.members) if snapshot.status.active else None
+    name, mode = snapshot.job.metadata.name, "DDP" if snapshot.job.spec.is_ddp else size.mode
+    title = Title(name, phase_of(snapshot), mode, n, b, size.steps, size.shards).render(live, n + b)
+    if status is not None and status.epoch > 1:
+        title.append(f"  aggregator attempt {status.epoch}", "dim")
     return title
 
 

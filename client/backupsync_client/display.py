@@ -1,0 +1,86 @@
+"""Shows a running job, local or on a cluster: redrawn in place on a terminal, as plain lines otherwise."""
+
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import IO, Final, Protocol
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.spinner import Spinner
+from rich.text import Text
+
+EVERY_SECONDS: Final = 2.0
+_RECENT_EVENTS: Final = 3
+
+
+class Display(Protocol):
+    """Shows a job's status and events on stderr."""
+
+    def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:
+        """Show the status, either as `line` or as what `render` returns for the terminal's height."""
+
+    def add_event(self, line: str, *, warning: bool) -> None:
+        """Show an event."""
+
+    def close(self) -> None:
+        """Release the terminal."""
+
+
+class PlainDisplay(Display):
+    """Prints the status and the events as lines."""
+
+    def __init__(self, stream: IO[str] | None = None, max_interval: float = 60.0) -> None:
+        self._stream, self._max_interval = stream or sys.stderr, max_interval
+        self._began = time.monotonic()
+        self._line, self._phase, self._printed_at = "", "", 0.0
+
+    def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
+        """Print the line on each phase change, and every two seconds, slowing to `max_interval`."""
+        pause = min(self._max_interval, max(EVERY_SECONDS, (self._printed_at - self._began) / 10))
+        recent = time.monotonic() - self._printed_at < pause
+        if line == self._line or (phase == self._phase and recent):
+            return
+        self._line, self._phase, self._printed_at = line, phase, time.monotonic()
+        self._print(line)
+
+    def add_event(self, line: str, *, warning: bool) -> None:  # noqa: ARG002
+        """Print the event."""
+        self._print(line)
+
+    def close(self) -> None:
+        """Flush the stream."""
+        self._stream.flush()
+
+    def _print(self, line: str) -> None:
+        print(line, file=self._stream, flush=True)
+
+
+class LiveDisplay(Display):
+    """Redraws the status in place."""
+
+    def __init__(self, console: Console | None = None) -> None:
+        self._console = console or Console(stderr=True, highlight=False)
+        self._events: deque[Text] = deque(maxlen=_RECENT_EVENTS)
+        spinner = Spinner("dots", Text("starting …", style="dim"))
+        self._live = Live(
+            spinner, console=self._console, refresh_per_second=8, transient=True, redirect_stdout=False
+        )
+        self._live.start()
+
+    def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
+        """Redraw the status and the recent events."""
+        gap = [Text()] if self._events else []
+        self._live.update(Group(render(self._console.height), *gap, *self._events))
+
+    def add_event(self, line: str, *, warning: bool) -> None:
+        """Print a warning permanently above the status. Other events appear briefly below it."""
+        if warning:
+            self._console.print(Text(line, style="yellow"), soft_wrap=True)
+        else:
+            self._events.append(Text(line, style="dim", overflow="ellipsis", no_wrap=True))
+
+    def close(self) -> None:
+        """Erase the status."""
+        self._live.stop()
