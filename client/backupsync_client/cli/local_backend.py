@@ -33,6 +33,7 @@ from backupsync_client.cluster.download import fetch_stored
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
 from backupsync_client.local.events import read_events
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.explain import explain_job
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
@@ -222,10 +223,9 @@ class LocalBackend(Struct, frozen=True):
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
         if (spec := directory.read_job().spec).script_owns_state:
-            mode = "is a DDP job" if spec.is_ddp else "has a chief"
             raise BackupSyncError(
-                f"job {job}: {mode}, so its script saves the model itself; the script ran in "
-                f"{directory.read_facts().working_directory}"
+                f"job {job}: {kind_of(spec).description}, so its script saves the model itself; the script "
+                f"ran in {directory.read_facts().working_directory}"
             )
         kind = "best" if best else "finished" if directory.read_status().trained else "newest"
         return fetch_stored(directory.read_facts().checkpoint_directory, out, kind, averaged)

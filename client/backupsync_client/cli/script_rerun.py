@@ -4,6 +4,7 @@ from pathlib import Path
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.state_directory import JobDirectory
 
 
@@ -16,13 +17,8 @@ def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
     if not directory.exists:
         return ""
     before, status, facts = directory.read_job().spec, directory.read_status(), directory.read_facts()
-    saved = status.progress is not None and status.progress.checkpoint_iteration is not None
-    if before.is_ddp and status.phase == "Failed":
-        return "has failed"
-    if before.script_owns_state and (status.phase == "Succeeded" or (status.phase == "Failed" and not saved)):
-        return f"has {status.phase.lower()}"
-    if before.script_owns_state and not status.begun:
-        return "did not train"
+    if reason := kind_of(before).reason_to_discard(status):
+        return reason
     same = _target(before, facts.program_directory) == _target(job.spec, ".")
     if not (before.script_owns_state and same):
         raise BackupSyncError(

@@ -4,7 +4,7 @@ The job's lock allows one engine per job, and no process outlives its engine.
 """
 
 import time
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
 from multiprocessing.connection import wait
 
 from msgspec import structs
@@ -35,11 +35,12 @@ from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.chief_output import ChiefOutput
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.processes import ErrorShortener, ProcessConfig, ProcessTable
 from backupsync_client.local.progress.status import startup_message
 from backupsync_client.local.signals import SecondInterrupt, StopSignals, WakeUp
-from backupsync_client.local.sockets import reserved_free_port, reserved_port, runtime_directory
+from backupsync_client.local.sockets import reserved_port, runtime_directory
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings
 from backupsync_client.local.validation import changes, require_capacity, validate_update
 from backupsync_client.local.virtual_time import with_process_count
@@ -109,11 +110,11 @@ class Engine:
             reserved_port(
                 self._facts.endpoint_port, any_other=not self._job.spec.aggregation.wire.port
             ) as port,
-            reserved_free_port() if self._job.spec.is_ddp else nullcontext(0) as rendezvous_port,
+            ExitStack() as stack,
         ):
-            self._rendezvous_port = rendezvous_port
             facts = structs.replace(self._facts, endpoint_port=port)
             self._launches = LaunchBuilder(self._directory, facts, runtime, self._log_format)
+            self._worker = stack.enter_context(kind_of(self._job.spec).worker_launcher(self._launches))
             self._processes = ProcessTable(self._prepare, self._chief_output)
             try:
                 self._loop()
@@ -262,10 +263,8 @@ class Engine:
                 client.close()
 
     def _prepare(self, replica: ReplicaId, starts: int) -> ProcessConfig:
-        if replica.role == "worker" and self._rendezvous_port:
-            return self._launches.ddp_worker(self._job, replica, starts, self._rendezvous_port)
         if replica.role == "worker":
-            return self._launches.worker(self._job, replica, starts)
+            return self._worker(self._job, replica, starts)
         if replica.role == "chief":
             return self._launches.chief(self._job, replica, resume=self._status.begun)
         if replica.role == "shard":

@@ -24,6 +24,7 @@ from backupsync_client.local.chief_output import ChiefOutput
 from backupsync_client.local.engine import Engine
 from backupsync_client.local.events import Observer, append_event, event
 from backupsync_client.local.forkserver import start_forkserver
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import choose_port, worker_threads
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings, has_checkpoint
 from backupsync_client.local.validation import (
@@ -187,8 +188,8 @@ def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
 def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> None:
     status, facts, name = directory.read_status(), directory.read_facts(), job.metadata.name
-    _check_ddp(job, directory.read_job().spec, status)
-    _check_chief(job, directory.read_job().spec, status, facts)
+    stopped = directory.read_job().spec
+    _check_program(job, stopped, status, facts)
     # Only a script knows whether it has a checkpoint. With a chief, the job fails if it does not resume.
     kept = status.begun if job.spec.script_owns_state else has_checkpoint(facts.checkpoint_directory)
     if status.phase in FINISHED and not (options.resume and kept):
@@ -214,7 +215,6 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
         )
     _check_clock(job, facts, options)
     if kept:
-        stopped = directory.read_job().spec
         _check_seed(job, stopped)
         _check_local_steps(job, stopped)
         _check_weights(job, stopped, status)
@@ -222,29 +222,20 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
             _check_batch_size(job, stopped)
 
 
-def _check_ddp(job: BackupSyncJob, stopped: JobSpec, status: JobStatus) -> None:
-    name = job.metadata.name
-    if job.spec.is_ddp != stopped.is_ddp:
-        raise BackupSyncError(
-            f"spec.program.ddp = {str(job.spec.is_ddp).lower()}: job {name} was started "
-            f"{'in' if stopped.is_ddp else 'without'} DDP mode; restore that setting to resume, or start "
-            "over with --replace"
-        )
-    if job.spec.is_ddp and status.begun and not job.spec.program.resumes:
+def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, facts: RunSettings) -> None:
+    """A script's checkpoints and the aggregator's are not interchangeable, and paths may be relative."""
+    name, before = job.metadata.name, facts.working_directory
+    for field, preposition, what in (("ddp", "in", "DDP mode"), ("chief", "with", "a chief")):
+        if (now := bool(getattr(job.spec.program, field))) != bool(getattr(stopped.program, field)):
+            raise BackupSyncError(
+                f"spec.program.{field} = {str(now).lower()}: job {name} was started "
+                f"{'without' if now else preposition} {what}; restore that setting to resume, or start over "
+                "with --replace"
+            )
+    if status.begun and not kind_of(job.spec).can_resume:
         raise BackupSyncError(
             f"spec.program.resumes: is not set, so job {name} cannot continue its earlier run; start over "
             "with --replace, or set the field (--script-resumes) if the script loads its own checkpoints"
-        )
-
-
-def _check_chief(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, facts: RunSettings) -> None:
-    """A script's checkpoints and the aggregator's are not interchangeable, and paths may be relative."""
-    name, before = job.metadata.name, facts.working_directory
-    if job.spec.has_chief != stopped.has_chief:
-        raise BackupSyncError(
-            f"spec.program.chief = {str(job.spec.has_chief).lower()}: job {name} was started "
-            f"{'with' if stopped.has_chief else 'without'} a chief; restore that setting to resume, or start "
-            "over with --replace"
         )
     resumable = status.begun and status.phase not in FINISHED
     if resumable and before is not UNSET and Path(before).is_dir() and not Path(before).samefile("."):

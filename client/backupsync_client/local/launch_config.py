@@ -155,11 +155,17 @@ class LaunchBuilder:
             injection=None if virtual else self._facts.injection,
             threads=self._facts.threads,
             virtual=virtual,
-            run_directory=str(self._runtime) if job.spec.has_chief else msgspec.UNSET,
         )
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
         gpus = self._gpus_of(job.spec).for_worker(replica.rank, job.spec.worker.process_count)
         return ProcessConfig(launch, log, gpus)
+
+    def worker_of_chief(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
+        """Return the configuration of a worker that shares its run directory with a chief."""
+        worker = self.worker(job, replica, starts)
+        return worker._replace(
+            launch=msgspec.structs.replace(worker.launch, run_directory=str(self._runtime))
+        )
 
     def ddp_worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int, port: int) -> ProcessConfig:
         """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`."""

@@ -17,17 +17,21 @@ from backupsync_client.local.warm_start import resolve_warm_start
 TRIAL_UPDATES: Final = 100
 
 
+def check_trial(job: BackupSyncJob, manifest: Path) -> None:
+    """Raise BackupSyncError if a trial run would overwrite the job's files."""
+    if job.spec.has_chief:
+        raise BackupSyncError(
+            f"{manifest}: a job with a chief has no trial run, because its script would write its own files; "
+            f"run it for about {TRIAL_UPDATES} steps, and then use `backupsync plan {job.metadata.name}`"
+        )
+
+
 def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions) -> Iterator[Line]:
     """Run the job's first updates with its state in `scratch`, and return the trace.
 
     The job is stopped early instead of shortened, so that its learning rate schedule stays the same.
     """
-    if job.spec.has_chief:
-        raise BackupSyncError(
-            f"{manifest}: a job with a chief has no trial run, because its script would overwrite its own "
-            "checkpoints and logs; start the job with `backupsync run`, and then call `backupsync plan "
-            f"{job.metadata.name}`"
-        )
+    check_trial(job, manifest)
     job = resolve_warm_start(job, JobDirectory(state_root(None), job.metadata.name), scratch)
     document = job.model_dump(mode="json", by_alias=True)
     spec = document["spec"]

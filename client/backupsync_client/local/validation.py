@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
+from types import ModuleType
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob, JobSpec, Problem
-from backupsync.spec.ddp import FIXED_SIZE
 from backupsync_client.local.forkserver import call_in_fork
+from backupsync_client.local.job_kinds import kind_of
 
 _FILES_IN_ENGINE: Final = 2
 """Files per worker in the engine: the pipes to its process."""
@@ -51,19 +52,8 @@ def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJo
             f"{difference}: only workers, backupWorkers and runPolicy can change while a job runs; stop the "
             "job, edit its manifest and start it again"
         )
-    workers, running = after.spec.aggregation.workers, not before.spec.run_policy.suspend
-    if before.spec.has_chief and running and workers != before.spec.aggregation.workers:
-        raise BackupSyncError(
-            f"spec.aggregation.workers = {workers}: cannot change while a job with a chief runs, because the "
-            "script's epochs and schedule depend on it; suspend or stop the job first, or change only "
-            "backupWorkers"
-        )
-    total, size = after.spec.aggregation.total, before.spec.aggregation.total
-    if before.spec.is_ddp and running and total != size:
-        raise BackupSyncError(
-            f"spec.aggregation: workers + backupWorkers = {total}: {FIXED_SIZE}; keep the sum at {size}, or "
-            "suspend or stop the job first"
-        )
+    if not before.spec.run_policy.suspend:
+        kind_of(before.spec).check_scaling(after.spec)
     return after
 
 
@@ -86,29 +76,26 @@ def _describe_changes(before: object, after: object) -> str:
 
 def torch_problems(job: BackupSyncJob) -> list[Problem]:
     """Validate the manifest's optimizer and schedule, if torch is installed."""
-    if job.spec.script_owns_state:
+    if (checks := _training_checks(job)) is None:
         return []
-    try:
-        # Imported by name, because the aggregator is a separate package.
-        validation = import_module("backupsync_aggregator.tensors.training_spec_checks")
-    except ImportError:
-        return []
-    return [
-        Problem(*problem)
-        for problem in validation.validate_training(job.spec.training, job.spec.aggregation.outer_optimizer)
-    ]
+    found = checks.validate_training(job.spec.training, job.spec.aggregation.outer_optimizer)
+    return [Problem(*problem) for problem in found]
 
 
 def torch_warnings(job: BackupSyncJob) -> list[str]:
     """Return warnings about valid but suspicious settings, such as a schedule longer than the job."""
+    checks = _training_checks(job)
+    return [] if checks is None else list(checks.training_warnings(job.spec))
+
+
+def _training_checks(job: BackupSyncJob) -> ModuleType | None:
     if job.spec.script_owns_state:
-        return []
+        return None
     try:
-        validation = import_module("backupsync_aggregator.tensors.training_spec_checks")
+        # Imported by name, because the aggregator is a separate package.
+        return import_module("backupsync_aggregator.tensors.training_spec_checks")
     except ImportError:
-        return []
-    warnings: list[str] = validation.training_remarks(job.spec)
-    return warnings
+        return None
 
 
 def torch_problems_in_fork(job: BackupSyncJob) -> list[Problem]:

@@ -14,12 +14,12 @@ from backupsync.spec.overrides import Overrides
 from backupsync.trace import read_trace
 from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.backend_selection import with_local_default
-from backupsync_client.cli.job_source import is_script, job_name_of
+from backupsync_client.cli.job_source import JobSource
 from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.validation import raise_problems, read_job
 from backupsync_client.local.job_setup import RunOptions
-from backupsync_client.local.trial_run import TRIAL_UPDATES, run_trial
+from backupsync_client.local.trial_run import TRIAL_UPDATES, check_trial, run_trial
 from backupsync_client.local.validation import require_training_packages, torch_problems_in_fork
 from backupsync_client.local.virtual_time import virtual_profile
 
@@ -141,13 +141,9 @@ def _check_numbers(noise_scale: float | None, exchange: float | None, link: floa
 
 
 def _measure_trial(manifest: Path, changes: Overrides, virtual: Path | None) -> TraceStats:
-    job = None if is_script(manifest) else read_job(manifest, changes)
-    if job is None or job.spec.has_chief:
-        name = job_name_of(manifest) if job is None else job.metadata.name
-        raise BackupSyncError(
-            f"{manifest}: a job with a chief has no trial run, because its script would write its own files; "
-            f"run it for about {TRIAL_UPDATES} steps, and then use `backupsync plan {name}`"
-        )
+    source = JobSource(manifest, [], changes)
+    job = read_job(source.manifest, changes, source.text())
+    check_trial(job, manifest)
     require_synchronous(job, str(manifest))
     profile = None if virtual is None else virtual_profile(virtual, job.spec)
     require_training_packages()

@@ -16,6 +16,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.report.advisor_inputs import StepStats, TraceStats
 from backupsync.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice, link_load
 from backupsync.spec.aggregation import WireDtype
+from backupsync_client.local.job_kinds import kind_of
 
 _MAX_COMPRESSED_BITS_PER_SECOND: Final = 2.5e9
 """On faster links, Int8 costs more CPU time than it saves in transfers."""
@@ -52,11 +53,15 @@ def advise_job(seen: TraceStats, network: Network, noise_scale: float) -> Advice
     if steps > 1:  # a local step uses one worker's gradient, so the rate does not depend on N
         same = (structs.replace(each, learning_rate=spec.training.optimizer.lr) for each in advice.divisions)
         advice = structs.replace(advice, divisions=tuple(same))
-    # A chief takes every step itself, and on one host there is no network to relieve.
-    possible = not spec.has_chief and not network.is_one_host(seen)
-    found = advise_local_steps(stats, machines, steps) if possible else None
+    # On one host there is no network to relieve.
+    found = None if network.is_one_host(seen) else _advise_steps(seen, stats, machines)
     compression = "Int8" if _compression_pays(seen, stats, found, sharding, machines) else None
     return structs.replace(advice, exchanging=found, sharding=sharding, compression=compression)
+
+
+def _advise_steps(seen: TraceStats, stats: StepStats, machines: int) -> LocalStepsAdvice | None:
+    possible = "aggregation.localSteps" in kind_of(seen.job.spec).network_fields
+    return advise_local_steps(stats, machines, seen.job.spec.aggregation.steps) if possible else None
 
 
 def _compression_pays(
@@ -100,13 +105,11 @@ def _advise_shards(seen: TraceStats, network: Network) -> ShardAdvice | None:
     model = _exchange_model(seen, network)
     if model is None or seen.computing is None:
         return None
-    spec, working = seen.job.spec, seen.stats.busy_seconds
-    if spec.has_chief:
-        return model.advise(working)
+    working = seen.stats.busy_seconds
     # A job with local steps may not need them any more, if it gets enough shards for its shorter iterations.
     shortest = min(map(model.seconds, model.useful_shards))
     at_best = with_exchange(seen.computing, shortest, network.machines)
-    found = advise_local_steps(at_best, network.machines, spec.aggregation.steps)
+    found = _advise_steps(seen, at_best, network.machines)
     return model.advise(working, working if found is None else found.step_seconds * found.local_steps)
 
 

@@ -13,6 +13,7 @@ from backupsync.shard_advisor import ShardAdvice
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
 from backupsync_client.cli.commands.plan_advice import Network
 from backupsync_client.formatting import seconds
+from backupsync_client.local.job_kinds import kind_of
 
 _ROWS: Final = 12
 _STEM: Final = 40
@@ -186,7 +187,7 @@ def network_hint(seen: TraceStats, network: Network | None = None) -> str:
     if seen.traffic is None:
         return f"{measured} the communication time per iteration with --exchange SECONDS."
     if seen.traffic.one_host:
-        fields = "aggregation.shards" + " and aggregation.localSteps" * (not seen.job.spec.has_chief)
+        fields = " and ".join(kind_of(seen.job.spec).network_fields)
         return (
             f"This run used one host, so it did not measure a network. To get advice on {fields} for "
             "several machines, pass their network speed in Gbit/s with --link."

@@ -16,7 +16,6 @@ from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync.spec.overrides import Overrides
-from backupsync_client.cli.ddp_notes import local_rank_warning
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
 from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group
 from backupsync_client.cli.output import INTERRUPTED, print_message
@@ -24,6 +23,7 @@ from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.formatting import plural, with_option
 from backupsync_client.local.events import NullObserver, Observer
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.job_setup import PreparedJob, RunOptions, admitted, checkpoint_path, start
 from backupsync_client.local.outputs import Outputs, TraceLinker
 from backupsync_client.local.progress.reporters import ChiefProgress, LiveProgress, PlainProgress
@@ -170,7 +170,7 @@ def run(
     with admitted(job, manifest, directory, options, _import_spinner(quiet)) as prepared:
         if replaced:
             print_message(f"job {directory.name}: starting a new run, because the earlier one {replaced}")
-        if warning := local_rank_warning(job.spec, program_directory_of(manifest)):
+        if warning := kind_of(job.spec).script_warning(program_directory_of(manifest)):
             print_message(warning)
         raise typer.Exit(_run(prepared, outputs, options, quiet))
 
@@ -193,21 +193,11 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
     typer.echo(
         f"{manifest}: valid: job {job.metadata.name}, mode {aggregation.mode}, "
         f"{plural(aggregation.workers, 'worker')}, {plural(aggregation.backup_workers, 'backup worker')}, "
-        f"{_training_summary(job)}" + "".join(words for words, holds in unusual.items() if holds)
+        f"{kind_of(job.spec).training_summary()}"
+        + "".join(words for words, holds in unusual.items() if holds)
     )
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
-
-
-def _training_summary(job: BackupSyncJob) -> str:
-    if job.spec.is_ddp:
-        return f"{job.spec.program.script or job.spec.program.module} in DDP mode"
-    if job.spec.has_chief:
-        return f"a chief that runs {job.spec.program.script}"
-    training = job.spec.training
-    ends = {"iteration": training.iterations, "example": training.examples, "epoch": training.epochs}
-    end = next(f"{value} {unit}{'s' * (value != 1)}" for unit, value in ends.items() if value is not None)
-    return f"batch size {training.batch_size}, {end}"
 
 
 def _read(source: JobSource, dry_run: bool) -> BackupSyncJob:
@@ -319,8 +309,7 @@ def _resume_hint(prepared: PreparedJob) -> str:
     arguments = prepared.facts.manifest_source
     if root != state_root(None):
         arguments = with_option(arguments, f"--state-dir {shlex.quote(str(root))}")
-    spec = prepared.directory.read_job().spec
-    if spec.is_ddp and not spec.program.resumes:
+    if not kind_of(prepared.directory.read_job().spec).can_resume:
         arguments = with_option(arguments, "--script-resumes")
         return f"if the script loads its own checkpoints, resume with `backupsync run {arguments}`"
     return f"resume with `backupsync run {arguments}`"

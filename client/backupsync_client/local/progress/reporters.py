@@ -22,6 +22,7 @@ from backupsync_client.formatting import (
     skipping_text,
 )
 from backupsync_client.local.events import Event, Snapshot
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.status import phase_of, render
 from backupsync_client.local.state_directory import JobDirectory
 
@@ -86,10 +87,7 @@ class ChiefProgress(PlainProgress):
 
     def show(self, snapshot: Snapshot) -> None:
         """Print progress only while the script prints nothing, and when the job is stopped or suspended."""
-        if snapshot.status.chief is not None:
-            self._log = self._directory.chief_log(snapshot.status.chief.attempt)
-        elif snapshot.job.spec.is_ddp and snapshot.status.members:
-            self._log = self._directory.worker_log(0, snapshot.status.members[0].attempt, 0)
+        self._log = kind_of(snapshot.job.spec).script_log(self._directory, snapshot.status) or self._log
         if self._is_quiet() or (phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED):
             super().show(snapshot)
 
@@ -131,8 +129,8 @@ def progress_line(snapshot: Snapshot) -> str:
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
-    if snapshot.job.spec.is_ddp and not status.iteration:
-        return f"{head}  waiting for the script's first DDP step"
+    if not status.iteration and (waiting := kind_of(snapshot.job.spec).before_first_step):
+        return f"{head}  {waiting}"
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     refused = sum(member.refused for member in status.members)

@@ -13,6 +13,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client.formatting import clock, slowness
 from backupsync_client.local.events import Snapshot
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.status_view import (
     ConditionLines,
     ShardRow,
@@ -126,13 +127,8 @@ def phase_of(snapshot: Snapshot) -> str:
     if snapshot.status.scripts is not None:
         return "Finishing"
     if snapshot.aggregator is not None and snapshot.status.phase == "Running":
-        scripts_ended = snapshot.job.spec.is_ddp and _all_left(snapshot.aggregator)
-        return "Finishing" if scripts_ended else snapshot.aggregator.phase
+        return kind_of(snapshot.job.spec).phase(snapshot.aggregator)
     return snapshot.status.phase
-
-
-def _all_left(status: AggregatorStatus) -> bool:
-    return status.phase == "Training" and {member.state for member in status.members} == {"Fenced"}
 
 
 def _title(snapshot: Snapshot) -> Text:
@@ -141,7 +137,7 @@ def _title(snapshot: Snapshot) -> Text:
     if status is not None:
         n, b = size.in_force(status.required, status.backups)
         live = sum(member.state == "Live" for member in status.members) if snapshot.status.active else None
-    name, mode = snapshot.job.metadata.name, "DDP" if snapshot.job.spec.is_ddp else size.mode
+    name, mode = snapshot.job.metadata.name, kind_of(snapshot.job.spec).mode
     title = Title(name, phase_of(snapshot), mode, n, b, size.steps, size.shards).render(live, n + b)
     if status is not None and status.epoch > 1:
         title.append(f"  aggregator attempt {status.epoch}", "dim")

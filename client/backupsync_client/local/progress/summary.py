@@ -19,6 +19,7 @@ from backupsync.report.comparison import Result
 from backupsync.run_warnings import Remark
 from backupsync.spec import BackupSyncJob
 from backupsync_client.formatting import clock, count, format_metric, seconds
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.state_directory import has_checkpoint
 from backupsync_client.status_view import WrappedFields, device_line, heading
 
@@ -165,8 +166,8 @@ def _output_paths(ending: RunSummary) -> Iterator[tuple[str, str]]:
         yield "report", str(ending.report_path)
         yield "trace", ending.trace
     yield "logs", ending.logs
-    if ending.job.spec.is_ddp:
-        yield "", f"for the output of all ranks: backupsync logs {ending.job.metadata.name} --local --all"
+    if hint := kind_of(ending.job.spec).logs_hint:
+        yield "", hint.format(job=ending.job.metadata.name)
 
 
 def _model_paths(ending: RunSummary) -> Iterator[tuple[str, str]]:

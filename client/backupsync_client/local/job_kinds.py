@@ -1,0 +1,169 @@
+"""How the client treats each kind of job: with the manifest's optimizer, with a chief, or in DDP mode."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from backupsync.control_api import AggregatorStatus
+from backupsync.errors import BackupSyncError
+from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec.ddp import FIXED_SIZE
+from backupsync_client.formatting import plural
+from backupsync_client.local.sockets import reserved_free_port
+
+if TYPE_CHECKING:  # importing the planner would slow down the fork that validates a job
+    from backupsync.lifecycle.types import JobStatus, ReplicaId
+    from backupsync_client.local.launch_config import LaunchBuilder
+    from backupsync_client.local.processes import ProcessConfig
+    from backupsync_client.local.state_directory import JobDirectory
+
+    _WorkerLauncher = Callable[[BackupSyncJob, ReplicaId, int], ProcessConfig]
+
+_FIRST_ON_NODE: Final = re.compile(
+    r"""^[^#\n]*local_rank(["'](, *["']?-?\d["']?)?[\])]+)? *([=!<]= *["']?0|(not )?in *[\[({] *(-1|0)\b)""",
+    re.IGNORECASE | re.MULTILINE,
+)
+
+
+class JobKind:
+    """A job with the manifest's optimizer. The other kinds override what differs."""
+
+    description = "uses the manifest's optimizer"
+    network_fields: tuple[str, ...] = ("aggregation.shards", "aggregation.localSteps")
+    """The fields with which `backupsync plan` can shorten the communication."""
+    before_first_step = ""
+    """What the progress line says instead of iteration 0."""
+    logs_hint = ""
+    """Follows the path of the logs in the summary."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        self.spec = spec
+        self.mode: str = spec.aggregation.mode
+        self.can_resume = True
+
+    def training_summary(self) -> str:
+        """Say what the job trains, for `backupsync validate`."""
+        training = self.spec.training
+        ends = {"iteration": training.iterations, "example": training.examples, "epoch": training.epochs}
+        end = next(plural(value, unit) for unit, value in ends.items() if value is not None)
+        return f"batch size {training.batch_size}, {end}"
+
+    def script_warning(self, _directory: Path, /) -> str:
+        """Return a warning about running the script in this directory locally, or an empty string."""
+        return ""
+
+    def check_scaling(self, after: JobSpec) -> None:
+        """Raise BackupSyncError if the running job cannot change to the N and b of `after`."""
+
+    def reason_to_discard(self, _status: JobStatus, /) -> str:
+        """Return why a run with this status may be replaced without asking, or an empty string."""
+        return ""
+
+    @contextmanager
+    def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
+        """Yield the function that configures a worker process, and hold what the workers share."""
+        yield launches.worker
+
+    def script_log(self, _directory: JobDirectory, _status: JobStatus, /) -> Path | None:
+        """Return the log of the process whose output the user sees, once it has started."""
+        return None
+
+    def phase(self, aggregator: AggregatorStatus) -> str:
+        """Return the phase to display for a running job."""
+        return aggregator.phase
+
+
+class _ScriptJob(JobKind):
+    """The script writes its own checkpoints, so a run keeps only logs and a trace."""
+
+    def reason_to_discard(self, status: JobStatus) -> str:
+        saved = status.progress is not None and status.progress.checkpoint_iteration is not None
+        if status.phase == "Succeeded" or (status.phase == "Failed" and not saved):
+            return f"has {status.phase.lower()}"
+        return "" if status.begun else "did not train"
+
+
+class _ChiefJob(_ScriptJob):
+    description = "has a chief"
+    network_fields = ("aggregation.shards",)  # the chief takes every step itself
+
+    def training_summary(self) -> str:
+        return f"a chief that runs {self.spec.program.script}"
+
+    def check_scaling(self, after: JobSpec) -> None:
+        if (workers := after.aggregation.workers) != self.spec.aggregation.workers:
+            raise BackupSyncError(
+                f"spec.aggregation.workers = {workers}: cannot change while a job with a chief runs, because "
+                "the script's epochs and schedule depend on it; suspend or stop the job first, or change "
+                "only backupWorkers"
+            )
+
+    @contextmanager
+    def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
+        yield launches.worker_of_chief
+
+    def script_log(self, directory: JobDirectory, status: JobStatus) -> Path | None:
+        return None if status.chief is None else directory.chief_log(status.chief.attempt)
+
+
+class _DdpJob(_ScriptJob):
+    description = "is a DDP job"
+    network_fields = ()
+    before_first_step = "waiting for the script's first DDP step"
+    logs_hint = "for the output of all ranks: backupsync logs {job} --local --all"
+
+    def __init__(self, spec: JobSpec) -> None:
+        super().__init__(spec)
+        self.mode, self.can_resume = "DDP", bool(spec.program.resumes)
+
+    def training_summary(self) -> str:
+        return f"{self.spec.program.script or self.spec.program.module} in DDP mode"
+
+    def script_warning(self, directory: Path) -> str:
+        """Warn if the script singles out local rank 0, which each worker has."""
+        program, total = self.spec.program, self.spec.aggregation.total
+        name = program.script or f"{str(program.module).replace('.', '/')}.py"
+        try:
+            source = (directory / name).read_text(encoding="utf-8", errors="replace")
+        except OSError:  # an installed module
+            return ""
+        if total == 1 or (found := _FIRST_ON_NODE.search(source)) is None:
+            return ""
+        line = source.count("\n", 0, found.end()) + 1
+        return (
+            f"warning: {name}, line {line}: each of the {total} workers is a node with its own local rank 0, "
+            "but they share this machine's disk. If that code writes files, test RANK instead, or run the "
+            "script as one node with `torchrun ... -m backupsync.ddp`"
+        )
+
+    def check_scaling(self, after: JobSpec) -> None:
+        if (total := after.aggregation.total) != (size := self.spec.aggregation.total):
+            raise BackupSyncError(
+                f"spec.aggregation: workers + backupWorkers = {total}: {FIXED_SIZE}; keep the sum at {size}, "
+                "or suspend or stop the job first"
+            )
+
+    def reason_to_discard(self, status: JobStatus) -> str:
+        return "has failed" if status.phase == "Failed" else super().reason_to_discard(status)
+
+    @contextmanager
+    def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
+        with reserved_free_port() as rendezvous_port:
+            yield partial(launches.ddp_worker, port=rendezvous_port)
+
+    def script_log(self, directory: JobDirectory, status: JobStatus) -> Path | None:
+        return directory.worker_log(0, status.members[0].attempt, 0) if status.members else None
+
+    def phase(self, aggregator: AggregatorStatus) -> str:
+        scripts_ended = {member.state for member in aggregator.members} == {"Fenced"}
+        return "Finishing" if aggregator.phase == "Training" and scripts_ended else aggregator.phase
+
+
+def kind_of(spec: JobSpec) -> JobKind:
+    """Return the behaviour of this job's kind."""
+    return (_DdpJob if spec.is_ddp else _ChiefJob if spec.has_chief else JobKind)(spec)
