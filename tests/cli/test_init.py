@@ -112,9 +112,9 @@ def test_missing_packages_are_installed_first(monkeypatch):
     for module in ("accelerate", "kubernetes"):
         monkeypatch.setitem(sys.modules, module, None)
     assert commands_after("init --template trainer") == [
-        "pip install 'backupsync[local,transformers]'",
+        "pip install '/path/to/backupsync[local,transformers]'",
         "backupsync run job.yaml",
-        "pip install 'backupsync[cluster]'",
+        "pip install '/path/to/backupsync[cluster]'",
         "backupsync submit job.yaml --follow",
     ]
 

@@ -56,7 +56,7 @@ def test_training_without_the_local_extra_names_it_and_starts_nothing(call, tmp_
     hide += "sys.modules.update(torch=None, cloudpickle=None); "
     python(f"{hide}sys.argv = ['backupsync', 'init', '--template', 'program']; main()")
     done = python(hide + call)
-    assert done.stderr.endswith("run pip install 'backupsync[local]'\n")
+    assert "pip install '.[local]'" in done.stderr
     assert not (tmp_path / "state").exists()
 
 
@@ -66,5 +66,5 @@ def test_a_missing_kubernetes_client_is_reported_with_a_remedy():
         "sys.argv = ['backupsync', 'list', '--cluster']; from backupsync_client.cli import main; main()"
     )
     assert done.returncode == 2
-    assert "pip install 'backupsync[cluster]'" in done.stderr
+    assert "pip install '.[cluster]'" in done.stderr
     assert "Traceback" not in done.stderr

@@ -27,7 +27,7 @@ def test_a_missing_extra_is_named_with_its_remedy(without, capsys, module):
     assert ended.value.code == 78
     message = capsys.readouterr().err
     assert module in message
-    assert "pip install 'backupsync[local]'" in message
+    assert "pip install '.[local]'" in message
 
 
 def test_a_missing_module_of_the_package_itself_shows_a_traceback(without):

@@ -117,7 +117,9 @@ def test_a_new_job_trains(local, template, file, load):
 def test_the_extra_cluster_is_enough_to_prepare_a_submission(tmp_path):
     environment = Environment(tmp_path)
     assert "torch" not in environment.install("cluster").rpartition("Successfully installed")[2]
-    assert "pip install 'backupsync[local]'" in environment.run("backupsync", "init", "--template", "program")
+    assert "pip install '/path/to/backupsync[local]'" in environment.run(
+        "backupsync", "init", "--template", "program"
+    )
     assert "class Spirals(Program)" in environment.run("backupsync", "submit", "job.yaml", "--dry-run")
 
 

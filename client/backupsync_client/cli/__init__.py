@@ -32,7 +32,7 @@ def main() -> None:
             raise
         print(  # noqa: T201
             f"backupsync: the command line needs the module {error.name}, which is not installed: run pip "
-            "install 'backupsync[local]'",
+            "install '.[local]' in a checkout of BackupSync",
             file=sys.stderr,
         )
         sys.exit(78)  # Exit.CONFIGURATION

@@ -85,7 +85,7 @@ def _log_in(context: str | None, kubeconfig: str | Path | None) -> tuple[Any, st
         if error.name not in ("kubernetes", "urllib3"):
             raise
         raise ClusterError(
-            "the Kubernetes client is not installed: run pip install 'backupsync[cluster]'"
+            "the Kubernetes client is not installed: run pip install '.[cluster]' in a checkout of BackupSync"
         ) from None
     configuration = client.Configuration()
     # Retry only GETs, on Retry-After or a dead pooled connection, so that nothing is written twice. `wait`

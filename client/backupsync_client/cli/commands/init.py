@@ -132,4 +132,4 @@ def _next_steps(directory: Path, template: Template) -> str:
 
 def _install_command(extras: list[str], *modules: str) -> list[str]:
     """Return the command that installs the extras, or nothing if all their modules are there."""
-    return [] if all(map(find_spec, modules)) else [f"pip install 'backupsync[{','.join(extras)}]'"]
+    return [] if all(map(find_spec, modules)) else [f"pip install '/path/to/backupsync[{','.join(extras)}]'"]
