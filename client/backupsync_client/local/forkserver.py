@@ -3,7 +3,6 @@
 import multiprocessing
 import os
 import signal
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -12,10 +11,10 @@ from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerProcess
 from multiprocessing.util import get_temp_dir
-from types import ModuleType
 from typing import Any, Final
 
 from backupsync.launch_config import HASH_SEED_VARIABLE, hash_seed
+from backupsync.runtime.import_path import hide_main_module
 from backupsync_client.local.sockets import directory_for_sockets, remove_on_close
 
 PROCESS_ENVIRONMENT: Final = {
@@ -99,7 +98,7 @@ def start_forkserver(seed: str | None = None, also: Sequence[str] = ()) -> None:
     with _start_lock:
         if _is_running() and seed in (None, _started.get("seed", seed)):  # or started by other code
             return
-        with ignore_terminal_signals(), short_tempdir(), _bare_main():
+        with ignore_terminal_signals(), short_tempdir(), hide_main_module():
             if not _started:
                 _create_temp_dir()
                 with discard_stderr():
@@ -137,7 +136,7 @@ def start_process(target: Callable[..., None], args: tuple[Any, ...], name: str)
     """Run `target` in a fork of the forkserver, starting the server if necessary."""
     start_forkserver()
     process = multiprocessing.get_context("forkserver").Process(target=target, args=args, name=name)
-    with _bare_main():
+    with hide_main_module():
         process.start()
     return process
 
@@ -161,14 +160,3 @@ def call_in_fork(name: str, function: Callable[..., Any], *args: Any, timeout: f
 def _send_result(sender: Connection, function: Callable[..., Any], *args: Any) -> None:
     with sender:
         sender.send(function(*args))
-
-
-@contextmanager
-def _bare_main() -> Iterator[None]:
-    """Hide `__main__`, so that children do not import the CLI or the user's script again."""
-    saved = sys.modules["__main__"]
-    sys.modules["__main__"] = ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = saved
