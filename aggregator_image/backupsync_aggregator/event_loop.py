@@ -12,7 +12,7 @@ from backupsync import reasons
 from backupsync.control_api import Desired
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import FrameError
+from backupsync.wire.frames import Rejected
 from backupsync_aggregator.checkpoints.saver import PreemptionSchedule, Saver
 from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.executor import Executor
@@ -21,7 +21,8 @@ from backupsync_aggregator.handlers.dispatcher import Dispatcher
 from backupsync_aggregator.handlers.handshake import Handshake
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
-from backupsync_aggregator.network.admission import RefusalHandler, Rejected
+from backupsync_aggregator.network.admission import RefusalHandler
+from backupsync_aggregator.network.connection_limits import JOIN_SECONDS
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLost
 from backupsync_aggregator.network.transport import Link, Sender
@@ -218,7 +219,7 @@ class EventLoop:
         try:
             if peer is not None or parts.chief is None or not parts.chief.take(route, frames):
                 self._dispatcher.take(route, frames, parts.clock.now(), self._empty_at)
-        except (Rejected, FrameError) as error:
+        except Rejected as error:
             parts.refuser.refuse(route, peer, error)
         if peer is None:
             is_chief = parts.chief is not None and parts.chief.link.admits(route)
@@ -316,6 +317,7 @@ class EventLoop:
         parts.publisher.publish(self._round, now)
 
     def _lose_unresponsive(self, now: float) -> None:
+        self._parts.handshake.auth.expire(now - JOIN_SECONDS)
         for peer, why in self._parts.peers.unresponsive(now, self._parts.wire):
             self._parts.sender.lose(peer, why)
 

@@ -182,7 +182,7 @@ class Service:
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.script is not None
         scripts = ScriptReports(
-            key, self._recorder, self._round, self._clock.now, script=script, has_chief=self._spec.has_chief
+            self._recorder, self._round, self._clock.now, script=script, has_chief=self._spec.has_chief
         )
         self._chief = self._listen_for_chief(link, key)
         recorder, saver, executor, metrics = self._recorder, self._saver, self._executor, self._metrics

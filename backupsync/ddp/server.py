@@ -4,7 +4,6 @@ The caller owns the socket: a job's aggregator, or the process that rank 0 start
 """
 
 import math
-import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -12,9 +11,9 @@ from backupsync import reasons
 from backupsync.ddp.decisions import Decider, Update, Work
 from backupsync.trace import Gradient, Iteration, Line, Membership, Noticed
 from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.frames import Buffer, FrameError, decode, encode
-from backupsync.wire.messages import Challenge, Outcome, Reason, RefusalCode, Refused
+from backupsync.wire.auth import Authenticator
+from backupsync.wire.frames import Buffer, Rejected, decode, encode
+from backupsync.wire.messages import Outcome, Reason, RefusalCode, Refused
 
 _MAX_CHALLENGES: Final = 4096
 _PING_SECONDS: Final = 1.0
@@ -38,11 +37,10 @@ class RankServer:
         self.iteration, self.examples = iteration, 0
         self.live: dict[int, str] = {}
         """The device of each worker whose ranks are all connected."""
-        self._uid, self._key, self._epoch, self._processes = uid, key, epoch, processes
-        self._send, self._record = send, record
+        self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES)
+        self._processes, self._send, self._record = processes, send, record
         self._attempts: dict[int, int] = {}
         self._decider = Decider(0, 0)
-        self._challenged: dict[bytes, tuple[wire.RankHello, Challenge]] = {}
         self._ranks: dict[bytes, int] = {}
         self._routes: dict[int, bytes] = {}
         self._closed: list[bytes] = []
@@ -72,16 +70,16 @@ class RankServer:
         self._decider.backups = max(0, min(backups, len(attempts) - 1))
 
     def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
-        """Handle one message. Raises FrameError, after telling the peer, if the message is refused."""
+        """Handle one message. Raises Rejected, after telling the peer, if the message is refused."""
         try:
             message, _ = decode(frames, 0, wire.FROM_RANK)
             if (rank := self._ranks.get(route)) is not None:
                 self._on_message(rank, message, now)
             elif isinstance(message, wire.RankHello):
-                self._challenge(route, message)
+                self._send(route, encode(self._auth.challenge(route, message)))
             else:
                 self._admit(route, message, now)
-        except FrameError as error:
+        except Rejected as error:
             self._send(route, encode(Refused(error.code, error.detail[:4096])))
             raise
 
@@ -99,34 +97,15 @@ class RankServer:
                 if not self._tell(rank, wire.Pace(rank in self._decider.slow))
             ]
 
-    def _challenge(self, route: bytes, hello: wire.RankHello) -> None:
-        if hello.protocol != wire.DDP_PROTOCOL:
-            raise FrameError(
-                RefusalCode.PROTOCOL,
-                f"the aggregator uses DDP protocol {wire.DDP_PROTOCOL}, but the rank uses {hello.protocol}; "
-                "run the same version of BackupSync on both",
-            )
-        if hello.job != self._uid:
-            raise FrameError(RefusalCode.WRONG_JOB, f"this aggregator does not serve job {hello.job}")
-        challenge = Challenge(secrets.token_bytes(32), self._epoch)
-        self._challenged[route] = hello, challenge
-        if len(self._challenged) > _MAX_CHALLENGES:
-            del self._challenged[next(iter(self._challenged))]
-        self._send(route, encode(challenge))
-
     def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
-        if not isinstance(proof, wire.RankProof) or route not in self._challenged:
-            raise FrameError(RefusalCode.NOT_JOINED, "the rank sent a message before it had authenticated")
-        hello, challenge = self._challenged.pop(route)
-        if not matches(worker_proof(self._key, hello, challenge), proof.mac):
-            raise FrameError(RefusalCode.WRONG_KEY, "the rank could not prove that it holds this job's key")
+        hello, _, mac = self._auth.verify(route, proof if isinstance(proof, wire.RankProof) else None)
         worker = hello.rank // self._processes
         if self._attempts.get(worker) != hello.attempt or worker >= len(self._attempts):
             detail = f"worker {worker} (attempt {hello.attempt}) is not a worker of this job"
-            raise FrameError(RefusalCode.NOT_A_MEMBER, detail)
+            raise Rejected(RefusalCode.NOT_A_MEMBER, detail)
         self._ranks.pop(self._routes.get(hello.rank, b""), None)
         self._ranks[route], self._routes[hello.rank] = hello.rank, route
-        self._tell(hello.rank, wire.RankWelcome(aggregator_proof(self._key, hello, challenge)))
+        self._tell(hello.rank, wire.RankWelcome(mac))
         if worker not in self.live and all(rank in self._routes for rank in self._ranks_of(worker)):
             self.live[worker] = ""
             self._record_membership(worker, "joined", now)

@@ -21,7 +21,7 @@ from backupsync.ddp.server import RankServer
 from backupsync.ddp.totals import SkipTotals
 from backupsync.trace import Line, Noticed
 from backupsync.trace.files import encode
-from backupsync.wire.frames import Buffer, FrameError
+from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
 LAST_REPORTS_SECONDS: Final = 2.0
@@ -60,7 +60,7 @@ class _Aggregator:
         while self._deadline == math.inf or (server.connected and self._now() < self._deadline):
             wait = _POLL_SECONDS if server.due is None else min(_POLL_SECONDS, server.due - self._now())
             self._router.poll(max(0, math.ceil(wait * 1000)))
-            with suppress(zmq.Again, FrameError):
+            with suppress(zmq.Again, Rejected):
                 for _ in range(2 * server.connected + 1):
                     route, *frames = self._router.recv_multipart(zmq.DONTWAIT)
                     server.receive(route, frames, self._now())

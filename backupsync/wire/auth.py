@@ -1,21 +1,109 @@
-"""HMAC authentication: both sides prove that they have the job's key, bound to the HELLO message."""
+"""HMAC authentication: both sides prove that they have the job's key, bound to the HELLO message.
+
+`Authenticator` is the aggregator's side of the handshake, and `backupsync.connector` the other.
+"""
 
 import hashlib
 import hmac
-from typing import Literal
+import secrets
+from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from backupsync.wire.chief_messages import ChiefHello
-from backupsync.wire.ddp_messages import RankHello
-from backupsync.wire.messages import Challenge, Hello
+from backupsync.wire.chief_messages import CHIEF_PROTOCOL, ChiefHello
+from backupsync.wire.ddp_messages import DDP_PROTOCOL, RankHello
+from backupsync.wire.frames import Rejected
+from backupsync.wire.messages import PROTOCOL, SUPPORTED_PROTOCOLS, Challenge, Hello, RefusalCode
 from backupsync.wire.shard_messages import ShardHello
 
 AnyHello = Hello | ShardHello | ChiefHello | RankHello
+H = TypeVar("H", bound=AnyHello)
+
+_ROLES: Final[dict[type, tuple[str, tuple[int, ...], str]]] = {
+    Hello: ("worker", SUPPORTED_PROTOCOLS, "run the same BackupSync version on both"),
+    ShardHello: ("shard", (PROTOCOL,), "use the aggregator's image in spec.shard.template"),
+    ChiefHello: ("chief", (CHIEF_PROTOCOL,), "install the same version of BackupSync in both images"),
+    RankHello: ("rank", (DDP_PROTOCOL,), "run the same version of BackupSync on both"),
+}
+"""For each HELLO: who sends it, the supported protocol versions, and the remedy for another version."""
+
+
+class Signed(Protocol):
+    """A message with a proof of the job's key."""
+
+    @property
+    def mac(self) -> bytes:
+        """The proof."""
+
+
+class Authenticated(NamedTuple, Generic[H]):
+    """A peer that holds the job's key."""
+
+    hello: H
+    challenge: Challenge
+    mac: bytes
+    """The aggregator's own proof, for its welcome."""
+
+
+class Authenticator(Generic[H]):
+    """Challenges one `kind` of peer and verifies its proofs. The caller decides who belongs to the job."""
+
+    def __init__(self, kind: type[H], uid: str, key: bytes, epoch: int, limit: int) -> None:
+        """Beyond `limit` unanswered challenges, the oldest is dropped."""
+        self._role = _ROLES[kind][0]
+        self._uid, self._key, self._epoch, self._limit = uid, key, epoch, limit
+        self._pending: dict[bytes, tuple[H, Challenge, float]] = {}
+
+    def challenge(self, route: bytes, hello: H, now: float = 0.0) -> Challenge:
+        """Return the answer to a HELLO. Only `expire` uses `now`. Raises Rejected."""
+        check_hello(hello, self._uid)
+        challenge = Challenge(secrets.token_bytes(32), self._epoch)
+        self._pending.pop(route, None)
+        self._pending[route] = hello, challenge, now
+        if len(self._pending) > self._limit:
+            del self._pending[next(iter(self._pending))]
+        return challenge
+
+    def claimed(self, route: bytes) -> H | None:
+        """Return the unverified HELLO of a challenged peer."""
+        return self._pending[route][0] if route in self._pending else None
+
+    def verify(self, route: bytes, proof: Signed | None) -> Authenticated[H]:
+        """Check a proof; None means any other message. A challenge allows one proof. Raises Rejected."""
+        if proof is None or route not in self._pending:
+            detail = f"the {self._role} sent a message before it had authenticated; it must reconnect"
+            raise Rejected(RefusalCode.NOT_JOINED, detail)
+        hello, challenge, _ = self._pending.pop(route)
+        check_proof(self._key, hello, challenge, proof)
+        return Authenticated(hello, challenge, aggregator_proof(self._key, hello, challenge))
+
+    def expire(self, before: float) -> None:
+        """Drop the challenges that were sent before this time."""
+        self._pending = {route: one for route, one in self._pending.items() if one[2] >= before}
+
+
+def check_hello(hello: AnyHello, uid: str) -> None:
+    """Raise Rejected if the peer uses another protocol version or belongs to another job."""
+    role, protocols, remedy = _ROLES[type(hello)]
+    if hello.protocol not in protocols:
+        known = f"{protocols[0]} to {protocols[-1]}" if len(protocols) > 1 else protocols[0]
+        detail = f"the aggregator supports protocol {known}, but the {role} uses {hello.protocol}; {remedy}"
+        raise Rejected(RefusalCode.PROTOCOL, detail)
+    if hello.job != uid:
+        detail = f"this aggregator serves job {uid}, but the {role} belongs to job {hello.job}"
+        raise Rejected(RefusalCode.WRONG_JOB, detail)
+
+
+def check_proof(key: bytes, hello: AnyHello, challenge: Challenge, proof: Signed) -> None:
+    """Raise Rejected unless the peer holds the job's key."""
+    if not matches(worker_proof(key, hello, challenge), proof.mac):
+        role = _ROLES[type(hello)][0]
+        detail = f"the {role} could not prove that it holds this job's key (its shared secret)"
+        raise Rejected(RefusalCode.WRONG_KEY, detail)
 
 
 def worker_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:
-    """Return the 32-byte MAC with which a worker, a shard or a chief answers `challenge`."""
+    """Return the 32-byte MAC with which any kind of peer answers `challenge`."""
     return _mac(key, b"worker", hello, challenge)
 
 

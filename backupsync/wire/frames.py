@@ -28,13 +28,19 @@ FROM_AGGREGATOR: Final[msgspec.msgpack.Decoder[FromAggregator]] = msgspec.msgpac
 M = TypeVar("M")
 
 
-class FrameError(Exception):
-    """The frames are not a valid message; `code` gives the reason."""
+class Rejected(Exception):  # noqa: N818 -- the protocol's own word
+    """A peer's request was rejected; `code` and `detail` are sent back to it."""
 
     def __init__(self, code: RefusalCode, detail: str) -> None:
         self.code = code
         self.detail = detail
+        self.peer: str | None = None
+        """The peer's display name, if it is known only from the rejected message."""
         super().__init__(f"{code}: {detail}")
+
+
+class FrameError(Rejected):
+    """The frames are not a valid message."""
 
 
 def largest_message(payload_bytes: int, header_bytes: int = MAX_HEADER_BYTES) -> int:

@@ -3,13 +3,8 @@
 import itertools
 import secrets
 
-from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
-from backupsync_aggregator.network.connection_limits import (
-    DISMISSED_LIMIT,
-    JOIN_SECONDS,
-    UNAUTHENTICATED_LIMIT,
-)
+from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.round.events import MemberId
 
@@ -19,9 +14,9 @@ WIRE = {"chunkBytes": 4096, "heartbeatSeconds": 0.1, "timeoutSeconds": 4}
 TIMED = {"training": {"iterations": 1000}, "aggregation": {"wire": WIRE}}
 
 
-def peer_of(rank: int = 0, seen: float = 0.0) -> Peer:
+def peer_of(rank: int = 0) -> Peer:
     hello = wire.Hello("u", rank, 1, 0, secrets.token_bytes(32), 1, bytes(32), bytes(32))
-    return Peer(secrets.token_bytes(5), hello, wire.Challenge(bytes(32), 1), seen)
+    return Peer(secrets.token_bytes(5), hello, seen=0.0)
 
 
 def test_a_frozen_peer_costs_one_version_of_the_parameters(start, join):
@@ -105,23 +100,6 @@ def test_the_job_below_n_at_its_deadline_fails_with_the_reason(start, join):
     late = join(aggregator, 1)
     assert late.expect(wire.Leave).why == "failed"
     assert aggregator.stop() == 1
-
-
-def test_unproven_peers_are_bounded_and_the_oldest_forgotten():
-    peers, known = Peers(), [peer_of() for _ in range(UNAUTHENTICATED_LIMIT + 1)]
-    for peer in known:
-        peers.add_challenged(peer)
-    assert known[0].route not in peers._unproven
-    assert all(peer.route in peers._unproven for peer in known[1:])
-
-
-def test_an_unproven_peer_is_forgotten_after_its_deadline():
-    peers, peer = Peers(), peer_of(seen=100.0)
-    peers.add_challenged(peer)
-    list(peers.unresponsive(100.0 + JOIN_SECONDS, WireSpec()))
-    assert peer.route in peers._unproven
-    list(peers.unresponsive(100.1 + JOIN_SECONDS, WireSpec()))
-    assert peer.route not in peers._unproven
 
 
 def test_dismissed_connections_are_remembered_up_to_a_bound():

@@ -18,6 +18,7 @@ from types import SimpleNamespace
 import pytest
 import zmq
 
+from backupsync import connector
 from backupsync.wire.frames import decode, encode
 from backupsync.zmq_client import ConnectionLost
 from backupsync_aggregator import event_loop, service
@@ -289,13 +290,13 @@ class Network:
         patch, server, client = self._patches.setattr, partial(Server, self), partial(Client, self)
         patch(service, "Link", server)
         patch(shard_main, "Link", server)
-        patch(shard_main, "ClientLink", client)
+        patch(connector, "Link", client)
         patch(join, "Link", client)
         for module in (event_loop, shards):
             patch(module, "zmq", SimpleNamespace(Poller=partial(Poller, self), POLLIN=zmq.POLLIN))
         clock = SimpleNamespace(**vars(time) | {"monotonic": lambda: self.now, "sleep": self._sleep})
         for name, module in list(sys.modules.items()):
             ours = name.startswith(("backupsync_aggregator.", "backupsync_worker.connection."))
-            if ours and vars(module).get("time") is time:
+            if (ours or module is connector) and vars(module).get("time") is time:
                 patch(module, "time", clock)
         patch(join.Joiner, "_pause", lambda *_: self._sleep(1.0))  # its own pauses are random

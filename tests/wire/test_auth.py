@@ -4,7 +4,9 @@ import msgspec
 import pytest
 
 from backupsync.launch_config import control_token
-from backupsync.wire.auth import aggregator_proof, derive_key, matches, worker_proof
+from backupsync.wire.auth import Authenticator, aggregator_proof, derive_key, matches, worker_proof
+from backupsync.wire.frames import Rejected
+from backupsync.wire.messages import Proof
 
 from .wire_examples import CHALLENGE, HELLO, digest
 
@@ -55,3 +57,15 @@ def test_keys_of_different_purposes_are_unrelated_and_none_is_the_jobs_key():
 
 def test_a_proof_of_the_wrong_length_does_not_match():
     assert not matches(worker_proof(KEY, HELLO, CHALLENGE), b"")
+
+
+@pytest.mark.parametrize(("limit", "expired"), [(1, 0), (2, 1)])
+def test_a_challenge_ends_with_its_proof_at_the_limit_or_when_it_expires(limit, expired):
+    auth = Authenticator(type(HELLO), HELLO.job, KEY, 1, limit)
+    challenges = {route: auth.challenge(route, HELLO, now) for now, route in enumerate((b"old", b"new"))}
+    proofs = {route: Proof(worker_proof(KEY, HELLO, one), ()) for route, one in challenges.items()}
+    auth.expire(before=expired)
+    assert auth.verify(b"new", proofs[b"new"]).hello == HELLO
+    for route, proof in proofs.items():
+        with pytest.raises(Rejected, match="not-joined"):
+            auth.verify(route, proof)

@@ -19,7 +19,7 @@ from backupsync.runtime.process import require_open_files
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync.trace import Ended, Line, Resized, Resumed
-from backupsync.wire.frames import Buffer, FrameError
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync_aggregator.control_server import ControlServer, Mailbox
 from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
 from backupsync_aggregator.ddp.status import DdpStatus
@@ -148,7 +148,7 @@ class DdpService:
             known = self._server.admits(route)
             try:
                 self._server.receive(route, [frame.buffer for frame in frames], self._clock.now())
-            except FrameError as error:
+            except Rejected as error:
                 self._refuser.record(None, error)
             if not known:
                 self._link.limiter.count_message(frames[0], joined=self._server.admits(route))

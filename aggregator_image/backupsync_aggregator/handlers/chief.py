@@ -13,11 +13,10 @@ from backupsync import reasons
 from backupsync.control_api import WAITING_FOR_CHIEF, ChiefStatus
 from backupsync.trace import Evaluation
 from backupsync.wire import chief_messages as chief
-from backupsync.wire.frames import Buffer
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import LOCAL_PARAMETERS, RefusalCode
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.executor import Executor
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.chief_link import ChiefLink, ChiefPeer
 from backupsync_aggregator.round import events
 from backupsync_aggregator.store.chief import ChiefStore
@@ -63,7 +62,7 @@ class ChiefHandler:
         self._waiting_since: float | None = None
 
     def take(self, route: bytes, frames: Sequence[zmq.Frame]) -> bool:
-        """Handle a message if it comes from a chief; return whether it does. Raises Rejected, FrameError."""
+        """Handle a message if it comes from a chief; return whether it does. Raises Rejected."""
         if (found := self.link.decode(route, frames)) is None:
             return False
         message, payload = found

@@ -9,11 +9,10 @@ import zmq
 
 from backupsync import reasons
 from backupsync.wire import messages as wire
-from backupsync.wire.frames import Buffer, FrameError, decode_from_worker
+from backupsync.wire.frames import Buffer, FrameError, Rejected, decode_from_worker
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.handshake import Handshake
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.transport import Sender
 from backupsync_aggregator.round import events
@@ -70,13 +69,13 @@ class Dispatcher:
         """Workers whose COMMIT waits for the shards."""
 
     def take(self, route: bytes, frames: Sequence[zmq.Frame], now: float, since: float) -> None:
-        """Handle a message that arrived between `since` and `now`. Raises Rejected or FrameError."""
+        """Handle a message that arrived between `since` and `now`. Raises Rejected."""
         self._span = (since, now)
         peer = self._peers.by_route(route)
         dismissed = peer is None and self._peers.was_dismissed(route)
         try:
             message, payload = self._decode(peer, frames)
-        except (Rejected, FrameError):
+        except Rejected:
             if dismissed:
                 return
             raise
@@ -89,7 +88,7 @@ class Dispatcher:
         elif isinstance(message, wire.Proof):
             self._handshake.on_proof(route, message, now)
         elif isinstance(message, wire.Note):
-            self._scripts.note(self._peers.unproven(route), message)
+            self._scripts.note(self._handshake.auth.verify(route, message).hello.rank, message)
         elif isinstance(message, wire.FetchWeights):
             self._handshake.on_fetch(route, message)
         elif peer is not None and self._must_wait(peer, message):

@@ -1,7 +1,6 @@
 """The join handshake, and the transfer of the initial parameters from the first worker."""
 
 import logging
-import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -9,13 +8,14 @@ from typing import NamedTuple
 
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
-from backupsync.wire.auth import aggregator_proof
-from backupsync.wire.frames import Buffer
+from backupsync.wire.auth import Authenticator
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.schema import ITEM_BYTES, Schema, shared_buffers
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.network import admission
-from backupsync_aggregator.network.admission import RefusalHandler, Rejected
+from backupsync_aggregator.network.admission import RefusalHandler
+from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMIT
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.network.transport import Sender
@@ -82,6 +82,9 @@ class Handshake:
         """The (rank, attempt) pairs of the desired state."""
         self.iteration = 0
         """Updates applied so far."""
+        self.auth = Authenticator(
+            wire.Hello, identity.uid, identity.key, identity.epoch, UNAUTHENTICATED_LIMIT
+        )
         self._identity = identity
         self._callbacks = callbacks
         self._refuser = refuser
@@ -103,20 +106,19 @@ class Handshake:
     def on_hello(self, route: bytes, hello: wire.Hello, now: float) -> None:
         """Answer a HELLO with a challenge. Raises Rejected."""
         with _naming_peer(hello):
-            admission.check_hello(hello, self._identity.uid)
+            challenge = self.auth.challenge(route, hello, now)
             if self._identity.sharded:
                 admission.check_shard_support(hello)
-        challenge = wire.Challenge(secrets.token_bytes(32), self._identity.epoch)
-        peer = Peer(route, hello, challenge, seen=now)
-        self._peers.add_challenged(peer)
-        self._sender.send(peer, challenge)
+        self._peers.reopen(route)
+        self._sender.send(Peer(route, hello, seen=now), challenge)
 
     def on_proof(self, route: bytes, proof: wire.Proof, now: float) -> None:
         """Admit a peer that holds the key and is in the latest desired state. Raises Rejected."""
         self._callbacks.apply_desired()
-        peer = self._challenged(route)
-        with _naming_peer(peer.hello):
-            self._admit(peer, proof, now)
+        with _naming_peer(self.auth.claimed(route)):
+            hello, _, mac = self.auth.verify(route, proof)
+            peer = Peer(route, hello, seen=now)
+            self._admit(peer, proof, mac)
         if self._executor.finished is not None:
             self._executor.dismiss_at_end(peer.member)
         elif self._executor.store is not None and not peer.lost:
@@ -124,12 +126,9 @@ class Handshake:
 
     def on_fetch(self, route: bytes, fetch: wire.FetchWeights) -> None:
         """Send the starting weights to a peer that holds the job's key. Raises Rejected."""
-        peer, key = self._challenged(route), self._identity.key
-        with _naming_peer(peer.hello):
-            admission.check_proof(key, peer.hello, peer.challenge, fetch)
-        self._sender.send_weights(
-            route, *self._callbacks.weights(aggregator_proof(key, peer.hello, peer.challenge))
-        )
+        with _naming_peer(self.auth.claimed(route)):
+            mac = self.auth.verify(route, fetch).mac
+        self._sender.send_weights(route, *self._callbacks.weights(mac))
 
     def on_program(self, peer: Peer, message: wire.ProgramDigests) -> None:
         """Compare a worker's program files with those of the other workers."""
@@ -194,17 +193,8 @@ class Handshake:
                 ),
             )
 
-    def _challenged(self, route: bytes) -> Peer:
-        if (peer := self._peers.unproven(route)) is None:
-            raise Rejected(
-                wire.RefusalCode.NOT_JOINED,
-                "the worker sent a message before it had started to authenticate; it must reconnect",
-            )
-        return peer
-
-    def _admit(self, peer: Peer, proof: wire.Proof, now: float) -> None:
+    def _admit(self, peer: Peer, proof: wire.Proof, mac: bytes) -> None:
         hello, identity = peer.hello, self._identity
-        admission.check_proof(identity.key, hello, peer.challenge, proof)
         current = self._peers.of(peer.member)
         previous_hello = current.hello if current else None
         admission.check_membership(
@@ -214,11 +204,10 @@ class Handshake:
         self._check_same(schema, hello.rank)
         if current is not None:
             self._supersede(current, peer)
-        peer.seen, peer.schema, peer.memory = now, schema, self._memory_for(schema)
+        peer.schema, peer.memory = schema, self._memory_for(schema)
         peer.device = proof.device or ""
         first = self._needs_initial() and self._ask(peer, schema)
         self._peers.admit(peer)
-        mac = aggregator_proof(identity.key, hello, peer.challenge)
         region = peer.memory.region if peer.memory else None
         self._sender.send(peer, wire.Welcome(mac, identity.epoch, self.iteration, first, region))
         self._refuser.clear(peer)
@@ -290,10 +279,10 @@ class Handshake:
 
 
 @contextmanager
-def _naming_peer(hello: wire.Hello) -> Iterator[None]:
+def _naming_peer(hello: wire.Hello | None) -> Iterator[None]:
     """Add the peer's name to a rejection, since the peer is not registered yet."""
     try:
         yield
     except Rejected as error:
-        error.peer = f"rank {hello.rank} attempt {hello.attempt}"
+        error.peer = f"rank {hello.rank} attempt {hello.attempt}" if hello else None
         raise

@@ -7,9 +7,6 @@ from typing import Final
 from backupsync import reasons
 from backupsync.run_warnings import Remark
 from backupsync.wire import messages as wire
-from backupsync.wire.auth import matches, worker_proof
-from backupsync_aggregator.network.admission import Rejected
-from backupsync_aggregator.network.peers import Peer
 from backupsync_aggregator.round import AnyRound
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -92,7 +89,6 @@ class ScriptReports:
 
     def __init__(
         self,
-        key: bytes,
         recorder: Recorder,
         round_: AnyRound,
         clock: Callable[[], float],
@@ -101,7 +97,7 @@ class ScriptReports:
         has_chief: bool = False,
     ) -> None:
         """`script` is true if the program chooses its own mini-batches."""
-        self._key, self._recorder, self._round, self._clock = key, recorder, round_, clock
+        self._recorder, self._round, self._clock = recorder, round_, clock
         self._script, self._has_chief = script, has_chief
         self._after_loop: set[MemberId] = set()
         self._until_joined: dict[str, Remark] = {}
@@ -135,22 +131,9 @@ class ScriptReports:
         if phase == wire.AFTER_LOOP and self._round.phase in ("Evaluating", "Succeeded"):
             self._after_loop.add(member)
 
-    def note(self, peer: Peer | None, note: wire.Note) -> None:
-        """Handle a NOTE from a challenged peer. Raises Rejected."""
-        if peer is None:
-            raise Rejected(
-                wire.RefusalCode.NOT_JOINED,
-                "the worker sent a warning before it had started to authenticate; it must reconnect",
-            )
-        if not matches(worker_proof(self._key, peer.hello, peer.challenge), note.mac):
-            raise Rejected(
-                wire.RefusalCode.WRONG_KEY,
-                "the worker's warning was not signed with this job's key (its shared secret)",
-            )
-        remark, sender = (
-            Remark(reasons.Reason(note.reason), note.fact, note.remedy),
-            (peer.hello.rank, note.process),
-        )
+    def note(self, rank: int, note: wire.Note) -> None:
+        """Handle an authenticated NOTE."""
+        remark, sender = Remark(reasons.Reason(note.reason), note.fact, note.remedy), (rank, note.process)
         if note.until_joined:
             self._until_joined.setdefault(note.reason, remark)
         elif not note.fingerprint or self._fingerprints.get(note.fingerprint, sender) != sender:

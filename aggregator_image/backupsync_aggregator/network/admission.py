@@ -1,4 +1,4 @@
-"""Checks the protocol, key, membership and model of a joining worker, and reports refusals."""
+"""Checks the membership and model of a joining worker, and reports refusals."""
 
 import logging
 import time
@@ -10,17 +10,8 @@ from backupsync.control_api import Refusal
 from backupsync.runtime.logs import printable
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
-from backupsync.wire.auth import matches, worker_proof
-from backupsync.wire.frames import FrameError, largest_message
-from backupsync.wire.messages import (
-    BUFFERS_APART,
-    SUPPORTED_PROTOCOLS,
-    Challenge,
-    FetchWeights,
-    Hello,
-    Proof,
-    RefusalCode,
-)
+from backupsync.wire.frames import Rejected, largest_message
+from backupsync.wire.messages import BUFFERS_APART, Hello, Proof, RefusalCode
 from backupsync.wire.schema import Schema, elements
 from backupsync_aggregator.network.connection_limits import REFUSAL_LIMIT, SEND_LIMIT, WARNINGS_PER_MINUTE
 from backupsync_aggregator.network.peers import Peer
@@ -35,33 +26,6 @@ _MINUTE_SECONDS: Final = 60.0
 _log = logging.getLogger(__name__)
 
 
-class Rejected(Exception):  # noqa: N818 -- the protocol's own word
-    """A peer's request was rejected; `code` and `detail` are sent back to it."""
-
-    def __init__(self, code: RefusalCode, detail: str) -> None:
-        self.code = code
-        self.detail = detail
-        self.peer: str | None = None
-        """The peer's display name, if it is known only from the rejected message."""
-        super().__init__(f"{code}: {detail}")
-
-
-def check_hello(hello: Hello, uid: str) -> None:
-    """Raise Rejected if the peer uses another protocol version or belongs to another job."""
-    if hello.protocol not in SUPPORTED_PROTOCOLS:
-        spoken = f"{SUPPORTED_PROTOCOLS[0]} to {SUPPORTED_PROTOCOLS[-1]}"
-        detail = (
-            f"the aggregator supports protocol {spoken}, but the worker uses {hello.protocol}; run the same "
-            "BackupSync version on both"
-        )
-        raise Rejected(RefusalCode.PROTOCOL, detail)
-    if hello.job != uid:
-        raise Rejected(
-            RefusalCode.WRONG_JOB,
-            f"this aggregator serves job {uid}, but the worker belongs to job {hello.job}",
-        )
-
-
 def check_shard_support(hello: Hello) -> None:
     """Raise Rejected if the worker is too old for a job with shards."""
     if hello.protocol < wire.SHARDS:
@@ -70,15 +34,6 @@ def check_shard_support(hello: Hello) -> None:
             "does not support shards; upgrade the worker's image, or remove spec.aggregation.shards"
         )
         raise Rejected(RefusalCode.UNSUPPORTED, detail)
-
-
-def check_proof(key: bytes, hello: Hello, challenge: Challenge, proof: Proof | FetchWeights) -> None:
-    """Raise Rejected unless the peer holds the job's key."""
-    if not matches(worker_proof(key, hello, challenge), proof.mac):
-        raise Rejected(
-            RefusalCode.WRONG_KEY,
-            "the worker could not prove that it holds this job's key (its shared secret)",
-        )
 
 
 def check_membership(
@@ -191,14 +146,14 @@ class RefusalHandler:
         self._minute = float("-inf")
         self._logged = 0
 
-    def refuse(self, route: bytes, peer: Peer | None, error: Rejected | FrameError) -> None:
+    def refuse(self, route: bytes, peer: Peer | None, error: Rejected) -> None:
         """Refuse a message that arrived on `route`, from `peer` if it is known."""
         self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
         self.record(peer, error)
 
-    def record(self, peer: Peer | None, error: Rejected | FrameError) -> None:
+    def record(self, peer: Peer | None, error: Rejected) -> None:
         """Count and log a refusal that has been sent."""
-        name = getattr(error, "peer", None) or (peer.name if peer else "unknown peer")
+        name = error.peer or (peer.name if peer else "unknown peer")
         self._metrics.refused_messages.labels(error.code.value).inc()
         detail = printable(error.detail)  # it may quote the peer, which must not be able to forge log lines
         if error.code not in _QUIET and self._refusals.add(name, error.code.value, detail):

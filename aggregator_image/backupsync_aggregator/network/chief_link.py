@@ -1,7 +1,6 @@
 """The aggregator's connection to the chief: admission, liveness and sending."""
 
 import logging
-import secrets
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,11 +11,10 @@ import zmq
 
 from backupsync.spec import WireSpec
 from backupsync.wire import chief_messages as chief
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.frames import Buffer, FrameError, decode, encode
+from backupsync.wire.auth import Authenticator
+from backupsync.wire.frames import Buffer, FrameError, Rejected, decode, encode
 from backupsync.wire.messages import Challenge, Leave, Message, RefusalCode
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMIT
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 
@@ -47,13 +45,13 @@ class ChiefLink:
         """The newest admitted connection."""
         self.source: ChiefPeer | None = None
         """The connection from which this aggregator has its parameters."""
-        self._link, self._wire, self._uid, self._key, self._epoch = link, wire, uid, key, epoch
+        self._link, self._wire = link, wire
+        self._auth = Authenticator(chief.ChiefHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
         self._probe: SharedMemory | None = None
         if shares_memory:
             with suppress(OSError):
                 self._probe = SharedMemory(1)
         self._desired = 0
-        self._challenged: dict[bytes, ChiefPeer] = {}
         self._checked_at = self._pinged_at = time.monotonic()
 
     @property
@@ -116,43 +114,20 @@ class ChiefLink:
 
     def on_hello(self, route: bytes, hello: chief.ChiefHello) -> None:
         """Answer with a challenge. Raises Rejected."""
-        if hello.protocol != chief.CHIEF_PROTOCOL:
-            raise Rejected(
-                RefusalCode.PROTOCOL,
-                f"the aggregator uses protocol {chief.CHIEF_PROTOCOL}, but the chief uses {hello.protocol}; "
-                "install the same version of BackupSync in both images",
-            )
-        if hello.job != self._uid:
-            raise Rejected(
-                RefusalCode.WRONG_JOB,
-                f"this aggregator serves job {self._uid}, but the chief belongs to job {hello.job}",
-            )
-        peer = ChiefPeer(route, hello, Challenge(secrets.token_bytes(32), self._epoch))
-        self._challenged[route] = peer
-        while len(self._challenged) > UNAUTHENTICATED_LIMIT:
-            del self._challenged[next(iter(self._challenged))]
+        peer = ChiefPeer(route, hello, self._auth.challenge(route, hello))
         self._send(peer, peer.challenge)
 
     def on_proof(self, route: bytes, proof: chief.ChiefProof) -> None:
         """Admit the desired chief. Raises Rejected."""
-        if (peer := self._challenged.pop(route, None)) is None:
-            raise Rejected(
-                RefusalCode.NOT_JOINED, "the chief sent a message before it had started to authenticate"
-            )
-        if not matches(worker_proof(self._key, peer.hello, peer.challenge), proof.mac):
-            raise Rejected(
-                RefusalCode.WRONG_KEY,
-                "the chief could not prove that it holds this job's key (its shared secret)",
-            )
-        if peer.hello.attempt != self._desired:
+        hello, challenge, mac = self._auth.verify(route, proof)
+        if hello.attempt != self._desired:
             raise Rejected(
                 RefusalCode.NOT_A_MEMBER,
-                f"this chief is attempt {peer.hello.attempt}, but the job expects attempt {self._desired}",
+                f"this chief is attempt {hello.attempt}, but the job expects attempt {self._desired}",
             )
-        self.peer = peer
-        mac = aggregator_proof(self._key, peer.hello, peer.challenge)
+        self.peer = ChiefPeer(route, hello, challenge)
         self.send(chief.ChiefWelcome(mac, self._probe.region if self._probe else None))
-        _log.info("the chief (attempt %d) has connected to the aggregator", peer.hello.attempt)
+        _log.info("the chief (attempt %d) has connected to the aggregator", hello.attempt)
 
     def _send(self, peer: ChiefPeer, message: Message, payload: Buffer | None = None) -> None:
         if not peer.closed:

@@ -1,4 +1,4 @@
-"""The registry of connections: peers that are still authenticating, and admitted workers."""
+"""The registry of the workers' connections."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -7,14 +7,10 @@ from typing import NamedTuple
 import zmq
 
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import Challenge, Hello, Ready
+from backupsync.wire.messages import Hello, Ready
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.connection_limits import (
-    DISMISSED_LIMIT,
-    JOIN_SECONDS,
-    UNAUTHENTICATED_LIMIT,
-)
+from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
 from backupsync_aggregator.round.events import MemberId
 
 
@@ -32,7 +28,6 @@ class Peer:
 
     route: bytes
     hello: Hello
-    challenge: Challenge
     seen: float
     """Time of its last message, by the job's clock."""
     progress: int = -1
@@ -93,10 +88,9 @@ class Peer:
 
 
 class Peers:
-    """All connections by routing id, and admitted workers also by (rank, attempt)."""
+    """The admitted workers, by routing id and by (rank, attempt)."""
 
     def __init__(self) -> None:
-        self._unproven: dict[bytes, Peer] = {}
         self._routes: dict[bytes, Peer] = {}
         self._members: dict[MemberId, Peer] = {}
         self._starts: dict[MemberId, int] = {}
@@ -105,18 +99,10 @@ class Peers:
         """The latest connections that were lost or dismissed: their last messages may still be unread."""
         self._dismissed: set[bytes] = set()
 
-    def add_challenged(self, peer: Peer) -> None:
-        """Register a peer that was sent a challenge."""
-        self._former.pop(peer.route, None)
-        self._dismissed.discard(peer.route)
-        self._unproven.pop(peer.route, None)
-        self._unproven[peer.route] = peer
-        while len(self._unproven) > UNAUTHENTICATED_LIMIT:
-            del self._unproven[next(iter(self._unproven))]
-
-    def unproven(self, route: bytes) -> Peer | None:
-        """Remove and return the challenged peer at `route`: a challenge can be answered only once."""
-        return self._unproven.pop(route, None)
+    def reopen(self, route: bytes) -> None:
+        """Treat a lost or dismissed connection as new, because it has begun another handshake."""
+        self._former.pop(route, None)
+        self._dismissed.discard(route)
 
     def admit(self, peer: Peer) -> None:
         """Make the peer the current connection of its (rank, attempt)."""
@@ -176,10 +162,7 @@ class Peers:
         self._devices = {m: d for m, d in self._devices.items() if m in members or m.rank not in ranks}
 
     def unresponsive(self, now: float, wire: WireSpec) -> Iterator[tuple[Peer, str]]:
-        """Yield each silent or hanging worker with the reason, and drop expired unauthenticated peers."""
-        for route, peer in list(self._unproven.items()):
-            if now - peer.seen > JOIN_SECONDS:
-                del self._unproven[route]
+        """Yield each silent or hanging worker with the reason."""
         for peer in list(self._members.values()):
             if now - peer.seen > wire.timeout_seconds:
                 yield peer, f"it sent no message for {wire.timeout_seconds:g} s"

@@ -10,10 +10,9 @@ from typing import Final
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import Buffer
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import Initial, InitialDone, RefusalCode
 from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
-from backupsync_aggregator.network.admission import Rejected
 
 _SMALL: Final = 8192
 """libzmq's read size. A smaller message would keep the whole read buffer alive, so it is copied."""

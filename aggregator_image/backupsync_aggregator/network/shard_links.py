@@ -4,7 +4,6 @@ They have their own socket, so that the aggregator can wait for a shard's reply 
 """
 
 import logging
-import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -20,10 +19,9 @@ from backupsync.control_api import DesiredShard
 from backupsync.runtime.logs import printable
 from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.frames import Buffer, FrameError, decode, encode
-from backupsync.wire.messages import PROTOCOL, Challenge, Leave, Message, RefusalCode, Refused
-from backupsync_aggregator.network.admission import Rejected
+from backupsync.wire.auth import Authenticator
+from backupsync.wire.frames import Buffer, Rejected, decode, encode
+from backupsync.wire.messages import Leave, Message, RefusalCode, Refused
 from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMIT
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 
@@ -40,7 +38,6 @@ class ShardLink:
 
     route: bytes
     hello: shard.ShardHello
-    challenge: Challenge
     silent_seconds: float = 0.0
     stalled_seconds: float = 0.0
     progress: int = -1
@@ -90,9 +87,8 @@ class ShardLinks:
         """Shards whose state has moved. They still serve the workers that are attached to them."""
         self.on_report: Callable[[ShardLink, shard.Report], None] = lambda *_: None
         self._link, self._wire = link, spec.aggregation.wire
-        self._uid, self._key, self._epoch = uid, key, epoch
+        self._auth = Authenticator(shard.ShardHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
         self._desired: frozenset[DesiredShard] = frozenset()
-        self._challenged: dict[bytes, ShardLink] = {}
         self._admitted: dict[bytes, ShardLink] = {}
         self._commands: deque[shard.Command] = deque()
         self._urgent = False
@@ -195,7 +191,7 @@ class ShardLinks:
             known = route in self._admitted
             try:
                 self._take(route, frames)
-            except (Rejected, FrameError) as error:
+            except Rejected as error:
                 with suppress(PeerUnreachable):
                     self._link.send(route, encode(Refused(error.code, error.detail[:4096])))
             if not known:
@@ -251,45 +247,16 @@ class ShardLinks:
 
     def _handshake(self, route: bytes, message: shard.ShardToAggregator) -> None:
         if isinstance(message, shard.ShardHello):
-            self._check_hello(message)
-            challenge = Challenge(secrets.token_bytes(32), self._epoch)
-            link = self._challenged[route] = ShardLink(route, message, challenge)
-            while len(self._challenged) > UNAUTHENTICATED_LIMIT:
-                del self._challenged[next(iter(self._challenged))]
-            self.send(link, challenge)
-        elif isinstance(message, shard.ShardProof) and route in self._challenged:
-            self._admit(self._challenged.pop(route), message)
-        else:
-            raise Rejected(
-                RefusalCode.NOT_JOINED,
-                "the shard sent a message before it had authenticated; it must reconnect",
-            )
-
-    def _check_hello(self, hello: shard.ShardHello) -> None:
-        if hello.protocol != PROTOCOL:
-            raise Rejected(
-                RefusalCode.PROTOCOL,
-                f"the aggregator uses protocol {PROTOCOL}, but the shard uses {hello.protocol}; use the "
-                "aggregator's image in spec.shard.template",
-            )
-        if hello.job != self._uid:
-            raise Rejected(
-                RefusalCode.WRONG_JOB,
-                f"this aggregator serves job {self._uid}, but the shard belongs to job {hello.job}",
-            )
-
-    def _admit(self, link: ShardLink, proof: shard.ShardProof) -> None:
-        if not matches(worker_proof(self._key, link.hello, link.challenge), proof.mac):
-            raise Rejected(
-                RefusalCode.WRONG_KEY,
-                "the shard could not prove that it holds this job's key (its shared secret)",
-            )
+            self.send(ShardLink(route, message), self._auth.challenge(route, message))
+            return
+        hello, _, mac = self._auth.verify(route, message if isinstance(message, shard.ShardProof) else None)
+        link = ShardLink(route, hello)
         if link.id not in self._desired or link.hello.index >= self.count:
             raise Rejected(RefusalCode.NOT_A_MEMBER, f"{link.name} is not one of the job's current shards")
         for old in [one for one in self._admitted.values() if one.id == link.id]:
             self.lose(old, "it reconnected without its part of the model's weights")
         self._admitted[link.route] = link
-        self.send(link, shard.ShardWelcome(aggregator_proof(self._key, link.hello, link.challenge)))
+        self.send(link, shard.ShardWelcome(mac))
         _log.info(
             "%s has connected to the aggregator, and listens for workers on %s",
             link.name,

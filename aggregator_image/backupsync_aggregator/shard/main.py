@@ -3,24 +3,23 @@
 import logging
 import secrets
 import socket
-import time
 from contextlib import ExitStack, closing
-from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 import torch
 import zmq
 from setproctitle import setproctitle
 
-from backupsync.errors import BackupSyncError
+from backupsync.connector import Connector
+from backupsync.errors import BackupSyncError, Refused
 from backupsync.launch_config import ShardLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import raise_open_file_limit
 from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import aggregator_proof, derive_key, matches, worker_proof
-from backupsync.wire.messages import PROTOCOL, Challenge, RefusalCode, Refused
-from backupsync.zmq_client import Address, ConnectionLost, curve_key, resolve
+from backupsync.wire.auth import derive_key
+from backupsync.wire.messages import PROTOCOL, RefusalCode
+from backupsync.zmq_client import ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
 from backupsync_aggregator.network.transport import Link
@@ -31,20 +30,11 @@ from backupsync_aggregator.shard.state import ShardState
 from backupsync_aggregator.shard.workers import WorkerServer
 from backupsync_aggregator.signals import StopSignal, Waker
 
-_RETRY_SECONDS: Final = 0.1
-_LOG_SECONDS: Final = 10.0
-_Aggregator = ClientLink[shard.AggregatorToShard]
-M = TypeVar("M", Challenge, shard.ShardWelcome)
-
 _log = logging.getLogger(__name__)
 
 
-class ShardRefused(BackupSyncError):  # noqa: N818 -- what happened
-    """The aggregator has refused this shard."""
-
-    def __init__(self, refused: Refused) -> None:
-        super().__init__(f"the aggregator refused this shard: {refused.detail}")
-        self.code = refused.code
+class _Stopped(Exception):  # noqa: N818 -- a state, not a fault
+    """The shard received SIGTERM while it had no aggregator."""
 
 
 def main(launch: ShardLaunch) -> int:
@@ -63,12 +53,14 @@ class Shard:
     def __init__(
         self, launch: ShardLaunch, stop: StopSignal, context: "zmq.Context[zmq.Socket[bytes]]"
     ) -> None:
-        self._launch, self._stop, self._context = launch, stop, context
+        self._launch, self._stop = launch, stop
         self._spec = job_of(launch).spec
         self._key, self._wire = launch.key(), self._spec.aggregation.wire
-        self._encrypted = self._spec.security.encryption == "Curve"
-        self._epoch = 0
-        """The highest epoch that an aggregator has proved. An aggregator with a lower one is outdated."""
+        encryption = self._spec.security.encryption
+        self._secret = derive_key(self._key, "curve") if encryption == "Curve" else None
+        self._connector = Connector(
+            context, launch.endpoint, self._key, self._wire, shard.AGGREGATOR_TO_SHARD, encryption
+        )
 
     def run(self) -> int:
         """Return the exit code. Raises CannotBind."""
@@ -81,25 +73,25 @@ class Shard:
                     "reconnects: %s",
                     error,
                 )
-            except ShardRefused as error:
-                return exit_with(
-                    Exit.FENCED if error.code is RefusalCode.NOT_A_MEMBER else Exit.CONFIGURATION, error
-                )
+            except Refused as error:
+                code = Exit.FENCED if error.code == RefusalCode.NOT_A_MEMBER else Exit.CONFIGURATION
+                return exit_with(code, BackupSyncError(f"the aggregator refused this shard: {error.detail}"))
+            except _Stopped:
+                break
         return Exit.RESTART
 
     def _serve_next_aggregator(self) -> int:
-        secret = derive_key(self._key, "curve") if self._encrypted else None
         with ExitStack() as stack:
-            listener = Link(self._launch.listen, self._wire, secret, self._launch.threads)
-            stack.callback(
-                listener.close, 0
-            )  # also ends the connections of the previous aggregator's workers
-            if (joined := self._join(listener)) is None:
-                return Exit.RESTART
-            aggregator, nonce = joined
+            listener = Link(self._launch.listen, self._wire, self._secret, self._launch.threads)
+            stack.callback(listener.close, 0)  # also disconnects the previous aggregator's workers
+            aggregator, nonce = self._connector.retry(
+                lambda: self._join(listener), self._check_stop, unlisted_seconds=self._wire.timeout_seconds
+            )
             stack.callback(aggregator.close)
             workers = WorkerServer(listener, self._wire, self._key, nonce)
-            server = ShardServer(aggregator, listener, workers, self._empty_state(), self._wire, self._epoch)
+            server = ShardServer(
+                aggregator, listener, workers, self._empty_state(), self._wire, self._connector.epoch
+            )
             if (leave := server.run(lambda: self._stop.count > 0)) is None:
                 return Exit.RESTART
             _log.info(
@@ -117,27 +109,12 @@ class Shard:
             return ChiefShardState(spec, launch.threads)
         return ShardState(spec, launch.threads, CheckpointWriter(launch.checkpoint_directory))
 
-    def _join(self, listener: Link) -> tuple[_Aggregator, bytes] | None:
-        """Connect until an aggregator admits the shard; return None after SIGTERM. Raises ShardRefused."""
-        logged_at, unlisted_since = time.monotonic(), None
-        while not self._stop.count:
-            try:
-                return self._handshake(listener)
-            except ConnectionLost as error:
-                why = str(error)
-            except ShardRefused as error:  # the aggregator may not have the newest desired state yet
-                why, unlisted_since = str(error), unlisted_since or time.monotonic()
-                early = time.monotonic() - unlisted_since < self._wire.timeout_seconds
-                if not (error.code is RefusalCode.NOT_A_MEMBER and early):
-                    raise
-            if time.monotonic() - logged_at > _LOG_SECONDS:
-                logged_at = time.monotonic()
-                _log.warning("waiting for the aggregator at %s: %s", self._launch.endpoint, why)
-            time.sleep(_RETRY_SECONDS)
-        return None
+    def _check_stop(self) -> None:
+        if self._stop.count:
+            raise _Stopped
 
-    def _handshake(self, listener: Link) -> tuple[_Aggregator, bytes]:
-        launch, endpoint = self._launch, resolve(self._launch.endpoint, secrets.randbelow(1 << 16))
+    def _join(self, listener: Link) -> tuple[ClientLink[shard.AggregatorToShard], bytes]:
+        launch, endpoint = self._launch, self._connector.next_endpoint()
         own = _advertised(launch.listen, listener.endpoint, endpoint)
         hello = shard.ShardHello(
             launch.uid,
@@ -148,52 +125,15 @@ class Shard:
             secrets.token_bytes(32),
             launch.checkpoint_directory is not None,
         )
-        address = Address(endpoint, curve_key(self._key) if self._encrypted else None)
-        link = ClientLink(self._context, address, self._wire, shard.TRANSFER_BYTES, shard.AGGREGATOR_TO_SHARD)
-        try:
-            self._epoch = self._authenticate(link, hello)
-        except BaseException:
-            link.close()
-            raise
+        link, _ = self._connector.connect(
+            hello, shard.ShardProof, shard.ShardWelcome, shard.TRANSFER_BYTES, self._check_stop, endpoint
+        )
         _log.info(
             "the shard has connected to the aggregator (attempt %d), and listens for workers on %s",
-            self._epoch,
+            self._connector.epoch,
             own,
         )
         return link, hello.nonce
-
-    def _authenticate(self, link: _Aggregator, hello: shard.ShardHello) -> int:
-        """Exchange proofs of the job's key, and return the aggregator's epoch."""
-        link.send(hello)
-        challenge = self._answer(link, Challenge)
-        if challenge.epoch < self._epoch:
-            raise ConnectionLost(
-                f"the shard reached an outdated aggregator (attempt {challenge.epoch}), which has been "
-                "replaced"
-            )
-        link.send(shard.ShardProof(worker_proof(self._key, hello, challenge)))
-        welcome = self._answer(link, shard.ShardWelcome)
-        if not matches(aggregator_proof(self._key, hello, challenge), welcome.mac):
-            raise ConnectionLost(
-                "the aggregator could not prove that it holds the job's key (its shared secret)"
-            )
-        return challenge.epoch
-
-    def _answer(self, link: _Aggregator, expected: type[M]) -> M:
-        deadline = time.monotonic() + self._wire.timeout_seconds / 2
-        while (received := link.receive()) is None:
-            if self._stop.count or time.monotonic() > deadline:
-                raise ConnectionLost("the aggregator does not answer")
-            link.wait(deadline - time.monotonic())
-        message = received[0]
-        if isinstance(message, Refused) and message.code is not RefusalCode.NOT_JOINED:
-            raise ShardRefused(message)
-        if not isinstance(message, expected):
-            raise ConnectionLost(
-                "the aggregator answered the shard's connection request with an unexpected "
-                f"{type(message).__name__} message"
-            )
-        return message
 
 
 def _advertised(listen: str, bound: str, aggregator: str) -> str:

@@ -12,10 +12,9 @@ import zmq
 from backupsync.spec import WireSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, matches
-from backupsync.wire.frames import Buffer, FrameError, decode, encode, largest_message
+from backupsync.wire.frames import Buffer, Rejected, decode, encode, largest_message
 from backupsync.wire.messages import Leave, RefusalCode, Refused
 from backupsync.wire.quantization import decode_gradient
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.reassembly import detached
 from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
 from backupsync_aggregator.store.incoming_gradients import all_finite
@@ -109,7 +108,7 @@ class WorkerServer:
             known = route in self._attached
             try:
                 joined = self._take(route, frames)
-            except (Rejected, FrameError) as error:
+            except Rejected as error:
                 joined = False
                 if known:
                     _log.warning("the shard refused a message from a worker: %s", error)

@@ -4,11 +4,11 @@ import math
 from abc import ABC, abstractmethod
 
 from backupsync.spec import JobSpec
+from backupsync.wire.frames import Rejected
 from backupsync.wire.messages import RefusalCode, Roles
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients

@@ -12,12 +12,11 @@ import torch
 from backupsync.best_and_mean_metrics import mean_of
 from backupsync.spec import JobSpec
 from backupsync.wire import chief_messages as chief
-from backupsync.wire.frames import Buffer
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import RefusalCode, Region
 from backupsync.wire.schema import FLOATING, Schema, Section, chunks, union
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.checkpoints.saver import Saver
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.store.base import StoreBase

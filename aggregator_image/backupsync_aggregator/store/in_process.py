@@ -7,6 +7,7 @@ from typing import Self
 from backupsync.errors import BackupSyncError
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
+from backupsync.wire.frames import Rejected
 from backupsync.wire.messages import RefusalCode
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import (
@@ -19,7 +20,6 @@ from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, restore, saved_from
 from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, warm_start
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.store.base import OptimizerStore

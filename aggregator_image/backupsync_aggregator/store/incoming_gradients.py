@@ -15,12 +15,11 @@ import torch
 
 from backupsync.spec import WireSpec
 from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer, largest_message
+from backupsync.wire.frames import Buffer, Rejected, largest_message
 from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
 from backupsync.wire.quantization import decode_gradient, unpack, unpack_pieces
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter

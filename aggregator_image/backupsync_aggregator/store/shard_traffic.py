@@ -9,12 +9,11 @@ from typing import Final, Literal, NamedTuple, Protocol
 
 from backupsync.spec import JobSpec, WireSpec
 from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
+from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import Buffers, Chunk, Commit, Leave, RefusalCode, Shards, ShardUnreachable
 from backupsync.wire.partition import Partition
 from backupsync.wire.schema import Schema, elements
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
 from backupsync_aggregator.round.effects import Contribution
 from backupsync_aggregator.round.events import MemberId

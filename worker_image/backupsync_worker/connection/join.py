@@ -1,6 +1,4 @@
-"""The join handshake (HELLO, challenge, proof, welcome), in which both sides prove they hold the job's
-key.
-"""
+"""Joins a worker to its job, or fetches the starting weights, in a protocol that the aggregator supports."""
 
 import logging
 import random
@@ -13,35 +11,31 @@ from typing import NamedTuple, TypeVar
 import zmq
 from msgspec import UNSET
 
+from backupsync.connector import Connector, expect
 from backupsync.errors import Refused as RefusedError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import JobSpec
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.frames import FROM_AGGREGATOR, Buffer
+from backupsync.wire.frames import FROM_AGGREGATOR
 from backupsync.wire.messages import (
     DEVICES,
     STARTING_WEIGHTS,
     SUPPORTED_PROTOCOLS,
     WEIGHTS_CHUNK_BYTES,
-    Challenge,
     FetchWeights,
     FromAggregator,
     Hello,
     Proof,
     RefusalCode,
-    Refused,
     WeightsChunk,
     WeightsHeader,
     Welcome,
 )
 from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, elements
 from backupsync.wire.shard_messages import SHARD_TO_WORKER, ShardToWorker
-from backupsync.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
+from backupsync.zmq_client import Address, ConnectionLost, Link
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.05, 2.0
-_LOG_EVERY = 10.0
 T = TypeVar("T")
-Answer = TypeVar("Answer", Welcome, WeightsHeader)
 
 _log = logging.getLogger(__name__)
 
@@ -62,28 +56,29 @@ class FetchedWeights(NamedTuple):
 
 
 class Joiner:
-    """Performs the join handshake, using a new socket for each attempt.
-
-    It retries with backoff until it is refused, because the aggregator may start late or be replaced.
-    """
+    """Connects to the aggregator, and retries with backoff until it is refused."""
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self._launch = launch
         self._wire = spec.aggregation.wire
-        self._key = launch.key()
-        self._server_key = curve_key(self._key) if spec.security.encryption == "Curve" else None
         self._incarnation = secrets.token_bytes(32)
         # The global `random` state belongs to the program and its ticket.
         self._jitter = random.Random(self._incarnation)
-        self._turn = 0
-        self.epoch = 0
-        """The highest epoch that an aggregator has proved. An aggregator with a lower one is outdated."""
+        self._backoff = _FIRST_PAUSE
         self._member = False
         self.protocol = SUPPORTED_PROTOCOLS[-1]
         """The protocol version of the newest connection: the highest that its aggregator supports."""
         self.device = ""
         """The devices that hold the model, which the job's status shows."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._connector = Connector(
+            self._context,
+            launch.endpoint,
+            launch.key(),
+            self._wire,
+            FROM_AGGREGATOR,
+            spec.security.encryption,
+        )
 
     def close(self) -> None:
         """Terminate the ZeroMQ context. All links must be closed first."""
@@ -101,26 +96,18 @@ class Joiner:
         return self._until_done(lambda: self._fetch(check), check)
 
     def _until_done(self, attempt: Callable[[], T], check: Callable[[], None]) -> T:
-        began = last_logged = time.monotonic()
-        pause = _FIRST_PAUSE
+        began, self._backoff = time.monotonic(), _FIRST_PAUSE
         self.protocol = SUPPORTED_PROTOCOLS[-1]  # the next aggregator may be newer than the last
-        while True:
+
+        def try_once() -> T:
             try:
                 return attempt()
-            except ConnectionLost as error:
-                why = str(error)
             except RefusedError as error:
-                if not self._is_retryable(error, time.monotonic() - began):
-                    raise
-                why = str(error)
-            if time.monotonic() - last_logged > _LOG_EVERY:
-                last_logged = time.monotonic()
-                waited = last_logged - began
-                _log.warning(
-                    "waiting for the aggregator at %s (%.0f s so far): %s", self._launch.endpoint, waited, why
-                )
-            self._pause(pause * self._jitter.uniform(0.5, 1.0), check)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+                if self._is_retryable(error, time.monotonic() - began):
+                    raise ConnectionLost(str(error)) from error
+                raise
+
+        return self._connector.retry(try_once, check, pause=lambda: self._pause(check))
 
     def hello(self, schema: Schema) -> Hello:
         """Build the HELLO message. On an established connection it serves as a liveness probe."""
@@ -138,8 +125,6 @@ class Joiner:
 
     def _is_retryable(self, error: RefusedError, waited: float) -> bool:
         """Return whether a retry may help: a worker can connect before the backend has registered it."""
-        if error.code == RefusalCode.NOT_JOINED:
-            return True
         if error.code == RefusalCode.PROTOCOL and self.protocol > SUPPORTED_PROTOCOLS[0]:
             self.protocol = SUPPORTED_PROTOCOLS[SUPPORTED_PROTOCOLS.index(self.protocol) - 1]
             _log.info(
@@ -153,95 +138,35 @@ class Joiner:
 
     def connect_to_shard(self, index: int, endpoint: str, max_payload: int) -> Link[ShardToWorker]:
         """Open a connection to a shard, which the caller must authenticate and close."""
-        address = Address(endpoint, self._server_key, f"shard {index} at {endpoint}")
+        address = Address(endpoint, self._connector.server_key, f"shard {index} at {endpoint}")
         return Link(self._context, address, self._wire, max_payload, SHARD_TO_WORKER)
 
-    def _connect(self, max_payload: int) -> Link[FromAggregator]:
-        self._turn += 1
-        endpoint = resolve(self._launch.endpoint, self._turn)
-        return Link(
-            self._context, Address(endpoint, self._server_key), self._wire, max_payload, FROM_AGGREGATOR
-        )
-
     def _attempt(self, schema: Schema, max_payload: int, check: Callable[[], None]) -> JoinedConnection:
-        link = self._connect(max_payload)
-        try:
-            welcome = self._handshake(link, schema, Welcome, check)
-        except BaseException:
-            link.close()
-            raise
-        self.epoch = welcome.epoch
+        device = self.device if self.device and self.protocol >= DEVICES else UNSET
+        link, welcome = self._connector.connect(
+            self.hello(schema), lambda mac: Proof(mac, schema.entries, device), Welcome, max_payload, check
+        )
         self._member = True
         return JoinedConnection(link, welcome)
 
     def _fetch(self, check: Callable[[], None]) -> FetchedWeights | None:
         if self.protocol < STARTING_WEIGHTS:
             return None
-        with closing(self._connect(WEIGHTS_CHUNK_BYTES)) as link:
-            header = self._handshake(link, Schema(()), WeightsHeader, check)
+        hello = self.hello(Schema(()))
+        link, header = self._connector.connect(hello, FetchWeights, WeightsHeader, WEIGHTS_CHUNK_BYTES, check)
+        with closing(link):
             data = [bytearray(elements(entry) * ITEM_BYTES[entry.dtype]) for entry in header.tensors]
             for index, tensor in enumerate(data):
                 for offset, size in chunks(len(tensor), WEIGHTS_CHUNK_BYTES):
-                    message, payload = self._answer(link, check)
+                    message, payload = expect(link, WeightsChunk, self._wire.timeout_seconds / 2, check)
                     if message != WeightsChunk(index, offset) or payload is None or len(payload) != size:
                         raise ConnectionLost("the parts of the model's starting weights arrived out of order")
                     tensor[offset : offset + size] = payload
         return FetchedWeights(header, data) if data else None
 
-    def _handshake(
-        self, link: Link[FromAggregator], schema: Schema, expected: type[Answer], check: Callable[[], None]
-    ) -> Answer:
-        """Authenticate both sides with the job's key, in order to join or to fetch weights."""
-        hello = self.hello(schema)
-        link.send(hello)
-        challenge, _ = self._answer(link, check)
-        if not isinstance(challenge, Challenge):
-            raise ConnectionLost(
-                "the aggregator answered this worker's connection request with an unexpected "
-                f"{type(challenge).__name__} message"
-            )
-        if challenge.epoch < self.epoch:
-            raise ConnectionLost(
-                f"this worker reached an outdated aggregator process (attempt {challenge.epoch}), which has "
-                f"already been replaced by attempt {self.epoch}"
-            )
-        mac = worker_proof(self._key, hello, challenge)
-        device = self.device if self.device and self.protocol >= DEVICES else UNSET
-        link.send(Proof(mac, schema.entries, device) if expected is Welcome else FetchWeights(mac))
-        answer, _ = self._answer(link, check)
-        if not isinstance(answer, expected):
-            raise ConnectionLost(
-                "the aggregator answered this worker's authentication with an unexpected "
-                f"{type(answer).__name__} message"
-            )
-        if not matches(aggregator_proof(self._key, hello, challenge), answer.mac):
-            raise ConnectionLost(
-                "the aggregator could not prove that it holds the job's key (its shared secret)"
-            )
-        if isinstance(answer, Welcome) and answer.epoch != challenge.epoch:
-            raise ConnectionLost(
-                "the aggregator's attempt number (which counts its restarts) changed from "
-                f"{challenge.epoch} to {answer.epoch} while this worker was connecting"
-            )
-        return answer
-
-    def _answer(
-        self, link: Link[FromAggregator], check: Callable[[], None]
-    ) -> tuple[FromAggregator, Buffer | None]:
-        """Wait for the next message. Raises errors.Refused, or ConnectionLost on a timeout."""
-        deadline = time.monotonic() + self._wire.timeout_seconds / 2
-        while (received := link.receive()) is None:
-            check()
-            left = deadline - time.monotonic()
-            if left <= 0:
-                raise ConnectionLost("the aggregator does not answer")
-            link.wait(left)
-        if isinstance(received[0], Refused):
-            raise RefusedError(received[0].code, received[0].detail)
-        return received
-
-    def _pause(self, seconds: float, check: Callable[[], None]) -> None:
-        end = time.monotonic() + seconds
+    def _pause(self, check: Callable[[], None]) -> None:
+        end = time.monotonic() + self._backoff * self._jitter.uniform(0.5, 1.0)
+        self._backoff = min(2 * self._backoff, _LONGEST_PAUSE)
         while (left := end - time.monotonic()) > 0:
             check()
             time.sleep(min(left, 0.1))

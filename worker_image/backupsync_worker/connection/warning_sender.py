@@ -5,13 +5,15 @@ import secrets
 import threading
 import time
 from collections import deque
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 
 import zmq
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.connector import expect
+from backupsync.errors import Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import JobSpec
 from backupsync.wire.auth import worker_proof
@@ -110,12 +112,8 @@ def _deliver(note: Note, launch: WorkerLaunch, spec: JobSpec, turn: int) -> None
     )
     with zmq.Context() as context, closing(Link(context, address, wire, 0, FROM_AGGREGATOR)) as link:
         link.send(hello)
-        deadline = time.monotonic() + wire.timeout_seconds
-        while (answer := link.receive()) is None:
-            if time.monotonic() > deadline:
-                raise ConnectionLost("the aggregator does not answer")
-            link.wait(wire.timeout_seconds)
-        if isinstance(challenge := answer[0], Challenge):
+        with suppress(Refused):
+            challenge, _ = expect(link, Challenge, wire.timeout_seconds)
             link.send(structs.replace(note, mac=worker_proof(key, hello, challenge)))
             link.close(_FLUSH_SECONDS)
 

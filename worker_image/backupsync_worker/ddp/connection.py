@@ -4,21 +4,20 @@ import secrets
 import sys
 import threading
 import time
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import zmq
 
+from backupsync.connector import Connector
+from backupsync.errors import Refused
 from backupsync.run_warnings import Remark
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.messages import Challenge, Refused
-from backupsync.zmq_client import SLICE, Address, ConnectionLost, Link, resolve
+from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5
 """How long a slow rank waits for a decision before it computes the pass."""
-_M = TypeVar("_M")
 
 
 class Credentials(NamedTuple):
@@ -124,21 +123,21 @@ class Connection:
 
     def _run(self, credentials: Credentials) -> None:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        turn, reported, patience = 0, False, time.monotonic() + credentials.wire.timeout_seconds
+        connector = Connector(context, credentials.endpoint, credentials.key, credentials.wire, wire.TO_RANK)
+        reported, patience = False, time.monotonic() + credentials.wire.timeout_seconds
         while not self._closing.is_set():
             try:
                 if self._link is None:
-                    self._connect(context, credentials, turn)
+                    self._connect(connector, credentials)
                     if reported:
                         say(f"rank {credentials.rank} has connected to the aggregator")
                     reported, patience = False, 0.0
-            except (ConnectionLost, zmq.ZMQError) as error:
-                turn += 1
+            except (ConnectionLost, Refused, zmq.ZMQError) as error:
                 if not reported and time.monotonic() > patience and not self._closing.is_set():
                     reported = True
                     say(
                         f"rank {credentials.rank} trains as plain DDP until it can connect to "
-                        f"{credentials.endpoint}: {error}"
+                        f"{credentials.endpoint}: {error.detail if isinstance(error, Refused) else error}"
                     )
             self._closing.wait(_RETRY_SECONDS)
             with self._lock:
@@ -147,31 +146,15 @@ class Connection:
             self._disconnect(linger=2.0)
         context.term()
 
-    def _connect(self, context: "zmq.Context[zmq.Socket[bytes]]", own: Credentials, turn: int) -> None:
-        link = Link(context, Address(resolve(own.endpoint, turn)), own.wire, 0, wire.TO_RANK)
-        deadline = time.monotonic() + own.wire.timeout_seconds
-        try:
-            hello = wire.RankHello(own.job, own.rank, own.attempt, wire.DDP_PROTOCOL, secrets.token_bytes(32))
-            link.send(hello)
-            challenge = self._expect(link, Challenge, deadline)
-            link.send(wire.RankProof(worker_proof(own.key, hello, challenge)))
-            welcome = self._expect(link, wire.RankWelcome, deadline)
-            if not matches(aggregator_proof(own.key, hello, challenge), welcome.mac):
-                raise ConnectionLost("the aggregator could not prove that it holds this job's key")
-            with self._lock:
-                self._link = link
-                for notice in self._notices.values():
-                    self.send(notice)
-            self._connected.set()
-        finally:
-            if self._link is not link:
-                link.close()
+    def _connect(self, connector: Connector[wire.ToRank], own: Credentials) -> None:
+        hello = wire.RankHello(own.job, own.rank, own.attempt, wire.DDP_PROTOCOL, secrets.token_bytes(32))
+        link, _ = connector.connect(hello, wire.RankProof, wire.RankWelcome, 0, self._check_open)
+        with self._lock:
+            self._link = link
+            for notice in self._notices.values():
+                self.send(notice)
+        self._connected.set()
 
-    def _expect(self, link: Link[wire.ToRank], kind: type[_M], deadline: float) -> _M:
-        while (received := link.receive()) is None:
-            if time.monotonic() > deadline or self._closing.is_set():
-                raise ConnectionLost("the aggregator does not answer")
-            link.wait(SLICE)
-        if not isinstance(message := received[0], kind):
-            raise ConnectionLost(message.detail if isinstance(message, Refused) else "unexpected message")
-        return message
+    def _check_open(self) -> None:
+        if self._closing.is_set():
+            raise ConnectionLost("the rank is exiting")

@@ -1,0 +1,152 @@
+"""The connecting side of the handshake, for workers, the chief, shards and DDP ranks.
+
+A peer sends its HELLO, answers the challenge with a proof of the job's key, and checks the proof in the
+aggregator's welcome. `backupsync.wire.auth` has the aggregator's side.
+"""
+
+import logging
+import time
+from collections.abc import Callable
+from itertools import count
+from typing import Final, Generic, TypeVar
+
+import zmq
+from msgspec.msgpack import Decoder
+
+from backupsync import errors
+from backupsync.spec import WireSpec
+from backupsync.wire.auth import AnyHello, Signed, aggregator_proof, matches, worker_proof
+from backupsync.wire.frames import Buffer
+from backupsync.wire.messages import Challenge, Message, RefusalCode, Refused, Welcome
+from backupsync.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
+
+_RETRY_SECONDS: Final = 0.1
+_LOG_SECONDS: Final = 10.0
+M = TypeVar("M")
+T = TypeVar("T")
+S = TypeVar("S", bound=Signed)
+
+_log = logging.getLogger(__name__)
+
+
+class Connector(Generic[M]):
+    """Connects to a job's aggregator, which sends messages of type `M`, with a new socket for each attempt.
+
+    While a method waits, it calls `check`, which may raise to cancel.
+    """
+
+    def __init__(
+        self,
+        context: "zmq.Context[zmq.Socket[bytes]]",
+        endpoint: str,
+        key: bytes,
+        wire: WireSpec,
+        decoder: Decoder[M],
+        encryption: str = "None",
+    ) -> None:
+        self.epoch = 0
+        """The highest epoch that an aggregator has proved. An aggregator with a lower one is outdated."""
+        self.server_key = curve_key(key) if encryption == "Curve" else None
+        self._context, self._endpoint, self._key = context, endpoint, key
+        self._wire, self._decoder = wire, decoder
+        self._turns = count()
+
+    def next_endpoint(self) -> str:
+        """Return the next of the aggregator's addresses. Raises ConnectionLost."""
+        return resolve(self._endpoint, next(self._turns))
+
+    def connect(
+        self,
+        hello: AnyHello,
+        proof: Callable[[bytes], Message],
+        welcome: type[S],
+        max_payload: int,
+        check: Callable[[], None],
+        endpoint: str | None = None,
+    ) -> tuple[Link[M], S]:
+        """Authenticate both sides; `proof` puts a MAC in a message. Raises ConnectionLost, errors.Refused."""
+        address = Address(endpoint or self.next_endpoint(), self.server_key)
+        link = Link(self._context, address, self._wire, max_payload, self._decoder)
+        seconds = self._wire.timeout_seconds / 2
+        try:
+            link.send(hello)
+            challenge, _ = expect(link, Challenge, seconds, check)
+            self._check_epoch(challenge)
+            link.send(proof(worker_proof(self._key, hello, challenge)))
+            answer, _ = expect(link, welcome, seconds, check)
+            self._check_welcome(hello, challenge, answer)
+        except BaseException:
+            link.close()
+            raise
+        self.epoch = challenge.epoch
+        return link, answer
+
+    def retry(
+        self,
+        attempt: Callable[[], T],
+        check: Callable[[], None],
+        *,
+        unlisted_seconds: float = 0.0,
+        pause: Callable[[], None] = lambda: time.sleep(_RETRY_SECONDS),
+    ) -> T:
+        """Repeat `attempt`, because the aggregator may start late or be replaced. Raises errors.Refused.
+
+        NOT_A_MEMBER is final only after `unlisted_seconds`, as the aggregator's desired state may be old.
+        """
+        began = logged_at = time.monotonic()
+        refused_at = None
+        while True:
+            check()
+            try:
+                return attempt()
+            except ConnectionLost as error:
+                why = str(error)
+            except errors.Refused as error:
+                why, refused_at = error.detail, refused_at or time.monotonic()
+                early = time.monotonic() - refused_at < unlisted_seconds
+                if not (error.code == RefusalCode.NOT_A_MEMBER and early):
+                    raise
+            if (now := time.monotonic()) - logged_at > _LOG_SECONDS:
+                logged_at = now
+                _log.warning(
+                    "waiting for the aggregator at %s (%.0f s so far): %s", self._endpoint, now - began, why
+                )
+            pause()
+
+    def _check_epoch(self, challenge: Challenge) -> None:
+        if challenge.epoch < self.epoch:
+            raise ConnectionLost(
+                f"this process reached an outdated aggregator (attempt {challenge.epoch}), which has "
+                f"already been replaced by attempt {self.epoch}"
+            )
+
+    def _check_welcome(self, hello: AnyHello, challenge: Challenge, welcome: Signed) -> None:
+        if not matches(aggregator_proof(self._key, hello, challenge), welcome.mac):
+            raise ConnectionLost(
+                "the aggregator could not prove that it holds the job's key (its shared secret)"
+            )
+        if isinstance(welcome, Welcome) and welcome.epoch != challenge.epoch:
+            raise ConnectionLost(
+                "the aggregator's attempt number (which counts its restarts) changed from "
+                f"{challenge.epoch} to {welcome.epoch} while this worker was connecting"
+            )
+
+
+def expect(
+    link: Link[M], kind: type[T], seconds: float, check: Callable[[], None] = lambda: None
+) -> tuple[T, Buffer | None]:
+    """Wait for the next message, which must be a `kind`. Raises ConnectionLost, errors.Refused."""
+    deadline = time.monotonic() + seconds
+    while (received := link.receive()) is None:
+        check()
+        if (left := deadline - time.monotonic()) <= 0:
+            raise ConnectionLost("the aggregator does not answer")
+        link.wait(left)
+    message, payload = received
+    if isinstance(message, Refused):
+        if message.code is RefusalCode.NOT_JOINED:  # it has dropped the challenge
+            raise ConnectionLost(message.detail)
+        raise errors.Refused(message.code, message.detail)
+    if not isinstance(message, kind):
+        raise ConnectionLost(f"the aggregator answered with an unexpected {type(message).__name__} message")
+    return message, payload
