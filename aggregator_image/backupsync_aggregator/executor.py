@@ -23,7 +23,7 @@ from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.round import effects
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.store.interface import ModelStore, ParameterStore
 from backupsync_aggregator.telemetry.clocks import BusyClock, Clock, UpdateClock, VirtualClock
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.tensors.training_spec_checks import compression_warning
@@ -46,6 +46,8 @@ class Executor:
     ) -> None:
         self.store: ParameterStore | None = None
         """None until the job has parameters."""
+        self.model_store: ModelStore | None = None
+        """The same store, if it owns the model."""
         self.finished: effects.Finish | None = None
         """The job's outcome; `end` may still change it."""
         self.evicted = False
@@ -134,7 +136,7 @@ class Executor:
 
     def abort(self) -> None:
         """Give up the store and all deferred work, because a shard is lost. An ending job has not ended."""
-        self.store = self.finished = None
+        self.store = self.model_store = self.finished = None
         self._deferred.clear()
         self._recorder.flush()
 
@@ -176,7 +178,7 @@ class Executor:
     def dismiss(self, member: MemberId, why: LeaveReason, detail: str) -> None:
         """Make a worker leave, and forget its connection."""
         if peer := self._peers.of(member):
-            self._messenger.dismiss(peer, why, detail, self.store)
+            self._messenger.dismiss(peer, why, detail, self.model_store)
         self.forget(member)
 
     def forget(self, member: MemberId) -> None:
@@ -250,7 +252,8 @@ class Executor:
 
     def _evaluate(self, effect: effects.Evaluate) -> None:
         if peer := self._peers.of(effect.member):
-            self._messenger.send_evaluation(peer, effect.iteration, self._require_store())
+            assert self.model_store is not None
+            self._messenger.send_evaluation(peer, effect.iteration, self.model_store)
             self._recorder.evaluates(effect.member)
 
     def _record(self, effect: effects.Record) -> None:

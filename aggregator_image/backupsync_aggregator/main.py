@@ -15,17 +15,18 @@ from backupsync.checkpoints.object_store import StoreError, is_store_url
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
 from backupsync.launch_config import AggregatorLaunch, Launch
 from backupsync.runtime import logs
-from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit
+from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import TooFewFiles, raise_open_file_limit, require_open_files
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob
-from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.saver import Checkpoints
-from backupsync_aggregator.checkpoints.warm_start import load_warm_start
 from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.network.transport import CannotBind
-from backupsync_aggregator.service import CannotWrite, Service
+from backupsync_aggregator.service.base import CannotWrite, Claim
+from backupsync_aggregator.service.chief import ChiefService
+from backupsync_aggregator.service.manifest import ManifestService
 
 _log = logging.getLogger(__name__)
 
@@ -67,10 +68,8 @@ def _serve(launch: AggregatorLaunch) -> int:
     if not launch.virtual:
         require_open_files(job.spec.aggregation.total, each=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
-    directory, loaded = _claim_and_load(launch, job)
-    source = None if loaded else load_warm_start(job.spec, launch.checkpoint_directory)
-    service = Service(launch, job, directory, loaded, source)
-    del loaded, source  # so that their memory and mapped files are released once they are used
+    kind = ChiefService if job.spec.has_chief else ManifestService
+    service = kind(launch, job.spec, _claim(launch, job.spec.checkpoint.keep))
     try:
         return service.run()
     finally:
@@ -88,20 +87,10 @@ def job_of(launch: Launch) -> BackupSyncJob:
         ) from error
 
 
-def _claim_and_load(
-    launch: AggregatorLaunch, job: BackupSyncJob
-) -> tuple[Checkpoints | None, LoadedCheckpoint | None]:
-    """Claim the checkpoint directory and load the newest checkpoint. Never silently restarts from 0."""
-    has_chief = job.spec.has_chief  # then the chief provides the state
-    if launch.checkpoint_directory is None:
-        if not has_chief and _must_resume(launch, followed=False):
-            raise BackupSyncError(
-                f"the restarted aggregator (attempt {launch.epoch}) cannot resume without "
-                "spec.checkpoint.path, so the training progress is lost; set that field, or start the job "
-                "again"
-            )
-        return None, None
-    path, keep = launch.checkpoint_directory, job.spec.checkpoint.keep
+def _claim(launch: AggregatorLaunch, keep: int) -> Claim:
+    """Claim the checkpoint directory, which fences earlier aggregators."""
+    if (path := launch.checkpoint_directory) is None:
+        return Claim(None, followed=False)
     try:
         directory = (
             CheckpointStore(path, keep) if is_store_url(path) else CheckpointDirectory(Path(path), keep)
@@ -113,24 +102,7 @@ def _claim_and_load(
         raise
     except CheckpointError as error:
         raise CannotWrite(str(error)) from error
-    if has_chief:
-        return directory, None
-    loaded = directory.load_newest(job.spec)
-    for skipped in loaded.skipped if loaded else ():
-        _log.warning("skipped a damaged checkpoint: %s", skipped)
-    if loaded is None and _must_resume(launch, followed=followed > 0):
-        raise BackupSyncError(
-            f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
-            "instead of training again from iteration 0. Use the directory that the previous aggregator "
-            "wrote to, or start a new job; its spec.checkpoint.from can name checkpoints stored elsewhere"
-        )
-    if loaded is None and launch.epoch > 1:
-        _log.warning(
-            "the restarted aggregator (attempt %d) starts from iteration 0, because no checkpoint was "
-            "written yet",
-            launch.epoch,
-        )
-    return directory, loaded
+    return Claim(directory, followed > 0)
 
 
 def _check_owner(directory: Checkpoints, launch: AggregatorLaunch) -> None:
@@ -141,15 +113,6 @@ def _check_owner(directory: Checkpoints, launch: AggregatorLaunch) -> None:
             f"{directory.path}: holds the checkpoints of another job, or of an earlier job with this name "
             f"(uid {owner}); set spec.checkpoint.path to another directory, or move the checkpoints away"
         )
-
-
-def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
-    """Whether starting from 0 would lose the progress of an earlier aggregator.
-
-    The backend may know that training has started. Otherwise an earlier claim shows that this is the right
-    directory, and that checkpoint 0 was never written.
-    """
-    return launch.epoch > 1 and (not followed if launch.begun is None else launch.begun)
 
 
 def exit_with(code: Exit, error: BaseException) -> int:

@@ -136,7 +136,7 @@ class StatusPublisher:
         metrics.set_status(status)
         if sources.shards is not None:
             metrics.shards.publish(sources.shards.links.count, status.shards, sources.shards.timings)
-        if self._identity.manifest.get("spec", {}).get("program", {}).get("chief"):
+        if sources.chief is not None:
             metrics.set_chief(status)
         self._count(metrics)
 

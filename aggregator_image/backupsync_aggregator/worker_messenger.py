@@ -12,7 +12,7 @@ from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.store.interface import ModelStore, ParameterStore
 
 LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
 
@@ -61,7 +61,7 @@ class Messenger:
         )
         self._sender.send(peer, assign)
 
-    def send_evaluation(self, peer: Peer, iteration: int, store: ParameterStore) -> None:
+    def send_evaluation(self, peer: Peer, iteration: int, store: ModelStore) -> None:
         """Send the parameters to evaluate, and the request to evaluate them."""
         self.send_layout(peer, store)
         self._send_frozen(peer, store)
@@ -71,14 +71,13 @@ class Messenger:
         self._sender.forget_version("ema")
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged))
 
-    def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ParameterStore | None) -> None:
+    def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ModelStore | None) -> None:
         """Send LEAVE, after the final parameters if the job succeeded and the program may read them."""
         result: int | UnsetType = UNSET
         if (
             why == "succeeded"
             and store is not None
             and peer.may_read_model
-            and not store.spec.has_chief
             and peer.hello.protocol >= wire.RESULTS
         ):
             result = store.parameters.updates

@@ -21,8 +21,9 @@ import zmq
 from backupsync import connector
 from backupsync.wire.frames import decode, encode
 from backupsync.zmq_client import ConnectionLost
-from backupsync_aggregator import event_loop, service
+from backupsync_aggregator import event_loop
 from backupsync_aggregator.network.transport import PeerUnreachable
+from backupsync_aggregator.service import base as service
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_worker.connection import join, shards
 

@@ -18,7 +18,9 @@ from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import read_trace
 from backupsync.wire.shard_messages import GradientChunk
-from backupsync_aggregator import main, service
+from backupsync_aggregator import main
+from backupsync_aggregator.service import base
+from backupsync_aggregator.service.manifest import ManifestService
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_worker.connection.membership import ModelInfo
@@ -97,8 +99,8 @@ class ShardedJob:
         self.on_service = lambda _: None
         self.epoch, self._starts, self.service = 0, Counter(), None
         self.network.on_sent = lambda _, message: isinstance(message, GradientChunk) and self.network.pause()
-        self._patches.setattr(service, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
-        self._patches.setattr(main, "Service", self._create_service)
+        self._patches.setattr(base, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
+        self._patches.setattr(main, "ManifestService", self._create_service)
         self._patches.setattr(shard_main, "ShardServer", self._create_server)
 
     def __enter__(self) -> "ShardedJob":
@@ -218,8 +220,8 @@ class ShardedJob:
         manifest, key = self.job.model_dump(by_alias=True, mode="json"), str(self.folder / "key")
         return {"job": "simulated", "uid": "uid", "manifest": manifest, "key_file": key, "endpoint": endpoint}
 
-    def _create_service(self, *arguments) -> service.Service:
-        self.service = service.Service(*arguments)
+    def _create_service(self, *arguments) -> ManifestService:
+        self.service = ManifestService(*arguments)
         self.on_service(self.service)
         return self.service
 

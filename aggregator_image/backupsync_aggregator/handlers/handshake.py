@@ -36,8 +36,6 @@ class HandshakeConfig:
     shares_memory: bool = False
     """Whether workers run on this host and may write their gradients to shared memory."""
     sharded: bool = False
-    has_chief: bool = False
-    """Whether a chief, and not the first worker, provides the initial parameters."""
 
 
 @dataclass(frozen=True)
@@ -54,8 +52,8 @@ class ReceivedState:
 class HandshakeCallbacks(NamedTuple):
     """The callbacks through which the handshake reaches the rest of the aggregator."""
 
-    begin: Callable[[ReceivedState], None]
-    """Called when the initial state is complete."""
+    begin: Callable[[ReceivedState], None] | None
+    """Called when the initial state is complete. Without it, no worker is asked for that state."""
     feed: Callable[[events.Event], None]
     """Passes an event to the round."""
     apply_desired: Callable[[], None]
@@ -141,6 +139,7 @@ class Handshake:
     def on_initial_done(self, peer: Peer, message: wire.InitialDone) -> None:
         """Start training from the initial state, or ask another worker if it is unusable. Raises Rejected."""
         state = self._asked(peer)
+        assert self._callbacks.begin is not None
         self._provider = self._initial = None
         try:
             self._callbacks.begin(
@@ -231,7 +230,7 @@ class Handshake:
 
     def _needs_initial(self) -> bool:
         unfilled = self._executor.store is None and self._executor.finished is None
-        return unfilled and self._provider is None and not self._identity.has_chief
+        return unfilled and self._provider is None and self._callbacks.begin is not None
 
     def _ask(self, peer: Peer, schema: Schema) -> bool:
         """Choose this peer to send the initial state. Raises Rejected if there is not enough memory."""

@@ -14,16 +14,9 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 _MAX_FINGERPRINTS: Final = 100_000
 _EQUAL_ITERATIONS: Final = 3
 """Iterations with duplicate gradients, each with different values, that rule out coincidence."""
-_SAME_GRADIENTS: Final = Remark(
-    reasons.SAME_MINI_BATCHES,
+_SAME_GRADIENTS: Final = (
     "different workers send gradients with the same loss and norm, so they seem to train on the same "
-    "mini-batches",
-    "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed",
-)
-_SAME_GRADIENTS_WITH_CHIEF: Final = Remark(
-    _SAME_GRADIENTS.reason,
-    _SAME_GRADIENTS.fact,
-    "pass the DataLoader to backupsync.prepare(), or draw mini-batches with the global random generators",
+    "mini-batches"
 )
 
 
@@ -87,18 +80,16 @@ def _listed(names: list[str]) -> str:
 class ScriptReports:
     """Collects the reports sent to this aggregator, and writes lasting warnings to the trace."""
 
+    _same_gradients_remedy = (
+        "use session.batch(dataset), shuffle without a seeded generator, or add session.rank to the seed"
+    )
+
     def __init__(
-        self,
-        recorder: Recorder,
-        round_: AnyRound,
-        clock: Callable[[], float],
-        *,
-        script: bool,
-        has_chief: bool = False,
+        self, recorder: Recorder, round_: AnyRound, clock: Callable[[], float], *, script: bool
     ) -> None:
         """`script` is true if the program chooses its own mini-batches."""
         self._recorder, self._round, self._clock = recorder, round_, clock
-        self._script, self._has_chief = script, has_chief
+        self._script = script
         self._after_loop: set[MemberId] = set()
         self._until_joined: dict[str, Remark] = {}
         self._anybody_joined = False
@@ -110,7 +101,7 @@ class ScriptReports:
     @property
     def after_loop(self) -> tuple[tuple[int, int], ...] | None:
         """Rank and attempt of the workers whose script is past its loop; None if no worker gets there."""
-        if not self._script or self._has_chief:
+        if not self._script:
             return None
         return tuple((m.rank, m.attempt) for m in sorted(self._after_loop))
 
@@ -152,8 +143,17 @@ class ScriptReports:
         if repeated and values not in self._equal.values():
             self._equal[iteration] = values
             if len(self._equal) == _EQUAL_ITERATIONS:
-                self.record(_SAME_GRADIENTS_WITH_CHIEF if self._has_chief else _SAME_GRADIENTS)
+                self.record(Remark(reasons.SAME_MINI_BATCHES, _SAME_GRADIENTS, self._same_gradients_remedy))
 
     def record(self, remark: Remark) -> None:
         """Write a warning to the trace, once per reason."""
         self._recorder.warn_once(remark, self._round.iteration, self._clock())
+
+
+class ChiefScriptReports(ScriptReports):
+    """The reports in a job with a chief, where no worker runs the code after the loop."""
+
+    after_loop = None
+    _same_gradients_remedy = (
+        "pass the DataLoader to backupsync.prepare(), or draw mini-batches with the global random generators"
+    )

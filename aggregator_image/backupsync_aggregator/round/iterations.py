@@ -22,8 +22,7 @@ def complete(state: State) -> None:
     contributions = tuple(state.contributions)
     state.emit(Apply(state.iteration, contributions, state.examples))
     state.record(line := iteration_line(state, contributions))
-    if state.spec.has_chief:
-        state.awaits_chief, state.mean_loss = True, line.loss
+    state.after_update(line.loss)
     if state.spec.aggregation.abandon_late and not state.is_async:
         for worker in state.computing():
             state.emit(NotifyStale(worker.member, state.iteration))

@@ -95,8 +95,6 @@ def _warn_once(state: State, reason: reasons.Reason, fact: str, remedy: str) -> 
 def iterations_total(state: State) -> int | None:
     """Return the job's total number of updates, or None if it is unknown."""
     training = state.spec.training
-    if state.spec.has_chief:
-        return state.total_steps
     if training.iterations is not None:
         return training.iterations
     if training.examples is not None:
@@ -114,7 +112,7 @@ def examples_total(state: State) -> int | None:
     if training.examples is not None:
         return training.examples
     iterations = iterations_total(state)
-    if iterations is None or state.spec.has_chief:
+    if iterations is None:
         return None
     left = max(0, iterations - state.iteration)
     return state.examples + round(left * _examples_per_iteration(state))

@@ -164,13 +164,12 @@ class State:
         self.effects: list[Effect] = []
 
         self.roster = Roster()
-        requeues = spec.aggregation.requeues(every_example=spec.training.epochs is not None or spec.has_chief)
+        requeues = spec.aggregation.requeues(every_example=spec.training.epochs is not None)
         self.tickets = TicketAllocator(
             origin.next_ticket, origin.returned, spec.aggregation.max_requeues, requeues=requeues
         )
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = EvaluationState(spec.training.evaluation)
-        self.evaluations.unsupported = spec.has_chief
         rule = spec.training.stop_when
         # Resuming a job that stopped early is deliberate, so its patience starts over.
         patience = rule.no_better_for if rule else None
@@ -197,6 +196,8 @@ class State:
         self.non_finite_streak = 0
         """The number of consecutive non-finite gradients."""
         self.batches_per_epoch: int | None = None
+        self.ticket_size = spec.ticket_size
+        """The examples of one ticket; 0 if only the script knows them."""
         self.data_seen = False
         """Whether a worker has reported its dataset length to this aggregator."""
         self.warned: set[str] = set()
@@ -204,10 +205,8 @@ class State:
         self.exhausted_seen = False
         """Whether any worker has reached the end of its data."""
 
-        self.awaits_chief = spec.has_chief
+        self.awaits_chief = False
         """Whether the chief has yet to publish the parameters of the current iteration."""
-        self.total_steps: int | None = None
-        """The length of the job, as the chief has reported it."""
         self.mean_loss: float | None = None
         """With a chief, the loss of the last update, which the workers' scripts receive too."""
 
@@ -224,6 +223,9 @@ class State:
     def begun(self) -> bool:
         """Whether training has started."""
         return self.quorum.begun
+
+    def after_update(self, loss: float | None) -> None:
+        """Called with the mean loss of each update, before the next iteration begins."""
 
     def set_target(self) -> None:
         """Pass the chosen or the desired N to the quorum.

@@ -16,7 +16,6 @@ from backupsync.control_api import Phase
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import (
     assignment,
-    chief,
     events,
     gradient_outcomes,
     iterations,
@@ -36,8 +35,10 @@ _DISMISSAL = {"Succeeded": "succeeded", "Failed": "failed", "Suspended": "suspen
 class Round:
     """Decides the outcome of every gradient, from the job's start or checkpoint to its end."""
 
+    _state_type = State
+
     def __init__(self, spec: JobSpec, origin: Origin, desire: events.DesiredState, now: float) -> None:
-        self._state = State(spec, origin, desire, now)
+        self._state = self._state_type(spec, origin, desire, now)
         self._state.roster.desire(desire.members)
 
     def on(self, event: events.Event, now: float) -> list[Effect]:
@@ -47,9 +48,12 @@ class Round:
             return self._dismiss_latecomer(event)
         state.now = now
         state.effects = []
-        _HANDLERS[type(event)](state, event)
+        self._handle(event)
         _settle(state)
         return state.effects
+
+    def _handle(self, event: events.Event) -> None:
+        _HANDLERS[type(event)](self._state, event)
 
     def _dismiss_latecomer(self, event: events.Event) -> list[Effect]:
         finish = self._state.finish
@@ -226,9 +230,5 @@ _HANDLERS: dict[type, Callable[[State, Any], None]] = {
     events.DataLength: job_length.on_data_length,
     events.ProgramWarning: _noticed,
     events.SplitChosen: _chosen,
-    events.ChiefJoined: chief.on_joined,
-    events.ParametersPublished: chief.on_published,
-    events.TotalSteps: chief.on_total_steps,
-    events.ChiefFinished: chief.on_finished,
     events.Tick: _tick,
 }

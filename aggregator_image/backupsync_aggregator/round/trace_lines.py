@@ -78,7 +78,7 @@ def skipped_batch_line(state: State, ticket: int, why: str) -> LeftOut:
         at=state.now,
         iteration=state.iteration,
         ticket=ticket,
-        examples=0 if state.spec.has_chief else state.spec.ticket_size,
+        examples=state.ticket_size,
         error=why.removeprefix("disconnected: "),
     )
 

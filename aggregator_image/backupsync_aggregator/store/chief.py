@@ -203,10 +203,6 @@ class ChiefStore(StoreBase, ABC):
         self.buffers = buffers = BufferState(schema, section, local_steps=False)
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section, self.schema)
 
-    def begin_evaluation(self) -> memoryview:
-        """Never called: the chief evaluates by itself."""
-        raise AssertionError("a worker was asked to evaluate in a job with a chief")
-
     def save(self, iteration: int) -> bool:
         """Write the job's progress. The chief's script writes the checkpoints."""
         self._saver.save_progress(iteration)
@@ -290,9 +286,8 @@ class InProcessChiefStore(ChiefStore):
 
     def _shared_regions(self) -> tuple[Region | None, Region | None]:
         parameters = self._model.next_page().shared if self._maps else None
-        return self._shared_mean[
-            0
-        ].region if self._shared_mean else None, parameters.region if parameters else None
+        mean = self._shared_mean[0].region if self._shared_mean else None
+        return mean, parameters.region if parameters else None
 
 
 def pieces_of(data: memoryview) -> Iterator[MeanPiece]:

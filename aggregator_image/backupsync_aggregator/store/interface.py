@@ -116,9 +116,6 @@ class ParameterStore(Protocol):
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
         """Adopt a worker's new tensor roles; return whether the schema changed. Raises Rejected."""
 
-    def begin_evaluation(self) -> memoryview:
-        """Return the parameters to evaluate, and keep them in case they are the best model."""
-
     def save(self, iteration: int) -> bool:
         """Write a checkpoint; return whether that succeeded. Raises Fenced."""
 
@@ -127,3 +124,10 @@ class ParameterStore(Protocol):
 
     def save_model(self) -> bool:
         """Write the final model files; return whether that succeeded. Raises Fenced."""
+
+
+class ModelStore(ParameterStore, Protocol):
+    """A store that owns the model, so that workers can evaluate it and receive its final parameters."""
+
+    def begin_evaluation(self) -> memoryview:
+        """Return the parameters to evaluate, and keep them in case they are the best model."""

@@ -1,38 +1,31 @@
-"""Assembles an aggregator from its components, and starts or resumes its training."""
+"""Assembles the components that an aggregator has with and without a chief."""
 
-import logging
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from contextlib import closing as closing_
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from backupsync import reasons
-from backupsync.checkpoints.state_dict_keys import has_legacy_names
-from backupsync.errors import BackupSyncError, CheckpointError
-from backupsync.inject import Profile
+from backupsync.errors import BackupSyncError
 from backupsync.launch_config import AggregatorLaunch, control_token
-from backupsync.report.trace_history import History
 from backupsync.run_warnings import RunCounters
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
-from backupsync.spec import BackupSyncJob, JobSpec
-from backupsync.trace import Header, Noticed, Resumed, read_trace
+from backupsync.spec import JobSpec
+from backupsync.trace import Header, Noticed
 from backupsync.trace.files import TraceError, decode
 from backupsync.wire.auth import derive_key
-from backupsync.wire.chief_messages import DataPosition
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
-from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
-from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver, read_progress
-from backupsync_aggregator.checkpoints.warm_start import StartingWeights, WarmStartSource, choice_warning
+from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
+from backupsync_aggregator.checkpoints.warm_start import StartingWeights, WarmStartSource
 from backupsync_aggregator.control_server import ControlServer, Mailbox
-from backupsync_aggregator.event_loop import Components, EventLoop, desired_state_event
+from backupsync_aggregator.event_loop import Components, EventLoop
 from backupsync_aggregator.executor import Executor
-from backupsync_aggregator.handlers.chief import ChiefCallbacks, ChiefHandler
+from backupsync_aggregator.handlers.chief import ChiefHandler
 from backupsync_aggregator.handlers.handshake import (
     Handshake,
     HandshakeCallbacks,
@@ -43,17 +36,15 @@ from backupsync_aggregator.handlers.program_warnings import ProgramVersions, Scr
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.launch_settings import desired_of, header_of, trace_of, windows_of
 from backupsync_aggregator.network.admission import RefusalHandler, RefusalLog
-from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLinks
 from backupsync_aggregator.network.transport import Link, Sender
-from backupsync_aggregator.round import AnyRound, Origin, ReplayRound, Round, VirtualRound
-from backupsync_aggregator.round.events import ChiefJoined, DataLength, Event
+from backupsync_aggregator.round import AnyRound, Origin, Round, VirtualRound
+from backupsync_aggregator.round.events import Event
 from backupsync_aggregator.round.state import Plateau
 from backupsync_aggregator.signals import StopSignal, Waker
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import AnyChiefStore, Store, StoreFactory
-from backupsync_aggregator.store.in_process import InProcessStore
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
@@ -61,66 +52,68 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.traffic import traffic_of
 from backupsync_aggregator.worker_messenger import Messenger
 
-_log = logging.getLogger(__name__)
-
 
 class CannotWrite(BackupSyncError):  # noqa: N818 -- what happened
     """The checkpoint directory cannot be written."""
 
 
-class Service:
-    """One aggregator, which resumes from `loaded` or warm-starts from `source`. Raises CannotBind."""
+class Claim(NamedTuple):
+    """The checkpoint directory that this aggregator has claimed, if the job has one."""
+
+    directory: Checkpoints | None
+    followed: bool
+    """Whether an earlier aggregator had claimed it."""
+
+
+class Service(ABC):
+    """One aggregator. A subclass provides the round and the parameters. Raises CannotBind."""
+
+    _script_reports = ScriptReports
 
     def __init__(
         self,
         launch: AggregatorLaunch,
-        job: BackupSyncJob,
+        spec: JobSpec,
         directory: Checkpoints | None,
-        loaded: LoadedCheckpoint | None,
+        progress: dict[str, Any],
         source: WarmStartSource | None = None,
+        begin: Callable[[ReceivedState], None] | None = None,
     ) -> None:
-        progress = loaded.progress if loaded else read_progress(directory) if job.spec.has_chief else {}
-        self._launch, self._spec = launch, job.spec
+        """`begin` receives the first worker's parameters; without it, no worker is asked for them."""
+        self._launch, self._spec = launch, spec
         self._desired = desired_of(launch)
-        self._shares_memory = shares_memory(launch.endpoint, job.spec)
+        self._shares_memory = shares_memory(launch.endpoint, spec)
         self._real = Clock(progress.get("started") or _start_in_trace(launch))
         self._digest: str = progress.get("initial_digest", "")
         self._batches: int | None = progress.get("batches_per_epoch")
-        self._source = source
-        self._weights = StartingWeights(job.spec, directory, source)
+        self._weights = StartingWeights(spec, directory, source)
         self._program = ProgramVersions(progress.get("program", {}))
-        self._unmigrated: InProcessStore | None = None
-        """A resumed store with first-version tensor names, until a worker supplies the current ones."""
-        self._schedule = SchedulePosition(job.spec, progress, launch.replay_file)
+        self._schedule = SchedulePosition(spec, progress, launch.replay_file)
         self._round = round_ = self._create_round(progress)
         self._clock = VirtualClock(lambda: round_.now) if isinstance(round_, VirtualRound) else self._real
         self._metrics = Metrics()
         account = RunCounters.load(progress.get("account"))
-        self._advisor = BackupAdvisor(job.spec, lambda: self._executor.noise.guess)
-        reader = self._advisor.on if job.spec.aggregation.chooses else None
+        self._advisor = BackupAdvisor(spec, lambda: self._executor.noise.guess)
+        reader = self._advisor.on if spec.aggregation.chooses else None
         self._recorder = Recorder(
-            trace_of(launch), self._metrics, windows_of(job.spec), account, reader, lambda: self._batches
+            trace_of(launch), self._metrics, windows_of(spec), account, reader, lambda: self._batches
         )
         self._closing = ExitStack()
         try:
-            self._loop = self._assemble(launch.key(), directory)
+            self._loop = self._assemble(launch.key(), directory, begin)
         except BaseException:
             self._closing.close()
             raise
-        if loaded is not None:
-            self._resume(loaded)
 
+    @abstractmethod
     def _create_round(self, progress: dict[str, Any]) -> AnyRound:
-        now = self._real.now()
-        if self._launch.replay_file is not None:
-            traced = History.read(read_trace(Path(self._launch.replay_file)))
-            done, examples = progress.get("iteration", 0), progress.get("examples", 0)
-            return ReplayRound(traced.gradients, traced.iterations, now, iteration=done, examples=examples)
-        origin = origin_from_progress(progress, self._launch.epoch)
-        if self._launch.virtual:
-            profile = Profile.model_validate(self._launch.injection)
-            return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
-        return Round(self._spec, origin, desired_state_event(self._desired), now)
+        """Create the round, at the position that an earlier aggregator has saved."""
+
+    def _open_trace(self) -> None:
+        self._recorder.open(self._header())
+
+    def _listen_for_chief(self, _link: Link, _key: bytes, /) -> ChiefHandler | None:
+        return None
 
     def run(self) -> int:
         """Serve until the job ends; return the exit code. Raises Fenced, BackupSyncError."""
@@ -128,10 +121,8 @@ class Service:
         if self._launch.http_file is not None:
             self._http.announce(Path(self._launch.http_file), self._launch.epoch)
         self._loop.run()
-        if not self._recorder.opened and self._chief is not None:
-            self._continue_trace()
-        elif not self._recorder.opened:
-            self._recorder.open(self._header())
+        if not self._recorder.opened:
+            self._open_trace()
         if self._executor.hands_over:  # the kubelet reports an eviction only for a pod that has failed
             return int(Exit.RESTART)
         return int(
@@ -142,7 +133,9 @@ class Service:
         """Close the trace and the sockets after sending the queued messages."""
         self._closing.close()
 
-    def _assemble(self, key: bytes, directory: Checkpoints | None) -> EventLoop:
+    def _assemble(
+        self, key: bytes, directory: Checkpoints | None, begin: Callable[[ReceivedState], None] | None
+    ) -> EventLoop:
         launch, wire = self._launch, self._spec.aggregation.wire
         closing, peers = self._closing, Peers()
         closing.callback(self._recorder.close)
@@ -168,23 +161,15 @@ class Service:
         messenger = Messenger(peers, sender, wire, launch.epoch)
         self._executor = Executor(peers, messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
-            launch.uid,
-            key,
-            launch.epoch,
-            wire,
-            self._shares_memory,
-            self._shards is not None,
-            self._spec.has_chief,
+            launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
         )
         callbacks = HandshakeCallbacks(
-            self._begin, self._feed, self._apply_desired, self._weights.message, self._compare_program
+            begin, self._feed, self._apply_desired, self._weights.message, self._compare_program
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.script is not None
-        scripts = ScriptReports(
-            self._recorder, self._round, self._clock.now, script=script, has_chief=self._spec.has_chief
-        )
-        self._chief = self._listen_for_chief(link, key)
+        scripts = self._script_reports(self._recorder, self._round, self._clock.now, script=script)
+        chief = self._listen_for_chief(link, key)
         recorder, saver, executor, metrics = self._recorder, self._saver, self._executor, self._metrics
         sources = StatusSources(
             link,
@@ -197,7 +182,7 @@ class Service:
             self._advisor,
             scripts,
             self._shards,
-            self._chief,
+            chief,
         )
         publisher = StatusPublisher(
             JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest), sources, mailbox
@@ -219,7 +204,7 @@ class Service:
             chosen=self._advisor.due,
             scripts=scripts,
             shards=self._shards,
-            chief=self._chief,
+            chief=chief,
         )
         return EventLoop(parts, self._round, self._desired)
 
@@ -237,48 +222,6 @@ class Service:
         )
         return ShardSupervisor(ShardLinks(link, spec, launch.uid, key, launch.epoch), spec)
 
-    def _listen_for_chief(self, link: Link, key: bytes) -> ChiefHandler | None:
-        launch, spec = self._launch, self._spec
-        if not spec.has_chief:
-            return None
-        chief = ChiefLink(
-            link, spec.aggregation.wire, launch.uid, key, launch.epoch, shares_memory=self._shares_memory
-        )
-        store = self._stores.for_chief(chief, self._position)
-        callbacks = ChiefCallbacks(
-            self._follow_chief,
-            partial(self._train_with_chief, store),
-            self._feed,
-            self._apply_desired,
-            self._clock.now,
-            self._compare_program,
-        )
-        return ChiefHandler(chief, store, self._executor, self._recorder, self._saver, callbacks)
-
-    def _position(self) -> DataPosition:
-        return DataPosition(self._round.examples, self._round.next_ticket, self._round.returned)
-
-    def _follow_chief(self, iteration: int, position: DataPosition) -> None:
-        """Continue at the chief's step. After a suspension, the stored position is better than its guess."""
-        if position.estimated and iteration == self._round.iteration:
-            position = self._position()
-        self._feed(ChiefJoined(iteration, position.examples, position.next_ticket, position.returned))
-
-    def _train_with_chief(self, store: AnyChiefStore, batches_per_epoch: int | None) -> None:
-        self._batches = batches_per_epoch
-        self._continue_trace()
-        self._start(store)
-        self._handshake.enter_all()
-
-    def _continue_trace(self) -> None:
-        """Open the trace of a job with a chief, after the lines of any earlier aggregator."""
-        epoch, iteration = self._launch.epoch, self._round.iteration
-        line = Resumed(
-            at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=self._round.next_ticket
-        )
-        header = None if epoch > 1 and self._recorder.exists else self._header()
-        self._recorder.open(header, *([line] if epoch > 1 or iteration else []))
-
     def _feed(self, event: Event) -> None:
         self._loop.feed(event)
 
@@ -291,83 +234,6 @@ class Service:
             self._recorder.write(
                 Noticed(at=at, iteration=iteration, reason=one.reason, fact=one.fact, remedy=one.remedy)
             )
-
-    def _begin(self, initial: ReceivedState) -> None:
-        """Start training with a worker's initial state."""
-        store = (
-            self._create_store(initial)
-            if self._unmigrated is None
-            else self._migrate(self._unmigrated, initial)
-        )
-        self._train(store)
-        self._handshake.enter_all()
-
-    def _migrate(self, store: InProcessStore, initial: ReceivedState) -> Store:
-        """Rename the tensors of a first-version checkpoint, which needs the whole model in this process."""
-        warning = store.migrate_names(initial.state, self._clock.now())
-        self._unmigrated = None
-        if warning is not None:
-            self._recorder.write(warning)
-        return self._stores.from_migrated(store)
-
-    def _create_store(self, initial: ReceivedState) -> Store:
-        """Create a new job's store, and write checkpoint 0 before iteration 0."""
-        store = self._stores.from_worker(initial.state)
-        self._digest, self._batches = initial.digest, initial.batches_per_epoch
-        notices: list[Noticed | None] = []
-        if self._source is not None:
-            self._digest, notice = store.warm_start(self._source, self._clock.now(), loaded=initial.loaded)
-            notices = [choice_warning(self._source, self._clock.now()), notice]
-            self._source = None
-        store.fill()
-        self._schedule.configure(store, self._batches)
-        try:
-            with self._mailbox.writing():
-                self._weights.save()
-            store.save_initial()
-        except CheckpointError as error:
-            raise CannotWrite(str(error)) from error
-        self._recorder.open(self._header())
-        for notice in filter(None, notices):
-            self._recorder.write(notice)
-        _log.info("aggregator attempt %d starts at iteration 0", self._launch.epoch)
-        return store
-
-    def _resume(self, loaded: LoadedCheckpoint) -> None:
-        """Resume from a checkpoint."""
-        self._saver.resumed_from(loaded.iteration)
-        if self._spec.aggregation.wire.packs and not self._spec.aggregation.shard_replicas:
-            self._executor.linear_levels = loaded.progress.get("linear_levels", True)
-        store = self._stores.from_checkpoint(loaded)
-        self._schedule.configure(store, self._batches)
-        line = Resumed(
-            at=self._clock.now(),
-            epoch=self._launch.epoch,
-            iteration=loaded.iteration,
-            next_ticket=self._round.next_ticket,
-            pace=self._schedule.pace,
-        )
-        self._recorder.open(None if self._recorder.exists else self._header(), line)
-        if lost := self._saver.best.lost(loaded.progress.get("unwritten_best"), line.at):
-            self._recorder.write(lost)
-        if loaded.skipped:
-            self._recorder.write(_skipped(loaded, line.at))
-        _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
-        if isinstance(store, InProcessStore) and has_legacy_names(store.parameters.schema):
-            self._unmigrated = store
-        elif self._shards is not None:
-            self._shards.when_connected = partial(self._train, store)
-        else:
-            self._train(store)
-
-    def _train(self, store: Store) -> None:
-        store.fill()
-        if isinstance(store, InProcessStore) and self._shares_memory:
-            store.share()
-        self._start(store)
-        for notice in self._schedule.warnings(store, self._clock.now()):
-            self._recorder.write(notice)
-        self._loop.feed(DataLength(self._batches))
 
     def _start(self, store: Store | AnyChiefStore) -> None:
         if store.shards is not None and self._shards is not None:
@@ -415,17 +281,6 @@ class Service:
 def shares_memory(endpoint: str, spec: JobSpec) -> bool:
     """Whether workers exchange tensors with the aggregator through shared memory."""
     return spec.may_share_memory and endpoint.startswith("ipc://") and AVAILABLE
-
-
-def _skipped(loaded: LoadedCheckpoint, at: float) -> Noticed:
-    """Return the warning that the job resumed from an older checkpoint than its newest."""
-    return Noticed(
-        at=at,
-        iteration=loaded.iteration,
-        reason=reasons.CHECKPOINT_SKIPPED,
-        fact=f"training resumed from iteration {loaded.iteration}, because {'; '.join(loaded.skipped)}",
-        remedy="the later iterations are trained again; check the checkpoint volume",
-    )
 
 
 def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:

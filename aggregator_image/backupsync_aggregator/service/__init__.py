@@ -1,0 +1,1 @@
+"""Assembles the aggregator of a job with a chief, or with the manifest's optimizer."""

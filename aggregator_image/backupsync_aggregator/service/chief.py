@@ -1,0 +1,72 @@
+"""The aggregator of a job with a chief, whose script runs the optimizer and writes the checkpoints."""
+
+from functools import partial
+from typing import Any
+
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.spec import JobSpec
+from backupsync.trace import Resumed
+from backupsync.wire.chief_messages import DataPosition
+from backupsync_aggregator.checkpoints.saver import read_progress
+from backupsync_aggregator.event_loop import desired_state_event
+from backupsync_aggregator.handlers.chief import ChiefCallbacks, ChiefHandler
+from backupsync_aggregator.handlers.program_warnings import ChiefScriptReports
+from backupsync_aggregator.network.chief_link import ChiefLink
+from backupsync_aggregator.network.transport import Link
+from backupsync_aggregator.round.chief import ChiefRound
+from backupsync_aggregator.round.events import ChiefJoined
+from backupsync_aggregator.service.base import Claim, Service, origin_from_progress
+from backupsync_aggregator.store.factory import AnyChiefStore
+
+
+class ChiefService(Service):
+    """Continues from the chief's step and parameters."""
+
+    _script_reports = ChiefScriptReports
+
+    def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> None:
+        super().__init__(launch, spec, claim.directory, read_progress(claim.directory))
+
+    def _create_round(self, progress: dict[str, Any]) -> ChiefRound:
+        origin = origin_from_progress(progress, self._launch.epoch)
+        return ChiefRound(self._spec, origin, desired_state_event(self._desired), self._real.now())
+
+    def _listen_for_chief(self, link: Link, key: bytes) -> ChiefHandler:
+        launch, spec = self._launch, self._spec
+        chief = ChiefLink(
+            link, spec.aggregation.wire, launch.uid, key, launch.epoch, shares_memory=self._shares_memory
+        )
+        store = self._stores.for_chief(chief, self._position)
+        callbacks = ChiefCallbacks(
+            self._follow_chief,
+            partial(self._train, store),
+            self._feed,
+            self._apply_desired,
+            self._clock.now,
+            self._compare_program,
+        )
+        return ChiefHandler(chief, store, self._executor, self._recorder, self._saver, callbacks)
+
+    def _position(self) -> DataPosition:
+        return DataPosition(self._round.examples, self._round.next_ticket, self._round.returned)
+
+    def _follow_chief(self, iteration: int, position: DataPosition) -> None:
+        """Continue at the chief's step. After a suspension, the stored position is better than its guess."""
+        if position.estimated and iteration == self._round.iteration:
+            position = self._position()
+        self._feed(ChiefJoined(iteration, position.examples, position.next_ticket, position.returned))
+
+    def _train(self, store: AnyChiefStore, batches_per_epoch: int | None) -> None:
+        self._batches = batches_per_epoch
+        self._open_trace()
+        self._start(store)
+        self._handshake.enter_all()
+
+    def _open_trace(self) -> None:
+        """Open the trace after the lines of any earlier aggregator."""
+        epoch, iteration = self._launch.epoch, self._round.iteration
+        line = Resumed(
+            at=self._clock.now(), epoch=epoch, iteration=iteration, next_ticket=self._round.next_ticket
+        )
+        header = None if epoch > 1 and self._recorder.exists else self._header()
+        self._recorder.open(header, *([line] if epoch > 1 or iteration else []))

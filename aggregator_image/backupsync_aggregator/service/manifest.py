@@ -1,0 +1,185 @@
+"""The aggregator of a job without a chief: it runs the manifest's optimizer and writes the checkpoints."""
+
+import logging
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from backupsync import reasons
+from backupsync.checkpoints.state_dict_keys import has_legacy_names
+from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.inject import Profile
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.report.trace_history import History
+from backupsync.runtime.exit_codes import NO_CHECKPOINT
+from backupsync.spec import JobSpec
+from backupsync.trace import Noticed, Resumed, read_trace
+from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
+from backupsync_aggregator.checkpoints.warm_start import (
+    choice_warning,
+    load_warm_start,
+)
+from backupsync_aggregator.event_loop import desired_state_event
+from backupsync_aggregator.handlers.handshake import (
+    ReceivedState,
+)
+from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
+from backupsync_aggregator.round.events import DataLength
+from backupsync_aggregator.service.base import CannotWrite, Claim, Service, origin_from_progress
+from backupsync_aggregator.store.factory import Store
+from backupsync_aggregator.store.in_process import InProcessStore
+
+_log = logging.getLogger(__name__)
+
+
+class ManifestService(Service):
+    """Resumes from the newest checkpoint, or starts from the first worker's parameters or a warm start."""
+
+    def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> None:
+        loaded = _load_newest(launch, spec, claim)
+        self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
+        self._unmigrated: InProcessStore | None = None
+        """A resumed store with first-version tensor names, until a worker supplies the current ones."""
+        progress = loaded.progress if loaded else {}
+        super().__init__(launch, spec, claim.directory, progress, self._source, self._begin)
+        if loaded is not None:
+            self._resume(loaded)
+
+    def _create_round(self, progress: dict[str, Any]) -> AnyRound:
+        now = self._real.now()
+        if self._launch.replay_file is not None:
+            traced = History.read(read_trace(Path(self._launch.replay_file)))
+            done, examples = progress.get("iteration", 0), progress.get("examples", 0)
+            return ReplayRound(traced.gradients, traced.iterations, now, iteration=done, examples=examples)
+        origin = origin_from_progress(progress, self._launch.epoch)
+        if self._launch.virtual:
+            profile = Profile.model_validate(self._launch.injection)
+            return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
+        return Round(self._spec, origin, desired_state_event(self._desired), now)
+
+    def _begin(self, initial: ReceivedState) -> None:
+        """Start training with a worker's initial state."""
+        store = (
+            self._create_store(initial)
+            if self._unmigrated is None
+            else self._migrate(self._unmigrated, initial)
+        )
+        self._train(store)
+        self._handshake.enter_all()
+
+    def _migrate(self, store: InProcessStore, initial: ReceivedState) -> Store:
+        """Rename the tensors of a first-version checkpoint, which needs the whole model in this process."""
+        warning = store.migrate_names(initial.state, self._clock.now())
+        self._unmigrated = None
+        if warning is not None:
+            self._recorder.write(warning)
+        return self._stores.from_migrated(store)
+
+    def _create_store(self, initial: ReceivedState) -> Store:
+        """Create a new job's store, and write checkpoint 0 before iteration 0."""
+        store = self._stores.from_worker(initial.state)
+        self._digest, self._batches = initial.digest, initial.batches_per_epoch
+        notices: list[Noticed | None] = []
+        if self._source is not None:
+            self._digest, notice = store.warm_start(self._source, self._clock.now(), loaded=initial.loaded)
+            notices = [choice_warning(self._source, self._clock.now()), notice]
+            self._source = None
+        store.fill()
+        self._schedule.configure(store, self._batches)
+        try:
+            with self._mailbox.writing():
+                self._weights.save()
+            store.save_initial()
+        except CheckpointError as error:
+            raise CannotWrite(str(error)) from error
+        self._open_trace()
+        for notice in filter(None, notices):
+            self._recorder.write(notice)
+        _log.info("aggregator attempt %d starts at iteration 0", self._launch.epoch)
+        return store
+
+    def _resume(self, loaded: LoadedCheckpoint) -> None:
+        """Resume from a checkpoint."""
+        self._saver.resumed_from(loaded.iteration)
+        if self._spec.aggregation.wire.packs and not self._spec.aggregation.shard_replicas:
+            self._executor.linear_levels = loaded.progress.get("linear_levels", True)
+        store = self._stores.from_checkpoint(loaded)
+        self._schedule.configure(store, self._batches)
+        line = Resumed(
+            at=self._clock.now(),
+            epoch=self._launch.epoch,
+            iteration=loaded.iteration,
+            next_ticket=self._round.next_ticket,
+            pace=self._schedule.pace,
+        )
+        self._recorder.open(None if self._recorder.exists else self._header(), line)
+        if lost := self._saver.best.lost(loaded.progress.get("unwritten_best"), line.at):
+            self._recorder.write(lost)
+        if loaded.skipped:
+            self._recorder.write(_skipped(loaded, line.at))
+        _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
+        if isinstance(store, InProcessStore) and has_legacy_names(store.parameters.schema):
+            self._unmigrated = store
+        elif self._shards is not None:
+            self._shards.when_connected = partial(self._train, store)
+        else:
+            self._train(store)
+
+    def _train(self, store: Store) -> None:
+        store.fill()
+        if isinstance(store, InProcessStore) and self._shares_memory:
+            store.share()
+        self._executor.model_store = store
+        self._start(store)
+        for notice in self._schedule.warnings(store, self._clock.now()):
+            self._recorder.write(notice)
+        self._loop.feed(DataLength(self._batches))
+
+
+def _load_newest(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> LoadedCheckpoint | None:
+    """Load the newest checkpoint. Never silently restarts from 0."""
+    path, must_resume = launch.checkpoint_directory, _must_resume(launch, followed=claim.followed)
+    if claim.directory is None:
+        if must_resume:
+            raise BackupSyncError(
+                f"the restarted aggregator (attempt {launch.epoch}) cannot resume without "
+                "spec.checkpoint.path, so the training progress is lost; set that field, or start the job "
+                "again"
+            )
+        return None
+    loaded = claim.directory.load_newest(spec)
+    for skipped in loaded.skipped if loaded else ():
+        _log.warning("skipped a damaged checkpoint: %s", skipped)
+    if loaded is None and must_resume:
+        raise BackupSyncError(
+            f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
+            "instead of training again from iteration 0. Use the directory that the previous aggregator "
+            "wrote to, or start a new job; its spec.checkpoint.from can name checkpoints stored elsewhere"
+        )
+    if loaded is None and launch.epoch > 1:
+        _log.warning(
+            "the restarted aggregator (attempt %d) starts from iteration 0, because no checkpoint was "
+            "written yet",
+            launch.epoch,
+        )
+    return loaded
+
+
+def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
+    """Whether starting from 0 would lose the progress of an earlier aggregator.
+
+    The backend may know that training has started. Otherwise an earlier claim shows that this is the right
+    directory, and that checkpoint 0 was never written.
+    """
+    return launch.epoch > 1 and (not followed if launch.begun is None else launch.begun)
+
+
+def _skipped(loaded: LoadedCheckpoint, at: float) -> Noticed:
+    """Return the warning that the job resumed from an older checkpoint than its newest."""
+    return Noticed(
+        at=at,
+        iteration=loaded.iteration,
+        reason=reasons.CHECKPOINT_SKIPPED,
+        fact=f"training resumed from iteration {loaded.iteration}, because {'; '.join(loaded.skipped)}",
+        remedy="the later iterations are trained again; check the checkpoint volume",
+    )
