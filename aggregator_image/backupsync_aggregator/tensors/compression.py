@@ -26,11 +26,6 @@ class SentChunk(NamedTuple):
     form: DeltaForm | UnsetType = UNSET
     """The value of `Parameters.form`: unset unless `data` is a delta."""
 
-    @property
-    def is_change(self) -> bool:
-        """Whether `data` is a delta."""
-        return self.form is not UNSET
-
 
 class QuantizedParameters:
     """The workers' copy of the `moving` section: leading float32 parameters are quantized, the rest is exact.
