@@ -29,10 +29,11 @@ class ChiefConnection:
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self._launch, self._wire = launch, spec.aggregation.wire
+        key = launch.key()  # may raise, so before there is a context to close
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._link: Link[chief.ToChief] | None = None
         self._connector = Connector(
-            self._context, launch.endpoint, launch.key(), self._wire, chief.TO_CHIEF, spec.security.encryption
+            self._context, launch.endpoint, key, self._wire, chief.TO_CHIEF, spec.security.encryption
         )
         self.maps = False
         """Whether this process can map the aggregator's memory."""

@@ -70,11 +70,12 @@ class Joiner:
         """The protocol version of the newest connection: the highest that its aggregator supports."""
         self.device = ""
         """The devices that hold the model, which the job's status shows."""
+        key = launch.key()  # may raise, so before there is a context to close
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._connector = Connector(
             self._context,
             launch.endpoint,
-            launch.key(),
+            key,
             self._wire,
             FROM_AGGREGATOR,
             spec.security.encryption,
