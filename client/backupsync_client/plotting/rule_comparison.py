@@ -58,7 +58,7 @@ def _plot_tradeoff(axes: Axes, rules: Sequence["RuleResult"], colours: dict[str,
     delays = [line.delay_windows_median for line in rules if line.delay_windows_median is not None]
     axes.set_xlim(0, 1.4 * max(delays, default=1))
     axes.set(
-        title="False positives vs. detection delay (labels: stragglers detected / total)",
+        title="False positives vs. detection delay\n(labels: stragglers detected / total)",
         xlabel="median detection delay (measurement windows)",
         ylabel="false positives per 10,000 worker-iterations",
     )
@@ -90,6 +90,6 @@ def _plot_time_saved(axes: Axes, result: "Comparison", colours: dict[str, str]) 
     axes.set_yticks(range(len(names)), [f"{n}\n({cells[n, 'oracle']:.1%})" for n in names])
     axes.invert_yaxis()
     axes.set(
-        title="Time saved (in parentheses: what a perfect detector saves)",
+        title="Time saved\n(in parentheses: what a perfect detector saves)",
         xlabel="% of the time that a perfect detector (oracle) saves",
     )
