@@ -93,7 +93,7 @@ def stragglers_bench(env: BenchCluster, about: dict[str, Any], args: argparse.Na
     stragglers.show(result)
     (args.out / "cluster-stragglers.json").write_text(json.dumps(result, indent=1) + "\n")
     middle = sorted(result["turns"], key=lambda trial: trial["ratio"])[len(result["turns"]) // 2]
-    draw(middle, args.out / "cluster-stragglers.png", stragglers.title(result, middle))
+    draw(middle, args.out / "cluster-stragglers.png", stragglers.PLOT_TITLE)
     echo(f"written: {args.out / 'cluster-stragglers.png'}")
 
 

@@ -35,6 +35,10 @@ SLOW: Final = (0, 2)
 GOAL: Final = 1.05
 """Maximum ratio of the iteration time after the replacements to that before."""
 DEADLINE: Final = 600.0
+PLOT_TITLE: Final = (
+    f"N = {REQUIRED}, b = {BACKUPS}: two workers on one node get {SLOW_SHARE:.0%} of a CPU each and are "
+    "replaced on another node"
+)
 echo = Console(width=110).print
 
 
@@ -153,16 +157,6 @@ def show(result: dict[str, Any]) -> None:
     _show_delays(trials)
     if any(trial["named_besides"] for trial in trials):
         echo(f"healthy workers reported as stragglers: {[trial['named_besides'] for trial in trials]}")
-
-
-def title(result: dict[str, Any], trial: dict[str, Any]) -> str:
-    """Return the plot's title."""
-    ratio = result["ratio"]
-    return (
-        f"N = {REQUIRED}, b = {BACKUPS}: two workers on one node get {SLOW_SHARE:.0%} of a CPU each and are "
-        f"replaced on another node\niteration time after / before {trial['ratio']:.2f} ({ratio['low']:.2f} "
-        f"to {ratio['high']:.2f} over {len(result['turns'])} trials)"
-    )
 
 
 def _show_delays(trials: list[dict[str, Any]]) -> None:
