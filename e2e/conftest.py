@@ -20,13 +20,13 @@ from support.diagnostics import collect
 from support.fault_injection import FaultInjector
 from support.namespace import Namespace, NodeLabel, name_for
 from support.operator import NAMESPACE, Operator
-from support.shards import parse_shard
+from support.shards import partition, shard_index
 
 ROOT = Path(__file__).parents[1]
 OUT = Path(os.environ.get("E2E_OUT") or ROOT / "out" / "e2e")
 OWN = "needs_own_cluster"
 MEASURED = Path(__file__).parent / "durations.json"
-"""Last measured duration of each test in seconds, used only to size a shard."""
+"""Last measured duration of each test in seconds, used only to balance the shards."""
 _seconds = pytest.StashKey[dict[str, float]]()
 _wrongly_skipped = pytest.StashKey[list[str]]()
 
@@ -42,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the --shard option."""
-    parser.addoption("--shard", metavar="SEED:SECONDS", help="add as many of the tests marked full as fit")
+    parser.addoption("--shard", metavar="COMMIT", help="run only one shard of the tests marked full")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -53,8 +53,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason="needs the project's own cluster"))
     if shard := config.getoption("--shard"):
         full = [item.nodeid for item in items if item.get_closest_marker("full")]
-        default = [item.nodeid for item in items if item.nodeid not in set(full)]
-        chosen = parse_shard(shard).of(full, json.loads(MEASURED.read_text()), beside=default)
+        chosen = set(partition(full, json.loads(MEASURED.read_text()))[shard_index(shard)])
         left_out = [item for item in items if item.nodeid in set(full) - chosen]
         config.hook.pytest_deselected(items=left_out)
         items[:] = [item for item in items if item not in left_out]

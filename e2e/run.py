@@ -12,22 +12,20 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from cluster import Cluster, ClusterError
+from cluster import Cluster, ClusterError, tools
 from cluster.images import PROMETHEUS
 from cluster.stopwatch import Stopwatch
+from support.shards import KUEUE_TESTS, SHARDS, shard_index
 
 ROOT = Path(__file__).resolve().parents[1]
 E2E = ROOT / "e2e"
 OUT = ROOT / "out" / "e2e"
 IMAGES = ("operator", "worker", "aggregator")
-TESTS_SECONDS = 1300
-"""Time budget for the default tests and the shard together, in measured seconds."""
-SLOWEST = 2.5
-"""Factor by which the tests may take longer on a slow machine."""
 NAMESPACE, RELEASE = "backupsync-system", "backupsync"
 
 
@@ -37,17 +35,18 @@ class RunError(Exception):
 
 def main() -> int:
     """Run the tests and return the exit code."""
-    options = _options()
+    command = _pytest_command(_options())
     clock = Stopwatch()
     signal.signal(signal.SIGTERM, _interrupted)
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
+    os.environ["E2E_OUT"] = str(OUT)
     try:
-        with _foreign() if _is_foreign() else _own(clock):
+        with _foreign() if _is_foreign() else _own(clock, _binaries(command)):
             with clock.part("chart"):
                 _install()
             with clock.part("tests"):
-                return _pytest(options, clock)
+                return _pytest(command)
     except (RunError, ClusterError, subprocess.CalledProcessError) as error:
         print(f"e2e: {error}", file=sys.stderr)
         return 2
@@ -64,12 +63,8 @@ def _options() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--full", action="store_true", help="run every test")
-    parser.add_argument(
-        "--shard", metavar="COMMIT", help="also run the part of the full tier that this seed selects"
-    )
-    parser.add_argument(
-        "--minutes", type=float, default=120, help="total time limit; the shard shrinks to fit"
-    )
+    parser.add_argument("--shard", metavar="COMMIT", help=f"also run one of {SHARDS} shards of the full tier")
+    parser.add_argument("--minutes", help="ignored: a shard has a fixed size")
     parser.add_argument("pytest", nargs="*", help="arguments for pytest, after --")
     return parser.parse_args()
 
@@ -82,7 +77,7 @@ def _interrupted(_: int, __: FrameType | None) -> None:
 
 
 @contextmanager
-def _own(clock: Stopwatch) -> Iterator[None]:
+def _own(clock: Stopwatch, binaries: Sequence[str]) -> Iterator[None]:
     """Start the project's own cluster with the images, and restore its previous state afterwards."""
     for name in ("KUBECONFIG", "REGISTRY"):
         if os.environ.pop(name, None):
@@ -93,22 +88,33 @@ def _own(clock: Stopwatch) -> Iterator[None]:
     cluster = Cluster.here()
     found = cluster.is_running()
     try:
-        cluster.up(clock=clock)
+        with clock.part("packages"):
+            tools.install_packages()
+        with clock.part("binaries and image builds"), ThreadPoolExecutor() as pool:
+            installing = pool.submit(tools.install, cluster.settings, binaries)
+            subprocess.run(["make", "images"], cwd=ROOT, check=True)
+            installing.result()
+        cluster.up(clock=clock, images=[f"localhost/backupsync-{image}:{_tag()}" for image in IMAGES])
         os.environ |= {
             "KUBECONFIG": str(cluster.settings.kubeconfig),
             "PATH": f"{cluster.settings.bin}:{os.environ['PATH']}",
             "E2E_CLUSTER": str(cluster.settings.home),
         }
-        with clock.part("images"):
-            subprocess.run(["make", "images"], cwd=ROOT, check=True)
         yield
     finally:
-        shutil.copytree(cluster.settings.log, OUT / "cluster", dirs_exist_ok=True)
+        if cluster.settings.log.exists():
+            shutil.copytree(cluster.settings.log, OUT / "cluster", dirs_exist_ok=True)
         if os.environ.get("KEEP") or found:
             print(f"The cluster is still running: export KUBECONFIG={cluster.settings.kubeconfig}")
         else:
             with clock.part("down"):
                 cluster.down()
+
+
+def _binaries(pytest: Sequence[str]) -> Sequence[str]:
+    """Return the binaries to prepare while the images build, including Kueue if a selected test needs it."""
+    listed = subprocess.run([*pytest, "--collect-only"], cwd=E2E, capture_output=True, text=True, check=False)
+    return (*tools.REQUIRED, "kueue") if KUEUE_TESTS in listed.stdout else tools.REQUIRED
 
 
 def _is_foreign() -> bool:
@@ -181,19 +187,14 @@ def _install() -> None:
         raise RunError("the chart failed to install; see the output above") from error
 
 
-def _pytest(options: argparse.Namespace, clock: Stopwatch) -> int:
+def _pytest_command(options: argparse.Namespace) -> list[str]:
+    command = [sys.executable, "-m", "pytest", "-c", str(E2E / "pytest.ini"), f"--rootdir={E2E}"]
+    command += [f"--junitxml={OUT / 'junit.xml'}", "--tb=short", "--durations=0", "-v"]
+    return [*command, *_tier(options), *options.pytest]
+
+
+def _pytest(command: Sequence[str]) -> int:
     """Run the tests. The first Ctrl-C lets pytest clean up."""
-    os.environ["E2E_OUT"] = str(OUT)
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-c",
-        str(E2E / "pytest.ini"),
-        f"--junitxml={OUT / 'junit.xml'}",
-    ]
-    command += [f"--rootdir={E2E}", "--tb=short", "--durations=0", "-v"]
-    command += [*_tier(options, clock), *options.pytest]
     with subprocess.Popen(command, cwd=E2E) as running:
         try:
             return running.wait()
@@ -203,12 +204,12 @@ def _pytest(options: argparse.Namespace, clock: Stopwatch) -> int:
             raise
 
 
-def _tier(options: argparse.Namespace, clock: Stopwatch) -> Sequence[str]:
+def _tier(options: argparse.Namespace) -> Sequence[str]:
     if options.full:
         return ()
     if options.shard:
-        left = options.minutes * 60 - clock.seconds()
-        return (f"--shard={options.shard}:{min(TESTS_SECONDS, left / SLOWEST):.0f}",)
+        print(f"Running the default tests and shard {shard_index(options.shard)} of {SHARDS}", flush=True)
+        return (f"--shard={options.shard}",)
     return ("-m", "not full")
 
 

@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from backupsync.kube import names
+from cluster import Cluster, tools
 from support.api import Api, Object
 from support.helm import helm
 from support.manifest import job_manifest
@@ -68,7 +69,9 @@ def test_the_api_server_accepts_every_object(api: Api, namespaces: list[str], wh
 
 @pytest.mark.parametrize("which", VALUES)
 def test_kubeconform_accepts_every_object(api: Api, tmp_path: Path, which: str) -> None:
-    if not (shutil.which("kubeconform") or os.environ.get("E2E_CLUSTER")):
+    if os.environ.get("E2E_CLUSTER"):
+        tools.install(Cluster.running().settings, ["kubeconform"])
+    elif not shutil.which("kubeconform"):
         pytest.skip("kubeconform is not on the PATH; the project's own cluster provides it")
     text = helm(api, "template", RELEASE, str(CHART), *VALUES[which])
     location = write_schemas(api, tmp_path)

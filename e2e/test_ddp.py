@@ -7,7 +7,6 @@ import pytest
 from backupsync.trace import Ended, read_trace
 from backupsync_client.cluster import Client
 from support.cli import Cli
-from support.cpu_throttling import Throttler
 from support.ddp import EXAMPLE, ddp_manifest, resumed_at
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, uids
@@ -119,21 +118,23 @@ def test_without_resumes_a_job_survives_its_aggregator_but_not_a_worker(ns: Name
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
-def test_a_slow_pod_is_reported_and_under_enforce_replaced(ns: Namespace, throttler: Throttler) -> None:
+def test_a_slow_pod_is_reported_and_under_enforce_replaced(ns: Namespace) -> None:
     job = training_job(
         ns,
         "slow",
         aggregation={"workers": REQUIRED, "backupWorkers": BACKUPS},
-        stragglers=RULE | {"mode": "Observe"},
+        # Other load on the machine must neither make a worker a straggler nor pause the remediation.
+        stragglers=RULE
+        | {"mode": "Observe", "slow": {"ratio": 1.8, "floorSeconds": 0.3}, "breaker": {"slowdown": 100}},
         worker={"template": {"spec": {"topologySpreadConstraints": None}}},
     )
     wait_until_healthy(job)
     slow = job.wait(lambda: job.worker(2))
 
-    throttler.throttle(slow)
+    ns.api.kubectl("--namespace", ns.name, "exec", "slow-worker-2-1", "--", "touch", "/tmp/slow")
 
-    assert job.wait(lambda: event_ranks(job, "StragglerDetected"), timeout=180) == [2]
-    assert job.status["ranks"][2]["skippedRatio"] > 0
+    assert job.wait(lambda: event_ranks(job, "StragglerDetected"), timeout=300) == [2]
+    job.wait(lambda: job.status["ranks"][2]["skippedRatio"] > 0)
     assert not job.has_event("WorkersRestarted")
     job.patch(stragglers={"mode": "Enforce"})
     assert "replace worker 2" in message_of(job, "WorkersRestarted")

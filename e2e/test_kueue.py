@@ -9,6 +9,7 @@ import pytest
 
 from support.api import ApiError, name_of
 from support.chief import chief_manifest
+from support.ddp import ddp_manifest, resumed_at
 from support.job import Job
 from support.kueue import GROUP, QUEUE, Kueue, labels
 from support.manifest import LONG, endless, job_manifest, worker_template
@@ -16,6 +17,8 @@ from support.namespace import Namespace, NodeLabel
 from support.operator import Operator
 from support.waiting import wait
 
+# The timeout allows for building Kueue.
+pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster, pytest.mark.timeout(3600)]
 ROOM_FOR_ONE = "45m"
 """An aggregator and two workers request 10m each, so a fourth pod fits but a second job does not."""
 
@@ -43,9 +46,6 @@ def start(ns: Namespace, name: str, priority: str = "low", **sections: Any) -> J
     return ns.start(name, manifest)
 
 
-@pytest.mark.full
-@pytest.mark.needs_own_cluster
-@pytest.mark.timeout(3600)  # in case Kueue has to be built
 def test_a_queued_job_is_gang_scheduled_preempted_and_resumed(ns: Namespace, kueue: Kueue) -> None:
     kueue.share(ns.name, ROOM_FOR_ONE)
     first = start(ns, "first", **endless())
@@ -72,9 +72,6 @@ def test_a_queued_job_is_gang_scheduled_preempted_and_resumed(ns: Namespace, kue
     wait(lambda: kueue.condition(ns.name, "second", "Finished") == "True", explain=kueue.explain)
 
 
-@pytest.mark.full
-@pytest.mark.needs_own_cluster
-@pytest.mark.timeout(3600)
 def test_a_running_job_keeps_its_queue_and_is_evicted_when_it_does_not_recover(
     ns: Namespace, kueue: Kueue
 ) -> None:
@@ -117,9 +114,6 @@ def test_a_running_job_keeps_its_queue_and_is_evicted_when_it_does_not_recover(
         api.kubectl("delete", "priorityclass", ns.name, "--ignore-not-found")
 
 
-@pytest.mark.full
-@pytest.mark.needs_own_cluster
-@pytest.mark.timeout(3600)
 def test_the_documented_policy_rejects_a_job_without_a_queue(ns: Namespace, kueue: Kueue) -> None:
     page = (Path(__file__).parents[1] / "docs" / "how-to" / "queues.md").read_text()
     policy = page.partition("## Require a queue")[2].partition("```yaml\n")[2].partition("```")[0]
@@ -147,9 +141,6 @@ def test_the_documented_policy_rejects_a_job_without_a_queue(ns: Namespace, kueu
         api.kubectl("delete", "-f", "-", text=policy)
 
 
-@pytest.mark.full
-@pytest.mark.needs_own_cluster
-@pytest.mark.timeout(3600)
 def test_a_chief_is_admitted_with_its_job(ns: Namespace, kueue: Kueue) -> None:
     kueue.share(ns.name, ROOM_FOR_ONE)
     manifest = chief_manifest(ns, "led", LONG, LONG)
@@ -160,3 +151,20 @@ def test_a_chief_is_admitted_with_its_job(ns: Namespace, kueue: Kueue) -> None:
 
     (chief,) = job.pods("chief")
     assert chief["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}, "on the nodes of its flavor"
+
+
+def test_a_ddp_job_is_admitted_preempted_and_resumed(ns: Namespace, kueue: Kueue) -> None:
+    kueue.share(ns.name, ROOM_FOR_ONE)
+    manifest = ddp_manifest(ns, "ddp", runPolicy={"backoffLimit": 0})  # a preemption is not a failure
+    manifest["metadata"]["labels"] = labels("low")
+    job = ns.start("ddp", manifest)
+    job.wait_for_iteration(20, timeout=300)
+    assert [pod["spec"]["nodeSelector"] for pod in job.pods()] == [{"kubernetes.io/os": "linux"}] * 3
+    job.wait(lambda: kueue.condition(ns.name, "ddp", "PodsReady") == "True")
+
+    urgent = start(ns, "urgent", "high", **endless())
+
+    urgent.wait(urgent.pods)
+    job.wait(lambda: job.state == "Queued" and not job.pods())
+    urgent.delete()
+    assert resumed_at(job, attempt=2) >= 15

@@ -12,6 +12,7 @@ from typing import Any, Final
 import manifests
 from cluster_setup import ROOT, BenchCluster
 
+from cluster import tools
 from cluster.shell import run
 from support.api import Object
 
@@ -24,6 +25,7 @@ NODES: Final = 10
 def fake_nodes(env: BenchCluster) -> Iterator[list[str]]:
     """Start KWOK, its nodes, the fake aggregator and its route; yield the node names."""
     settings = env.cluster.settings
+    tools.install(settings, ["kwok"])
     node = env.cluster.network.namespace(str(env.operator.wait_until_ready()["spec"]["nodeName"]))
     run(["ip", "-n", node, "route", "replace", "local", PODS, "dev", "lo"])
     kubeconfig, lease = settings.kubeconfig, settings.clocks.lease_seconds

@@ -6,9 +6,11 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from cluster import tools
 from cluster.cluster import Cluster
 from cluster.collect import collect
 from cluster.errors import ClusterError
+from cluster.settings import from_environment
 from cluster.stopwatch import Stopwatch
 
 NODE_COMMANDS = {
@@ -29,6 +31,8 @@ def parser() -> argparse.ArgumentParser:
     commands.add_parser(
         "down", help="stop the cluster and remove everything except binaries, images and logs"
     )
+    binaries = commands.add_parser("tools", help="fetch or build binaries, without root or a cluster")
+    binaries.add_argument("name", nargs="+")
     commands.add_parser("status", help="show which processes are running")
     commands.add_parser("env", help="print the shell environment; use as eval $(python3 -m cluster env)")
     commands.add_parser("add-node", help="add a node and print its name")
@@ -53,7 +57,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code."""
     options = parser().parse_args(arguments)
     try:
-        _act(Cluster.here() if options.command in ("up", "down", "status") else Cluster.running(), options)
+        if options.command == "tools":
+            tools.install(from_environment(), options.name)
+        else:
+            _act(
+                Cluster.here() if options.command in ("up", "down", "status") else Cluster.running(), options
+            )
     except ClusterError as error:
         print(f"cluster: {error}", file=sys.stderr)
         return 1

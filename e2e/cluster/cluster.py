@@ -75,7 +75,7 @@ class Cluster(Faults):
         with self._locked():
             with clock.part("packages and binaries"):
                 tools.install_packages()
-                tools.build(self.settings)
+                tools.install(self.settings)
             if not self.is_running():
                 self._kill_all()
                 shutil.rmtree(self.settings.log, ignore_errors=True)

@@ -21,7 +21,7 @@ PAUSE: Final = "localhost/pause:e2e"
 COREDNS: Final = "localhost/coredns:e2e"
 PROMETHEUS: Final = "localhost/prometheus:e2e"
 BUILT: Final = {COREDNS: "coredns", PROMETHEUS: "prometheus"}
-"""Images that each contain one binary built by `tools`."""
+"""Images that each contain one binary from `tools`."""
 BUILDAH: Final = {"STORAGE_DRIVER": "overlay", "BUILDAH_ISOLATION": "chroot"}
 NAME: Final = "org.opencontainers.image.ref.name"
 CONTAINERD_NAME: Final = "io.containerd.image.name"

@@ -129,7 +129,7 @@ class Settings:
 
     @property
     def bin(self) -> Path:
-        """The built binaries: Kubernetes, kubectl, helm, kwok, kubeconform and prometheus."""
+        """The binaries that `tools` has fetched or built."""
         return self.cache / "bin"
 
     @property

@@ -1,7 +1,6 @@
-"""The cluster's binaries: Debian packages, and Go modules pinned in `tools/*/go.mod`.
+"""The cluster's binaries: packages from Debian and conda-forge, and Go modules pinned in `tools/*/go.mod`.
 
-They are cached, and rebuilt only when a go.mod, go.sum or the Go release changes. If micromamba is installed,
-those in `tools/*/conda.yaml` are fetched from conda-forge instead.
+A binary is built only if micromamba cannot fetch it. It is cached until its pinned version changes.
 """
 
 import hashlib
@@ -9,19 +8,29 @@ import os
 import re
 import shutil
 import sys
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from cluster import conda_binaries
 from cluster.errors import ClusterError
 from cluster.settings import Settings
-from cluster.shell import run
+from cluster.shell import locked, run
 
 SOURCES: Final = Path(__file__).parent / "tools"
-MODULES: Final = ("kubernetes", "addons", "prometheus")
-ON_DEMAND: Final = ("kueue",)
-"""Modules that are built only when a test needs them."""
+CONDA: Final = {
+    "kube-apiserver": "kubernetes-server=1.34.3",
+    "kube-controller-manager": "kubernetes-server=1.34.3",
+    "kube-scheduler": "kubernetes-server=1.34.3",
+    "kube-proxy": "kubernetes-node=1.34.3",
+    "kubelet": "kubernetes-node=1.34.3",
+    "kubectl": "kubernetes-client=1.34.3",
+    "helm": "kubernetes-helm=4.2.0",
+    "coredns": "coredns=1.8.4",
+}
+"""conda-forge package by binary. CoreDNS must be statically linked, as its image contains nothing else."""
+REQUIRED: Final = (*CONDA, "prometheus")
+"""What every cluster needs. The packages of Prometheus are of version 2, which rejects the chart's config."""
 TAGS: Final = {"prometheus": "remove_all_sd,enable_kubernetes_sd"}
 """Build tags by module. Prometheus keeps only Kubernetes discovery, as the cloud SDKs dominate its build."""
 GO_VERSION: Final = (1, 26)
@@ -62,21 +71,15 @@ def install_packages() -> None:
     run(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], env=quiet, timeout=1200)
 
 
-def go() -> str:
-    """Return the version of the Go toolchain that builds Kubernetes."""
-    need = f"Go {GO_VERSION[0]}.{GO_VERSION[1]} or newer"
-    why = (
-        "Kubernetes, CoreDNS and helm are built from their Go modules (the versions are in e2e/cluster/tools)"
-    )
+def require_go(name: str) -> None:
+    """Raise ClusterError unless a Go toolchain can build the binary `name`."""
+    need = f"building {name} requires Go {GO_VERSION[0]}.{GO_VERSION[1]} or newer"
     if not shutil.which("go"):
-        raise ClusterError(
-            f"{need} is not on the PATH: {why}. Get it from your distribution or from go.dev/dl"
-        )
-    # Ask in the module's directory, since an older Go may download the toolchain that go.mod requires.
-    version = run(["go", "env", "GOVERSION"], cwd=SOURCES / MODULES[0], check=False).strip()
+        raise ClusterError(f"{need}; get it from your distribution or from go.dev/dl")
+    # Ask in a module's directory, since an older Go may download the toolchain that go.mod requires.
+    version = run(["go", "env", "GOVERSION"], cwd=SOURCES / "kubernetes", check=False).strip()
     if not version or not recent_enough(version):
-        raise ClusterError(f"{need} is required, but {run(['go', 'version']).strip()} is on the PATH: {why}")
-    return version
+        raise ClusterError(f"{need}, but {run(['go', 'version']).strip()} is on the PATH")
 
 
 def recent_enough(version: str) -> bool:
@@ -103,40 +106,67 @@ def flags(module: str) -> list[str]:
         "-ldflags",
         " ".join(["-s -w", *(f"-X {place}.{name}={value}" for name, value in stamps.items())]),
         *(["-tags", TAGS[module]] if module in TAGS else []),
+        # Inlining slows the build. Kubernetes keeps it, because the benchmarks depend on its speed.
+        *([] if module == "kubernetes" else ["-gcflags=all=-l -dwarf=false"]),
     ]
 
 
-def key(module: str, version: str) -> str:
-    """Return the cache key of a module's binaries."""
-    files = [(SOURCES / module / name).read_bytes() for name in ("go.mod", "go.sum")]
-    return hashlib.sha256(b"\0".join([*files, version.encode(), *map(str.encode, flags(module))])).hexdigest()
+def source(name: str) -> tuple[Path, str]:
+    """Return the module whose go.mod lists a binary as a tool, and the binary's Go package."""
+    for file in SOURCES.glob("*/go.mod"):
+        if found := re.search(rf"^(?:tool |\t)(\S+/{re.escape(name)})$", file.read_text(), re.MULTILINE):
+            return file.parent, found[1]
+    raise ClusterError(f"no go.mod in {SOURCES} lists a tool named {name!r}")
 
 
-def programs(module: str) -> list[str]:
-    """Return the names of a module's binaries, as its go.mod lists them."""
-    found = re.search(
-        r"^tool \(\n(.*?)^\)", (SOURCES / module / "go.mod").read_text(), re.MULTILINE | re.DOTALL
-    )
-    return [Path(line.strip()).name for line in found[1].splitlines()] if found else []
+def install(settings: Settings, names: Sequence[str] = REQUIRED) -> None:
+    """Fetch or build those of the binaries that are missing or outdated."""
+    target = settings.bin
+    with locked(target / ".lock"):
+        _fetch([name for name in names if name in CONDA and not _is_current(name, target)], target)
+        for name in names:
+            if not _is_current(name, target):
+                _build(name, target)
 
 
-def build(settings: Settings, modules: Sequence[str] = MODULES) -> None:
-    """Build or fetch the binaries of the modules that are missing or outdated."""
-    version = go()
-    settings.bin.mkdir(parents=True, exist_ok=True)
-    for module in modules:
-        pins = SOURCES / module / "conda.yaml"
-        ready = conda_binaries.key(pins)
-        wanted = key(module, version)
-        stamp = settings.bin / f".{module}"
-        if stamp.exists() and stamp.read_text() in {wanted, ready}:
-            continue
-        if ready and conda_binaries.fetch(pins, programs(module), settings.bin):
-            stamp.write_text(ready)
-            continue
-        print(f"cluster: building {module} (this takes minutes the first time)", file=sys.stderr)
-        # static, because some also run in images that contain nothing else
-        environment = os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "-buildvcs=false"}
-        command = ["go", "build", *flags(module), "-o", f"{settings.bin}/", "tool"]
-        run(command, cwd=SOURCES / module, env=environment, timeout=3600)
-        stamp.write_text(wanted)
+def _key(name: str) -> str:
+    module, _ = source(name)
+    files = [(module / file).read_text() for file in ("go.mod", "go.sum")]
+    return hashlib.sha256(repr([CONDA.get(name), files, flags(module.name)]).encode()).hexdigest()
+
+
+def _is_current(name: str, target: Path) -> bool:
+    stamp = target / f".{name}"
+    return (target / name).exists() and stamp.exists() and stamp.read_text() == _key(name)
+
+
+def _fetch(names: Sequence[str], target: Path) -> None:
+    """Install the binaries that conda-forge provides, and report the others."""
+    if not names or not shutil.which("micromamba"):
+        return
+    with tempfile.TemporaryDirectory(dir=target) as root:
+        environment = os.environ | {"CONDA_PKGS_DIRS": f"{root}/packages"}
+        create = ["micromamba", "create", "--yes", "--no-rc", "--no-deps", "--channel", "conda-forge"]
+        for name in names:
+            prefix = Path(root, CONDA[name].partition("=")[0])
+            try:
+                if not prefix.exists():
+                    command = [*create, "--root-prefix", f"{root}/root", "--prefix", str(prefix), CONDA[name]]
+                    run(command, env=environment, timeout=900)
+                (prefix / "bin" / name).replace(target / name)
+            except (ClusterError, OSError) as error:
+                print(f"cluster: could not fetch {name} from conda-forge: {error}", file=sys.stderr)
+            else:
+                (target / name).touch()  # an image is rebuilt if its binary is newer
+                (target / f".{name}").write_text(_key(name))
+
+
+def _build(name: str, target: Path) -> None:
+    module, package = source(name)
+    require_go(name)
+    print(f"cluster: building {name} (this can take minutes the first time)", file=sys.stderr)
+    # Static, because some run in images that contain nothing else. GOGC trades memory for build time.
+    environment = {"GOGC": "400", **os.environ, "CGO_ENABLED": "0", "GOFLAGS": "-buildvcs=false"}
+    command = ["go", "build", *flags(module.name), "-o", str(target / name), package]
+    run(command, cwd=module, env=environment, timeout=3600)
+    (target / f".{name}").write_text(_key(name))

@@ -43,6 +43,7 @@ def make(tool: Tool, base: str) -> None:
         context = Path(place)
         command = ["mmdebstrap", "--quiet", f"--variant={variant}", f"--include={packages}"]
         command += [f"--dpkgopt=path-exclude={pattern}" for pattern in _LEFT_OUT]
+        command += ["--dpkgopt=force-unsafe-io"]  # no fsync for each file
         command += [RELEASE, str(context / "base.tar")]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:

@@ -1,16 +1,15 @@
-"""The DDP example with steps of known cost: it computes in forward and backward, and otherwise sleeps."""
+"""The DDP example with steps of known duration. They sleep, so that the machine's load has little effect."""
 
 import runpy
 import time
+from pathlib import Path
 
 import torch
 
 
 def compute() -> None:
-    """Use 10 ms of CPU time, which a CPU quota stretches."""
-    until = time.thread_time() + 0.01
-    while time.thread_time() < until:
-        pass
+    """Sleep for one pass, and ten times as long in a pod that has the file /tmp/slow."""
+    time.sleep(0.5 if Path("/tmp/slow").exists() else 0.05)
 
 
 class Costly(torch.autograd.Function):
@@ -18,8 +17,7 @@ class Costly(torch.autograd.Function):
 
     @staticmethod
     def forward(_: object, activation: torch.Tensor) -> torch.Tensor:
-        """Sleep and compute."""
-        time.sleep(0.04)
+        """Compute."""
         compute()
         return activation.clone()
 

@@ -52,7 +52,7 @@ class Kueue:
     def install(self) -> None:
         """Build Kueue if necessary, and install it as its documentation describes."""
         cluster = Cluster.running()
-        tools.build(cluster.settings, ("kueue",))
+        tools.install(cluster.settings, ["kueue"])
         with tempfile.TemporaryDirectory() as place:
             shutil.copy(cluster.settings.bin / "kueue", place)
             (Path(place) / "Dockerfile").write_text(_RECIPE)

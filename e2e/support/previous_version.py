@@ -5,6 +5,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from images import bases
+
 from cluster import Cluster
 
 ROOT: Final = Path(__file__).parents[2]
@@ -28,7 +30,7 @@ class PreviousVersion:
     def build(self) -> list[str]:
         """Build its images, load them onto the nodes, and return the chart values that select them."""
         cluster = {"CLUSTER_HOME": str(Cluster.running().settings.home)}
-        subprocess.run(
-            ["make", "images", f"TAG={TAG}"], cwd=self.folder, env=os.environ | cluster, check=True
-        )
+        base = os.environ.get("PYTHON_IMAGE") or bases.TORCH  # its own base would take minutes to build
+        command = ["make", "images", f"TAG={TAG}", f"PYTHON_IMAGE={base}"]
+        subprocess.run(command, cwd=self.folder, env=os.environ | cluster, check=True)
         return [f"{place}.tag={TAG}" for place in IMAGES.values()]

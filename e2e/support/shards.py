@@ -1,41 +1,34 @@
-"""Selection of the full-tier tests that run in addition to the default ones, seeded by the commit."""
+"""Divides the tests marked `full` into shards of similar duration, of which a commit selects one."""
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
 
-UNKNOWN_SECONDS = 90.0
+SHARDS: Final = 20
+UNKNOWN_SECONDS: Final = 60.0
 """The assumed duration of a test that has not been measured."""
+KUEUE_TESTS: Final = "test_kueue.py"
+"""These tests stay together, so that only one shard builds and installs Kueue."""
 
 
-class Shard(NamedTuple):
-    """A subset of the full tier, determined by the seed."""
-
-    seed: str
-    """The commit's hash."""
-    seconds: float
-    """The time budget for all tests, in measured seconds."""
-
-    def of(
-        self, tests: Sequence[str], durations: Mapping[str, float], *, beside: Sequence[str] = ()
-    ) -> set[str]:
-        """Return the IDs of the tests to run, in the seed's order, for as long as they fit the budget."""
-        chosen = set()
-        left = self.seconds - sum(durations.get(test, UNKNOWN_SECONDS) for test in beside)
-        for test in sorted(tests, key=self._place):
-            needs = durations.get(test, UNKNOWN_SECONDS)
-            if needs <= left:
-                chosen.add(test)
-                left -= needs
-        return chosen
-
-    def _place(self, test: str) -> str:
-        return hashlib.sha256(f"{self.seed} {test}".encode()).hexdigest()
+def shard_index(seed: str) -> int:
+    """Return the shard that a commit's hash selects. A number below SHARDS selects itself."""
+    if seed.isdecimal() and int(seed) < SHARDS:
+        return int(seed)
+    return int(hashlib.sha256(seed.encode()).hexdigest(), 16) % SHARDS
 
 
-def parse_shard(text: str) -> Shard:
-    """Read `SEED:SECONDS`. Raises ValueError."""
-    seed, _, seconds = text.rpartition(":")
-    if not seed:
-        raise ValueError(f"--shard {text!r}: must be SEED:SECONDS, such as a commit's hash and 1300")
-    return Shard(seed, float(seconds))
+def partition(tests: Iterable[str], durations: Mapping[str, float]) -> list[list[str]]:
+    """Put each test, longest first, into the shard that is shortest so far."""
+
+    def seconds(group: list[str]) -> float:
+        return sum(durations.get(test, UNKNOWN_SECONDS) for test in group)
+
+    groups = defaultdict(list)
+    for test in sorted(tests):
+        groups[KUEUE_TESTS if test.startswith(KUEUE_TESTS) else test].append(test)
+    shards: list[list[str]] = [[] for _ in range(SHARDS)]
+    for group in sorted(groups.values(), key=seconds, reverse=True):
+        min(shards, key=seconds).extend(group)
+    return shards

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from cluster import pki, storage, tools
+from cluster import pki, storage
 from cluster.control_plane import COMPONENTS, command
 from cluster.images import PAUSE
 from cluster.node import HERE, render, values
@@ -109,23 +109,3 @@ def test_volumes_are_open_to_every_user_and_on_the_shared_directory(settings):
     volume = json.loads(storage.manifest(settings, ["e2e-7"]))["items"][0]
     assert volume["spec"]["hostPath"]["path"] == "/var/lib/backupsync-e2e/e2e-7"
     assert (settings.shared / "e2e-7").stat().st_mode & 0o777 == 0o777
-
-
-@pytest.mark.parametrize(
-    ("version", "good"),
-    [("go1.26.0", True), ("go1.30", True), ("go2.0", True), ("go1.25.9", False), ("devel go1.27-abc", True)],
-)
-def test_only_a_recent_go_builds_kubernetes(version, good):
-    assert tools.recent_enough(version) is good
-
-
-def test_binaries_are_rebuilt_only_for_another_go_release():
-    assert tools.key("addons", "go1.26.0") == tools.key("addons", "go1.26.0")
-    assert tools.key("addons", "go1.26.0") != tools.key("addons", "go1.26.1")
-    assert tools.kubernetes_version().startswith("v1.34.")
-
-
-def test_prometheus_finds_pods_and_is_built_for_nothing_else():
-    assert "enable_kubernetes_sd" in tools.flags("prometheus")[-1]
-    assert not any("_sd" in flag for flag in tools.flags("addons"))
-    assert {*tools.MODULES, *tools.ON_DEMAND} == {path.parent.name for path in tools.SOURCES.glob("*/go.mod")}
