@@ -96,6 +96,7 @@ def test_wait_distinguishes_success_failure_and_timeout(ns: Namespace, run: Cli)
     assert run("wait", "absent").code == 2
 
 
+@pytest.mark.full
 def test_logs_are_followed_from_before_the_first_pod_to_a_replacement_worker(ns: Namespace, run: Cli) -> None:
     job = ns.start("followed", **endless())
     follow = run.start("logs", "followed", "--rank", "0", "--follow")

@@ -57,6 +57,7 @@ def test_workers_of_a_crashed_node_are_replaced(ns: Namespace, faults: FaultInje
     assert check_rounds(read_traces(job)[1]) > 0
 
 
+@pytest.mark.full
 def test_workers_that_return_after_a_partition_are_fenced(ns: Namespace, faults: FaultInjector) -> None:
     job = spread_job(ns, faults, "partitioned")
     victim = faults.victim

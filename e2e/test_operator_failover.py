@@ -41,6 +41,7 @@ def wait_for_pods(job: Job, count: int) -> None:
     job.wait(lambda: len(job.pods()) >= count)
 
 
+@pytest.mark.full
 def test_a_repeatedly_killed_operator_neither_loses_nor_duplicates_pods(
     ns: Namespace, operator: Operator, end: Callable[[], None]
 ) -> None:

@@ -55,6 +55,7 @@ def test_pods_are_scraped_with_their_discovery_labels(ns: Namespace, prometheus:
     assert info["metric"]["uid"] == job.uid, "the operator is scraped, and its series are the job's"
 
 
+@pytest.mark.full
 def test_without_prometheus_detection_stops_and_training_continues(
     ns: Namespace, prometheus: Prometheus
 ) -> None:

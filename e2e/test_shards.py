@@ -67,6 +67,7 @@ def test_the_example_succeeds(ns: Namespace) -> None:
 
 
 @pytest.mark.needs_own_cluster
+@pytest.mark.full
 def test_a_killed_shard_is_replaced_and_the_job_resumes_from_its_checkpoint(
     ns: Namespace, faults: FaultInjector
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_killed_shard_is_replaced_and_the_job_resumes_from_its_checkpoint(
 
 
 @pytest.mark.needs_own_cluster
+@pytest.mark.full
 def test_a_shard_on_a_drained_node_moves_without_losing_an_iteration(
     ns: Namespace, faults: FaultInjector
 ) -> None:

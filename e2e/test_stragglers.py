@@ -141,6 +141,7 @@ def test_two_simultaneous_stragglers_are_replaced_one_after_the_other(
     assert uids(pod for pod in job.pods("worker") if rank_of(pod) not in slow) == others
 
 
+@pytest.mark.full
 def test_a_transient_straggler_is_left_alone(ns: Namespace, throttler: Throttler) -> None:
     job = ns.start("burst", **detection_spec({"patience": {"withSlack": 12}}))
     wait_until_healthy(job)

@@ -31,6 +31,7 @@ def test_a_deleted_worker_is_replaced_while_training_continues(ns: Namespace) ->
     assert check_rounds(read_traces(job)[1]) > 0
 
 
+@pytest.mark.full
 def test_an_out_of_memory_worker_is_reported_as_such(ns: Namespace) -> None:
     limits = {"resources": {"requests": {"cpu": "10m"}, "limits": {"memory": "700Mi"}}}
     job = ns.start(
@@ -77,6 +78,7 @@ def test_training_continues_after_a_single_crash(ns: Namespace) -> None:
     assert (rank["attempt"], rank["crashesTotal"]) == (2, 1)
 
 
+@pytest.mark.full
 def test_evictions_respect_the_disruption_budget(ns: Namespace, node_label: NodeLabel) -> None:
     node_label.set("yes")
     job = ns.start(
@@ -106,6 +108,7 @@ def test_evictions_respect_the_disruption_budget(ns: Namespace, node_label: Node
     assert {rank["crashes"] for rank in job.status["ranks"]} == {0}, "an eviction does not count as a crash"
 
 
+@pytest.mark.full
 def test_unschedulable_pods_show_the_schedulers_message_and_recover(ns: Namespace) -> None:
     nowhere = worker_template(on_node("atlantis"))
     job = ns.start("nowhere", worker={"template": nowhere})
