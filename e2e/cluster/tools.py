@@ -29,8 +29,8 @@ CONDA: Final = {
     "coredns": "coredns=1.8.4",
 }
 """conda-forge package by binary. CoreDNS must be statically linked, as its image contains nothing else."""
-REQUIRED: Final = (*CONDA, "prometheus")
-"""What every cluster needs. The packages of Prometheus are of version 2, which rejects the chart's config."""
+REQUIRED: Final = (*CONDA, "prometheus", "promtool")
+"""What every cluster has. The packages of Prometheus are of version 2, which rejects the chart's config."""
 TAGS: Final = {"prometheus": "remove_all_sd,enable_kubernetes_sd"}
 """Build tags by module. Prometheus keeps only Kubernetes discovery, as the cloud SDKs dominate its build."""
 GO_VERSION: Final = (1, 26)

@@ -17,7 +17,7 @@ def tool(name: str) -> Path:
     """Return helm, prometheus or promtool; if it is missing, skip the test, or fail it if it is required."""
     found = os.environ.get(name.upper()) or shutil.which(ROOT / ".cluster/bin" / name) or shutil.which(name)
     if found is None:
-        message = f"no {name}: set {name.upper()}, put it on the PATH, or run `make chart-test`"
+        message = f"no {name}: set {name.upper()}, put it on the PATH, or build it (`make cluster`)"
         (pytest.fail if os.environ.get(REQUIRE[name]) else pytest.skip)(message)
     return Path(found)
 
