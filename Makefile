@@ -3,10 +3,10 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 RELEASE_VENV := .venv-release
-MARKERS := not slow
+IN_SHARD := $(if $(SHARD),--shard=$(SHARD))
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-stragglers test test-slow test-gpu explore parity chart-test test-all lint format images cluster cluster-down e2e e2e-full bench bench-full bench-cluster paper paper-quick docs site clean
-.PHONY: test-wheel lint-workflows dev-install release check-tag publish-images publish
+.PHONY: test-integration test-wheel lint-workflows dev-install release check-tag publish-images publish
 
 help: ## List the commands
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -33,17 +33,18 @@ demo: $(DEMO_SETUP) ## Compare three training modes on the digits dataset with s
 demo-stragglers: $(DEMO_SETUP) ## Watch two slow workers being detected and replaced (90 seconds): out/stragglers/iteration-time.png
 	$(BIN)/python examples/stragglers/demo.py --out out/stragglers
 
-test: setup ## Run the tests that need neither root nor a cluster, except the slow ones
+test: SUITE := fast ## Run the fast tests, with one real job of each kind (under five minutes)
+test-integration: SUITE := integration ## Run the other tests that start processes or use a training framework
+test-slow: SUITE = slow $(IN_SHARD) ## Run the slow and the parity tests (SHARD=COMMIT runs one in eight)
+
+test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.
 	$(BIN)/python -m compileall -q backupsync client operator worker_image aggregator_image
 	@# One process more than cores, as many tests wait. Keep the file order: xdist's order runs the slowest last.
-	OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder -m '$(MARKERS)' $(ARGS)
-
-test-slow: ## Run the tests that make test leaves out for their duration
-	@$(MAKE) --no-print-directory test MARKERS=slow
+	OMP_WAIT_POLICY=PASSIVE $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(if $(MARKERS),-m '$(MARKERS)',--suite $(SUITE)) $(ARGS)
 
 test-gpu: setup ## Test the CUDA code on this machine's GPUs, or on a mock (needs g++) if it has none (PARITY=all adds large examples)
-	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python tests/mock_cuda/run.py --unless-real pytest tests/gpu -n 2 $(ARGS)
+	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python tests/mock_cuda/run.py --unless-real pytest tests/gpu -n 2 $(or $(IN_SHARD),$(if $(filter all,$(PARITY)),,-m 'not parity')) $(ARGS)
 
 test-wheel: setup release ## Install the wheel into an empty environment and train a job (FRESH=1 downloads torch again)
 	FRESH=$(FRESH) $(BIN)/python -m pytest tests/release/installed_wheel.py $(ARGS)
@@ -52,10 +53,10 @@ explore: setup ## Run the property tests repeatedly with fresh seeds (MINUTES=10
 	$(BIN)/python tests/explore.py $(if $(MINUTES),--minutes=$(MINUTES)) $(if $(JOBS),--jobs=$(JOBS)) $(WHERE)
 
 parity: setup ## Check that public architectures train as in a plain PyTorch loop, and run the large examples
-	PARITY=all $(BIN)/python -m pytest tests/parity tests/acceptance/test_examples_train.py tests/lightning -n logical --maxprocesses 4 $(ARGS)
+	$(BIN)/python -m pytest tests/parity tests/acceptance/test_examples_train.py tests/lightning -n logical --maxprocesses 4 $(ARGS)
 
 chart-test: setup ## Test the chart, its alerts and dashboards (helm, promtool, prometheus: on the PATH, or `make cluster`)
-	REQUIRE_HELM=1 REQUIRE_PROMETHEUS=1 $(BIN)/python -m pytest tests/chart tests/release tests/e2e_images tests/alerts tests/dashboards tests/operator/test_real_prometheus.py
+	REQUIRE_HELM=1 REQUIRE_PROMETHEUS=1 $(BIN)/python -m pytest --suite chart $(ARGS)
 
 test-all: ## Run the tests on Python 3.11 to 3.13, and on the lowest versions of the dependencies
 	$(PYTHON) tests/matrix.py $(ROWS) --args='$(ARGS)'
@@ -98,7 +99,7 @@ cluster-down: ## Stop the cluster; keep only its binaries, images and logs in .c
 	@cd e2e && $(PYTHON) -m cluster down
 
 e2e: setup ## Test the acceptance path and common faults on Kubernetes (SHARD=COMMIT adds tests, KEEP=1 keeps the cluster)
-	$(BIN)/python e2e/run.py $(if $(SHARD),--shard=$(SHARD)) $(if $(MINUTES),--minutes=$(MINUTES)) $(if $(ARGS),-- $(ARGS))
+	$(BIN)/python e2e/run.py $(IN_SHARD) $(if $(ARGS),-- $(ARGS))
 
 e2e-full: setup ## Run all end-to-end tests
 	$(BIN)/python e2e/run.py --full $(if $(ARGS),-- $(ARGS))

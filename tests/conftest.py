@@ -28,11 +28,6 @@ MISSING = [folder for folder, module in EXTRAS.items() if find_spec(module) is N
 collect_ignore = MISSING
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker that divides the tests between `make test` and `make test-slow`."""
-    config.addinivalue_line("markers", "slow: left out of `make test`; `make test-slow` and CI run it")
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Exclude imported objects from garbage collection: they are permanent and slow to scan."""

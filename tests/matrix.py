@@ -54,7 +54,7 @@ def run_row(version: str, constraints: str, what: str, venv: Path, pytest_args: 
     steps = {
         "making the environment": [python, "-m", "venv", str(venv)],
         "installing": [inside, "-m", "pip", *install, "--editable", what],
-        "the tests": [inside, "-m", "pytest", "-q", *SIDE_BY_SIDE, *pytest_args],
+        "the tests": [inside, "-m", "pytest", "-q", "-m", "not parity", *SIDE_BY_SIDE, *pytest_args],
     }
     for step, command in steps.items():
         print(f"-- {venv.name}: {step}", flush=True)

@@ -18,11 +18,11 @@ jobs:
   make:
     name: make ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint site, test, test-slow, test-gpu, test-wheel]
+        targets: [lint site, test, test-integration, test-slow, test-gpu, test-wheel]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -2,7 +2,6 @@
 
 import importlib.util
 import json
-import os
 import re
 import sys
 from collections.abc import Callable
@@ -22,11 +21,6 @@ from backupsync_client.cli.app import app
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ENDS = {"iterations", "examples", "epochs"}
-
-
-LARGE = pytest.mark.skipif(
-    os.environ.get("PARITY") != "all", reason="takes a minute and much memory: `make parity` runs it"
-)
 
 
 class Trained(NamedTuple):
@@ -195,7 +189,7 @@ def test_a_policy_learns_to_hold_the_pole(train: Callable[..., Trained]) -> None
     assert train("ppo", iterations=80).job.report["final"]["episode_steps"] > 50  # about 20 by chance
 
 
-@LARGE
+@pytest.mark.parity
 def test_public_weights_of_gpt2_are_fine_tuned(train: Callable[..., Trained]) -> None:
     hub = pytest.importorskip("huggingface_hub", reason="the extra `models` is not installed")
     model = "distilbert/distilgpt2"
@@ -208,7 +202,7 @@ def test_public_weights_of_gpt2_are_fine_tuned(train: Callable[..., Trained]) ->
     assert tuned.job.report["final"]["test_loss"] < 4.1
 
 
-@LARGE
+@pytest.mark.parity
 def test_inception_v3_trains_on_the_sizes_of_the_paper(train: Callable[..., Trained]) -> None:
     pytest.importorskip("torchvision", reason="the extra `models` is not installed")
     # So few images need a small learning rate.

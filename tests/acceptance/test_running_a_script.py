@@ -1,5 +1,6 @@
 """`backupsync run SCRIPT.py` with real processes, and the commands that inspect its job."""
 
+import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
 
@@ -23,6 +24,7 @@ def call(*arguments):
     return result.output
 
 
+@pytest.mark.integration
 def test_a_script_gets_its_arguments_and_can_be_run_again(tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)

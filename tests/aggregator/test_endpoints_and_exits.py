@@ -82,6 +82,7 @@ def test_a_trace_that_cannot_be_written_is_bad_input(start, join, tmp_path):
     assert aggregator.exit_code() == 65
 
 
+@pytest.mark.integration
 def test_a_process_without_a_launch_configuration_reports_it():
     run = subprocess.run(
         [sys.executable, "-m", "backupsync_aggregator"], capture_output=True, text=True, check=False, env={}

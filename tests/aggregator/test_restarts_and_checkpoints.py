@@ -223,6 +223,7 @@ def test_a_model_that_cannot_be_written_fails_the_job(start, join, tmp_path, mon
     assert aggregator.stop() == 1
 
 
+@pytest.mark.integration
 def test_sigterm_writes_a_checkpoint_keeps_the_workers_and_exits_0(start, join, tmp_path):
     log = tmp_path / "termination-log"
     log.touch()
@@ -251,6 +252,7 @@ def test_sigterm_writes_a_checkpoint_keeps_the_workers_and_exits_0(start, join, 
     assert "SIGTERM" in ending.message
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("iterations", "why", "reason"), [(1, "succeeded", "Completed"), (9, "suspended", "Stopped")]
 )

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import sys
 from backupsync.spec import JobSpec
@@ -26,6 +28,7 @@ print([name for name in sys.modules if name == "torch._dynamo"])
 """
 
 
+@pytest.mark.integration
 def test_training_imports_no_compiler():
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=False)
     assert done.stdout.strip() == "[]", done.stderr

@@ -6,6 +6,8 @@ from accepted_batches import accepted_tickets
 
 from backupsync.runtime.exit_codes import Exit
 
+pytestmark = pytest.mark.integration
+
 pytest.importorskip("accelerate")
 
 PRELOADED = ["accelerate"]

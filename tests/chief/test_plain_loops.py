@@ -3,6 +3,8 @@
 import pytest
 import torch
 
+pytestmark = pytest.mark.integration
+
 SAVE = "\ntorch.save([model.state_dict(), optimizer.state_dict()['state'], losses], 'result.pt')"
 MIXED_PRECISION = """
 model.insert(1, nn.Dropout(0.2))

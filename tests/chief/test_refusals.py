@@ -18,6 +18,8 @@ from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.start import check_model
 
+pytestmark = pytest.mark.integration
+
 DATA = list(range(23))
 FIRST_BATCH = "next(iter(prepare(model, loader)[1]))"
 # Each key lists the facts that the error must mention, separated by " | ".

@@ -6,6 +6,8 @@ from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
 
+pytestmark = pytest.mark.integration
+
 MANIFEST = """
 apiVersion: backupsync.dev/v1alpha1
 kind: BackupSyncJob

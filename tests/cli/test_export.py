@@ -50,6 +50,7 @@ def call(tmp_path, monkeypatch):
     return lambda *arguments: CliRunner().invoke(app, ["export", "tiny", *arguments])
 
 
+@pytest.mark.integration
 def test_a_run_reaches_tensorboard_and_spreadsheets(call, tmp_path):
     for _ in range(2):  # the second replaces the first
         assert call("--tensorboard", "runs", "--follow").exit_code == 0
@@ -72,6 +73,7 @@ def test_a_run_reaches_tensorboard_and_spreadsheets(call, tmp_path):
     assert [row["iteration"] for row in rows if row["evaluation/mse"]] == ["2", "4", "5"]
 
 
+@pytest.mark.integration
 def test_an_impossible_export_is_refused_with_a_remedy(call):
     assert mentions(call().stderr, "no destination", "--tensorboard", "--csv")
     assert "--csv missing/run.csv: cannot be written" in call("--csv", "missing/run.csv").stderr

@@ -7,6 +7,8 @@ from importlib.util import find_spec
 import pytest
 from message_facts import mentions
 
+pytestmark = pytest.mark.integration
+
 HEAVY = ("kubernetes", "torch", "numpy", "zmq", "safetensors", "matplotlib", "aiohttp", "kopf")
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 COMMAND = [sys.executable, "-m", "backupsync_client.cli", "list", "--local", "--state-dir"]
 
 

@@ -37,6 +37,7 @@ def test_other_exit_codes_are_not_signals(code):
     assert killed_by(code) == ""
 
 
+@pytest.mark.integration
 def test_a_fatal_error_leaves_its_stack_at_the_end_of_the_log():
     program = (
         "import ctypes, faulthandler, sklearn.datasets\n"
@@ -53,6 +54,7 @@ def test_a_fatal_error_leaves_its_stack_at_the_end_of_the_log():
     assert "scipy" not in kept
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("statement", "code"),
     [

@@ -49,6 +49,7 @@ def connect(stack, endpoint, rank, **wire_options):
     return connection
 
 
+@pytest.mark.integration
 def test_a_permission_ends_with_its_aggregator_and_the_next_one_permits_again(stack):
     process, endpoint = start_aggregator(stack, "tcp://127.0.0.1:0")
     fast, slow = (connect(stack, endpoint, rank) for rank in range(2))

@@ -3,6 +3,8 @@
 import ddp_cases
 import pytest
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):

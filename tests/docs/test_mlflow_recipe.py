@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "monitor-a-job.md"
 NAMES = ["acc@1", "acc_at_1", "mAP@[.5:.95]", "F1 (%)", "F1 [%]", "a//b/", "größe"]
 

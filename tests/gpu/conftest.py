@@ -26,7 +26,6 @@ def two_gpus():
 @pytest.fixture
 def jobs(tmp_path, monkeypatch, race_log):
     """A factory of local jobs, by name. Their processes are forked from one server."""
-    monkeypatch.setattr(local_job, "PATIENCE_SECONDS", 280.0)  # the mock's kernels are slow
     monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL would report each Trainer to the Hub
     start_forkserver(also=["sklearn.datasets", "torch._dynamo"])
     monkeypatch.chdir(tmp_path)  # a chief writes into the working directory

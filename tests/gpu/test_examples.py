@@ -3,7 +3,6 @@
 import csv
 import json
 import math
-import os
 import shutil
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from safetensors.torch import load_file
 from backupsync.spec import parse_manifest_file
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-LARGE = pytest.mark.skipif(os.environ.get("PARITY") != "all", reason="`make test-gpu PARITY=all` runs it")
 STEPS = 4
 SMALLER = {
     "charlm_across": {"aggregation": {"localSteps": 2}},
@@ -29,7 +27,7 @@ SMALLER = {
 }
 SCRIPTS_WITH_A_CHIEF = {"own_optimizer", "hf_trainer", "lightning_digits"}
 MANIFESTS = [
-    pytest.param(path.stem, marks=LARGE if path.stem in ("gpt2", "inception_v3") else ())
+    pytest.param(path.stem, marks=pytest.mark.parity if path.stem in ("gpt2", "inception_v3") else ())
     for path in sorted(EXAMPLES.glob("*.yaml"))
     if path.stem not in {*SCRIPTS_WITH_A_CHIEF, "ddp_digits"}
 ]

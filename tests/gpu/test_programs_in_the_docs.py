@@ -1,13 +1,11 @@
 """The training code that the documentation prints runs on a GPU as it is."""
 
-import os
 import re
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LARGE = pytest.mark.skipif(os.environ.get("PARITY") != "all", reason="`make test-gpu PARITY=all` runs it")
 TRAINING = {"device": "cuda", "iterations": 30, "batchSize": 32, "optimizer": {"name": "Adam", "lr": 0.02}}
 
 # The names that the pages leave to the reader.
@@ -71,7 +69,7 @@ assert trainer.model.device.type == "cuda"
 def blocks(pattern, language="python"):
     """The code blocks of all pages that contain `pattern`, as test parameters."""
     found = [
-        pytest.param(block, id=page.stem, marks=LARGE if "from_pretrained" in block else ())
+        pytest.param(block, id=page.stem, marks=pytest.mark.parity if "from_pretrained" in block else ())
         for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
         for block in re.findall(rf"```{language}\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
         if re.search(pattern, block)

@@ -20,9 +20,6 @@ from fit_script import Options
 from backupsync.report.trace_history import History
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-heavy = pytest.mark.skipif(
-    os.environ.get("PARITY") != "all", reason="starts many processes: `make parity` runs it"
-)
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lightning_digits.py"
 ONE_WORKER = {"workers": 1}
@@ -78,7 +75,7 @@ def test_backup_workers_with_a_straggler_and_a_killed_worker_match_lightning(job
     assert by_straggler[-1] > 14, "the straggler did not take over from the killed worker"
 
 
-@heavy
+@pytest.mark.parity
 def test_processes_and_shards_match_lightning(job):
     options = Options({"limit_train_batches": 4})
     write(job, options, {"workers": 1, "shards": 2})
@@ -106,7 +103,7 @@ def test_the_example_trains_in_a_job(job):
     assert example_accuracy(job.directory) > 0.9
 
 
-@heavy
+@pytest.mark.parity
 @pytest.mark.parametrize(
     ("package", "options"),
     [
@@ -126,7 +123,7 @@ def test_other_arguments_match_lightning(job, package, options):
     assert 10 < job.iteration <= 30
 
 
-@heavy
+@pytest.mark.parity
 def test_a_new_worker_joins_at_a_late_epoch(job):
     options = Options(trainer={"limit_train_batches": 4})
     write(job, options, ONE_WORKER)
@@ -164,7 +161,7 @@ def test_a_killed_chief_resumes_from_its_newest_checkpoint(job):
     assert_same_results(job.directory, train_reference(job, options))
 
 
-@heavy
+@pytest.mark.parity
 def test_a_chief_that_is_killed_after_stopping_early_trains_no_further(job):
     trainer = {"max_epochs": 20, "limit_train_batches": 4}
     options = Options(trainer, plateau=False, patience=1, faults={"end": "SIGKILL"})
@@ -175,7 +172,7 @@ def test_a_chief_that_is_killed_after_stopping_early_trains_no_further(job):
     assert_same_results(job.directory, train_reference(job, options), ignore=["epoch"])
 
 
-@heavy
+@pytest.mark.parity
 def test_a_killed_chief_does_not_go_back_to_the_checkpoint_of_another_run(job, monkeypatch):
     monkeypatch.chdir(job.directory)
     trainer = {"limit_train_batches": 4}
@@ -188,7 +185,7 @@ def test_a_killed_chief_does_not_go_back_to_the_checkpoint_of_another_run(job, m
     assert torch.load("result.pt")["steps"] == 4
 
 
-@heavy
+@pytest.mark.parity
 def test_a_refused_argument_fails_the_job_before_it_prepares_data(job):
     assert write(job, Options(trainer={"overfit_batches": 2}), ONE_WORKER).run() != 0
     assert "Trainer(overfit_batches=2)" in job.output

@@ -8,6 +8,8 @@ import pytest
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.forkserver import PROCESS_ENVIRONMENT, start_process
 
+pytestmark = pytest.mark.integration
+
 _PROGRAM = f"""
 import os
 from {start_process.__module__} import start_process

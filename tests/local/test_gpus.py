@@ -96,6 +96,7 @@ def logged_gpus(job) -> list[str]:
     return [next(line for line in log.splitlines() if line.startswith("GPU: ")) for log in logs]
 
 
+@pytest.mark.integration
 def test_each_worker_process_starts_with_its_own_gpu(job, monkeypatch):
     pretended = Gpus("CUDA_VISIBLE_DEVICES", ("7", "9"))
     monkeypatch.setattr("backupsync_client.local.launch_config.gpus_for", lambda device: pretended)

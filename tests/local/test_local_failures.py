@@ -76,6 +76,7 @@ def test_a_program_that_cannot_be_used_is_not_tried_again(job):
     assert {c.reason for c in job.status.conditions if c.type == "Failed"} == {"ProgramRefused"}
 
 
+@pytest.mark.integration
 def test_with_a_backup_no_iteration_waits_for_a_killed_worker(threaded_job):
     job = threaded_job
     job.write(
@@ -89,6 +90,7 @@ def test_with_a_backup_no_iteration_waits_for_a_killed_worker(threaded_job):
     assert {line.accepted for line in job.trace if isinstance(line, Iteration)} == {2}
 
 
+@pytest.mark.integration
 def test_without_backups_a_killed_worker_is_replaced_and_the_job_continues(threaded_job):
     job = threaded_job
     job.write(program={"args": {"step_seconds": 0.02}}, training={"iterations": 40}).start()
@@ -100,6 +102,7 @@ def test_without_backups_a_killed_worker_is_replaced_and_the_job_continues(threa
     assert any(isinstance(m, Membership) and (m.rank, m.attempt) == (1, 2) for m in job.trace)
 
 
+@pytest.mark.integration
 def test_more_workers_than_backups_may_die(threaded_job):
     job = threaded_job
     job.write(
@@ -113,6 +116,7 @@ def test_more_workers_than_backups_may_die(threaded_job):
     assert job.finish() == 0, job.explain()
 
 
+@pytest.mark.integration
 def test_a_killed_aggregator_resumes_from_its_checkpoint_under_a_new_epoch(threaded_job):
     job = threaded_job
     job.write(program={"args": {"step_seconds": 0.02}}, training={"iterations": 60}).start()

@@ -74,6 +74,7 @@ def test_a_second_ctrl_c_ends_at_once_and_leaves_no_process(job):
     job.wait_until_nothing_is_left()
 
 
+@pytest.mark.integration
 def test_scaling_restarts_no_other_worker(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW, aggregation={"workers": 2, "backupWorkers": 1}).start()

@@ -57,6 +57,7 @@ def event_reasons(job: ThreadedJob) -> list[str]:
     return [event.reason for event in read_events(job.home.events_file)]
 
 
+@pytest.mark.integration
 def test_a_straggler_is_detected_replaced_and_explained(job: ThreadedJob) -> None:
     start_job(job)
     job.wait(lambda: "StragglerReplaced" in event_reasons(job))
@@ -74,6 +75,7 @@ def test_a_straggler_is_detected_replaced_and_explained(job: ThreadedJob) -> Non
     assert job.processes() == {}
 
 
+@pytest.mark.integration
 def test_in_observe_mode_a_straggler_is_only_reported(job: ThreadedJob) -> None:
     start_job(job, mode="Observe")
     job.wait(lambda: "StragglerDetected" in event_reasons(job))

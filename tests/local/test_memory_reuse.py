@@ -73,6 +73,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
 def test_a_gradient_gets_the_memory_of_the_one_before(begins: str) -> None:
     assert int(printed(begins)[_BACKWARD]) < 10 * 1024, "less than one new gradient in each backward"

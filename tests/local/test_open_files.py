@@ -1,6 +1,9 @@
 """Jobs with more workers than the open-file limit allows."""
 
+import pytest
 from message_facts import mentions
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_hard_limit_is_named_with_its_remedy_before_anything_starts(job):

@@ -36,6 +36,7 @@ def reasons(job):
     return sorted(remark["reason"] for remark in job.report["remarks"])
 
 
+@pytest.mark.integration
 def test_the_job_waits_for_the_script_its_threads_and_its_atexit_functions(threaded_job):
     text = f"""
 import argparse
@@ -162,6 +163,7 @@ def test_a_rejected_command_line_fails_the_job_at_once_with_its_message(job):
     assert job.status.ranks[0].attempts == 1
 
 
+@pytest.mark.integration
 def test_training_before_the_join_is_reported_until_the_script_joins(threaded_job):
     text = "for _ in range(3):\n    torch.nn.Linear(1, 1)(torch.ones(1)).backward()\nwait_for('go')"
     job = write(threaded_job, text + LOOP).start()

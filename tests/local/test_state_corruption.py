@@ -53,6 +53,7 @@ def test_a_deleted_state_directory_fails_the_job_clearly_and_leaves_no_process(j
     job.wait_until_nothing_is_left()
 
 
+@pytest.mark.integration
 def test_while_the_status_cannot_be_written_training_continues_and_nothing_is_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

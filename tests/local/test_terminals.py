@@ -4,7 +4,11 @@ import os
 import signal
 import sys
 
+import pytest
+
 from backupsync_client.local.state_directory import has_checkpoint
+
+pytestmark = pytest.mark.integration
 
 LONG = {"iterations": 100_000}
 WINDOW = """

@@ -13,6 +13,8 @@ from backupsync.kube import names
 
 from .fake_kueue import FakeKueue
 
+pytestmark = pytest.mark.integration
+
 FLAVOR = {
     "metadata": {"name": "spot"},
     "spec": {

@@ -9,6 +9,8 @@ from api_errors import status
 from fake_api import Refusal
 from operator_cluster import Cluster, forever, job, settings
 
+pytestmark = pytest.mark.integration
+
 JOBS = "/apis/backupsync.dev/v1alpha1/backupsyncjobs"
 
 

@@ -13,6 +13,8 @@ import pytest
 import yaml
 from operator_cluster import Cluster, job
 
+pytestmark = pytest.mark.integration
+
 GIVEN = {
     "BACKUPSYNC_WORKER_IMAGE": "worker:1",
     "BACKUPSYNC_AGGREGATOR_IMAGE": "aggregator:1",

@@ -32,6 +32,8 @@ from backupsync_operator.prometheus.queries import promql
 from backupsync_operator.render import Images, JobContext, pod
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
+pytestmark = pytest.mark.chart
+
 PASSWORD = "se:same"
 HASHED = "$2b$04$abcdefghijklmnopqrstuuvZu4piEMtgdLZmzdKWbwxVlH.HF6kWm"
 """The bcrypt hash of the password."""

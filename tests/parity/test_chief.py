@@ -1,6 +1,5 @@
 """With a chief, a plain script ends as it would in a single process that trains on the accepted batches."""
 
-import os
 import shutil
 from pathlib import Path
 
@@ -28,7 +27,9 @@ QUICK = [
     {"transport": "shards", "accumulate": "accumulate", "weights": "weighted", "changes": "changes"},
     {"transport": "Tcp", "processes": "processes", "weights": "weighted"},
 ]
-ROWS = QUICK + (covering_rows(FACTORS, lambda _: True, 2) if os.environ.get("PARITY") == "all" else [])
+ROWS = QUICK + [
+    pytest.param(row, marks=pytest.mark.parity) for row in covering_rows(FACTORS, lambda _: True, 2)
+]
 DISTURBED_WORKERS = {
     "stepSeconds": 0.02,
     "rules": [

@@ -106,7 +106,6 @@ COMPILING = sorted(
     (row for row in ROWS if row["compile"]),
     key=lambda row: (row["compile"] != "fullgraph", sum(map(bool, row.values()))),
 )
-QUICK = [row for row in ROWS if row not in COMPILING[1:]]
 
 
 def test_the_rows_cover_every_pair_but_those_that_are_refused():
@@ -120,7 +119,7 @@ def test_the_rows_cover_every_pair_but_those_that_are_refused():
 
 @pytest.mark.parametrize(
     "row",
-    ROWS if os.environ.get("PARITY") == "all" else QUICK,
+    [pytest.param(row, marks=pytest.mark.parity if row in COMPILING[1:] else ()) for row in ROWS],
     ids=lambda row: "-".join(filter(None, row.values())) or "plain",
 )
 def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):

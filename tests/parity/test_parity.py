@@ -3,11 +3,10 @@
 One row, one program: its architecture (a function in `parity_zoo`), its optimizer, and whatever else the
 manifest's `spec.training` says; `reference_loop.py` is the plain loop. Without `within` they agree exactly.
 
-`make test` runs the rows marked `quick`, `make parity` all, `make parity ARGS='-k mamba'` some. Features that
-meet each other are in `test_combinations.py`.
+`make test-integration` runs the `quick` rows, `make parity` all, and `make parity ARGS='-k mamba'` some.
+Features that meet each other are in `test_combinations.py`.
 """
 
-import os
 from importlib.util import find_spec
 from typing import Any
 
@@ -17,22 +16,19 @@ from threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed")
 
-QUICK = os.environ.get("PARITY") != "all"
-
 # BackupSync's defaults. torch rounds differently without `fused`: the first row shows how much.
 SGD = {"name": "SGD", "lr": 0.02, "momentum": 0.9, "fused": True}
 ADAMW = {"name": "AdamW", "lr": 0.003, "weight_decay": 0.1, "fused": True}
 
 
-def row(
-    architecture: str, optimizer: dict[str, Any], *, quick: bool = False, mark: Any = (), **options: Any
-) -> Any:
+def row(architecture: str, optimizer: dict[str, Any], *, quick: bool = False, **options: Any) -> Any:
     """`workers`, `backups`, `shards` and `within` configure the test; other options go into `training`."""
     message = [
         f"{key}={value['name'] if isinstance(value, dict) else value}" for key, value in options.items()
     ]
     name = "-".join([architecture, optimizer["name"], *message])
-    return pytest.param(quick, architecture, {"optimizer": optimizer} | options, id=name, marks=mark)
+    marks = () if quick else pytest.mark.parity
+    return pytest.param(architecture, {"optimizer": optimizer} | options, id=name, marks=marks)
 
 
 ROWS = [
@@ -111,10 +107,8 @@ ROWS = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("quick", "architecture", "options"), [row for row in ROWS if row.values[0] or not QUICK]
-)
+@pytest.mark.parametrize(("architecture", "options"), ROWS)
 def test_a_job_trains_as_a_plain_loop_does(
-    quick: bool, architecture: str, options: dict[str, Any], job: ThreadedJob
+    architecture: str, options: dict[str, Any], job: ThreadedJob
 ) -> None:
     check_row(job, architecture, options | {"device": "cpu"})

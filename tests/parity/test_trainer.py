@@ -4,7 +4,6 @@ The cases are in `trainer_cases.py`. This process never imports Transformers; it
 """
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -23,7 +22,6 @@ from backupsync.trace import Gradient, Noticed, Resumed
 pytestmark = pytest.mark.skipif(
     find_spec("accelerate") is None, reason="the extra `transformers` is not installed"
 )
-heavy = pytest.mark.skipif(os.environ.get("PARITY") != "all", reason="`make parity` runs it")
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "hf_trainer.py"
 ALONE, PAIR, BACKUP = {"workers": 1}, {"workers": 2}, {"workers": 2, "backupWorkers": 1}
@@ -111,7 +109,7 @@ def test_parity_with_a_straggler_killed_workers_a_stop_and_a_killed_chief(job):
     assert (progress.iterations_total, progress.checkpoint_iteration) == (12, 12)
 
 
-@heavy
+@pytest.mark.parity
 @pytest.mark.parametrize(
     ("case", "aggregation"),
     [
@@ -137,17 +135,17 @@ def test_parity(job, case, aggregation):
         assert [step for step in logged if step is not None] == list(range(12))
 
 
-@heavy
+@pytest.mark.parity
 def test_parity_in_bfloat16(job):
     assert_parity(start(job, "bfloat16", aggregation=ALONE), "bfloat16")
 
 
-@heavy
+@pytest.mark.parity
 def test_parity_with_two_processes_per_worker(job):
     assert_parity(start(job, "language", aggregation=ALONE, processes=2), "language", processes=2)
 
 
-@heavy
+@pytest.mark.parity
 @pytest.mark.parametrize(("case", "skips"), [("annealed", True), ("curriculum", False), ("buffers", True)])
 def test_a_new_worker_skips_ahead_unless_a_callback_must_see_every_step(job, case, skips):
     start(job, case, "5:wait", aggregation=BACKUP, disturbed=True)
@@ -160,7 +158,7 @@ def test_a_new_worker_skips_ahead_unless_a_callback_must_see_every_step(job, cas
     assert any(1 not in steps for steps in seen) == skips
 
 
-@heavy
+@pytest.mark.parity
 def test_an_epoch_is_as_long_as_under_ddp_and_a_logger_writes_once(job):
     assert_parity(start(job, "epochs", aggregation=BACKUP), "epochs")
     state = state_in(job.directory)
@@ -168,7 +166,7 @@ def test_an_epoch_is_as_long_as_under_ddp_and_a_logger_writes_once(job):
     assert len(list(job.directory.glob("out/**/events.out.tfevents.*"))) == 1
 
 
-@heavy
+@pytest.mark.parity
 @pytest.mark.parametrize("fault", ["5:kill", "end:kill"])
 def test_early_stopping_and_the_best_model_survive_a_killed_chief(job, fault):
     assert_parity(start(job, "early_stopping", fault, aggregation=ALONE), "early_stopping")
@@ -176,13 +174,13 @@ def test_early_stopping_and_the_best_model_survive_a_killed_chief(job, fault):
     assert (state["global_step"], state["best_global_step"]) == (6, 2)
 
 
-@heavy
+@pytest.mark.parity
 def test_a_stop_saves_the_optimizer_even_with_save_only_model(job):
     stop_and_resume(start(job, "only_model", "3:wait", aggregation=ALONE), 3)
     assert_parity(job, "only_model")
 
 
-@heavy
+@pytest.mark.parity
 def test_a_job_starts_from_an_earlier_runs_checkpoint_but_never_goes_back_to_it(job):
     call_in(job.directory, "trainer_reference:train_without_job", "curriculum", False)
     start(job, "curriculum", "out/checkpoint-4", "6:kill", aggregation=ALONE)
@@ -193,7 +191,7 @@ def test_a_job_starts_from_an_earlier_runs_checkpoint_but_never_goes_back_to_it(
     assert mentions(message, "output_dir (out)", "no complete checkpoint")
 
 
-@heavy
+@pytest.mark.parity
 @pytest.mark.parametrize(
     ("case", "words"),
     [

@@ -1,7 +1,6 @@
 """Programs from tutorials train as in plain PyTorch; `make parity` also tries two workers."""
 
 import inspect
-import os
 
 import parity_tutorials
 import pytest
@@ -13,7 +12,6 @@ from threaded_job import ThreadedJob
 from backupsync.trace import Gradient
 from backupsync_client.local.forkserver import start_process
 
-QUICK = os.environ.get("PARITY") != "all"
 ADAM = {"name": "Adam", "lr": 0.003, "fused": True}
 PROGRAMS = [
     name
@@ -22,7 +20,7 @@ PROGRAMS = [
 ]
 
 
-@pytest.mark.parametrize("workers", [1] if QUICK else [1, 2])
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.parity)])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_tutorial_program_trains_as_in_plain_pytorch(name: str, workers: int, job: ThreadedJob) -> None:
     if name == "CarriedState" and workers > 1:

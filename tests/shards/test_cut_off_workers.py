@@ -11,6 +11,8 @@ from threaded_job import ThreadedJob
 from backupsync.trace import Membership
 from backupsync_client.local.events import read_events
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def start(tmp_path):

@@ -13,6 +13,8 @@ from backupsync_client.simulate import (
 )
 from backupsync_client.simulate.scenarios import builtin_scenarios
 
+pytestmark = pytest.mark.integration
+
 SPEC = StragglerSpec()
 JOBS = 2
 

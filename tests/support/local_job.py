@@ -24,7 +24,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.trace import Line, read_trace
 from backupsync_client.local.state_directory import JobDirectory
 
-PATIENCE_SECONDS = 60.0
+PATIENCE_SECONDS = 280.0
 TINY = '''
 """The smallest program that trains."""
 import time

@@ -20,6 +20,7 @@ def test_every_name_is_found(package):
             assert not missing, module
 
 
+@pytest.mark.integration
 def test_importing_an_old_module_does_not_hide_a_function_of_the_same_name():
     code = """
 import importlib, sys
@@ -57,6 +58,7 @@ def test_a_client_module_is_the_same_module_under_both_paths():
         import_module("backupsync.local.nothing")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "statement",
     [
@@ -71,6 +73,7 @@ def test_an_old_path_works_as_the_first_import_of_a_process(statement):
     subprocess.run([sys.executable, "-c", statement], check=True)
 
 
+@pytest.mark.integration
 def test_the_command_line_runs_under_its_old_module_name():
     command = [sys.executable, "-m", "backupsync.cli", "--help"]
     assert "submit" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -59,6 +59,7 @@ def listens(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.integration
 def test_a_worker_that_waits_for_the_others_can_be_stopped(start, port, tmp_path):
     (tmp_path / "train.py").touch()
     worker = start(2, script="train.py")
@@ -67,6 +68,7 @@ def test_a_worker_that_waits_for_the_others_can_be_stopped(start, port, tmp_path
     assert worker.wait() == Exit.RESTART
 
 
+@pytest.mark.integration
 def test_a_missing_module_is_not_retried(start, tmp_path):
     assert start(2, module="absent.train").wait() == Exit.BAD_INPUT
     assert "spec.program.module = 'absent.train'" in (tmp_path / "message").read_text()

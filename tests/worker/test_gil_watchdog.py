@@ -10,6 +10,8 @@ from message_facts import mentions
 
 from backupsync_worker.runtime import gil_watchdog
 
+pytestmark = pytest.mark.integration
+
 WORKER = """
 import ctypes, runpy, sys, threading, time
 dog = runpy.run_path(sys.argv[1])["WATCHDOG"]

@@ -16,6 +16,8 @@ from backupsync.wire.messages import Hello, Ready
 from backupsync_worker.runtime import signals_and_restart
 from backupsync_worker.runtime.signals_and_restart import STOP
 
+pytestmark = pytest.mark.integration
+
 IN_A_POD = {"restart_in_place": "exec"}
 UNTIDY = """
 import os, subprocess, torch, backupsync_worker

@@ -65,6 +65,7 @@ def title_of(pid):
     return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0].decode()
 
 
+@pytest.mark.integration
 def test_the_module_can_be_run_by_itself(aggregator, spawn_interpreter):
     worker = spawn_interpreter()
     assert compute_one(aggregator)[0].finite

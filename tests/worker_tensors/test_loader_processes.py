@@ -391,6 +391,7 @@ def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     assert isinstance(future.exception(), LoaderDied)
 
 
+@pytest.mark.integration
 def test_processes_end_when_the_worker_is_killed(data, tmp_path):
     script = tmp_path / "orphan.py"
     script.write_text(ORPHAN)

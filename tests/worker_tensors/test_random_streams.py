@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -58,6 +59,7 @@ def test_the_seed_of_a_stream_is_frozen_since_traces_are_replayed_by_it():
     assert stream_seed(1, "compute", 0) == 3234597225828969469
 
 
+@pytest.mark.integration
 def test_another_process_draws_the_same_numbers():
     here = subprocess.run([sys.executable, "-c", DRAW], capture_output=True, text=True, check=True).stdout
     seed_everything(7, "compute", 12)

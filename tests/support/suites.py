@@ -1,0 +1,66 @@
+"""A pytest plugin that puts every test into exactly one suite, and selects a suite and a shard."""
+
+import zlib
+from pathlib import Path
+
+TESTS = Path(__file__).parents[1]
+TARGETS = {
+    "fast": "test",
+    "integration": "test-integration",
+    "slow": "test-slow",
+    "gpu": "test-gpu",
+    "chart": "chart-test",
+}
+"""The make target of each suite."""
+FOLDERS = {
+    "gpu": "gpu",
+    **dict.fromkeys(("alerts", "chart", "dashboards", "e2e_images", "release"), "chart"),
+    **dict.fromkeys(("bench", "lightning", "parity", "stores"), "integration"),
+}
+"""The folders that need other programs or large imports. The fast suite does not even collect them."""
+JOB_FIXTURES = {"jobs", "module_jobs"}
+SHARDS = 8
+SHARDED = {"slow", "parity"}
+
+
+def suite_of(folder, markers, fixtures):
+    suite = "chart" if "chart" in markers else FOLDERS.get(folder)
+    if suite in ("gpu", "chart"):
+        return suite
+    if markers & SHARDED:
+        return "slow"
+    starts_processes = "integration" in markers or fixtures & JOB_FIXTURES
+    return suite or ("integration" if starts_processes and "smoke" not in markers else "fast")
+
+
+def shard_of(seed):
+    """A small number names a shard, and any other text, such as a commit hash, selects one."""
+    return (int(seed) if seed.isdecimal() else zlib.crc32(seed.encode())) % SHARDS
+
+
+def pytest_addoption(parser):
+    parser.addoption("--suite", choices=list(TARGETS), help="run only this suite")
+    parser.addoption("--shard", metavar="COMMIT", help=f"run 1 in {SHARDS} of the slow and parity tests")
+
+
+def pytest_report_header(config):
+    seed = config.getoption("--shard")
+    return [f"slow and parity tests: 1 in {SHARDS}, SHARD={shard_of(seed)}"] if seed else []
+
+
+def pytest_ignore_collect(collection_path, config):
+    is_listed = collection_path.parent == TESTS and collection_path.name in FOLDERS
+    return True if is_listed and config.getoption("--suite") == "fast" else None
+
+
+def pytest_collection_modifyitems(config, items):
+    suite, seed = config.getoption("--suite"), config.getoption("--shard")
+    markers = {item: {marker.name for marker in item.iter_markers()} for item in items}
+    if suite:
+        folders = {item: item.path.relative_to(TESTS).parts[0] for item in items}
+        items[:] = [i for i in items if suite_of(folders[i], markers[i], set(i.fixturenames)) == suite]
+    if seed:
+        sharded = [item for item in items if markers[item] & SHARDED]
+        others = set(sharded) - set(sharded[shard_of(seed) :: SHARDS])
+        items[:] = [item for item in items if item not in others]
+    config.hook.pytest_deselected(items=list(markers.keys() - set(items)))
