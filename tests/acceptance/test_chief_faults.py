@@ -74,6 +74,7 @@ def test_a_killed_aggregator_or_shard_costs_no_step(jobs, shards):
     assert not list(job.home.checkpoints.rglob("*.safetensors"))
 
 
+@pytest.mark.smoke
 def test_a_killed_chief_resumes_and_a_terminated_one_saves_first(jobs):
     job = write(jobs("resumes"), "--save-at", "5", backupWorkers=1).start()
     job.kill(train(job, 15))

@@ -107,6 +107,7 @@ def test_a_warm_start_fills_the_shards_with_parameters_and_optimizer_state(jobs)
     assert_same_files(plain, sharded, 4)
 
 
+@pytest.mark.smoke
 def test_backups_int8_and_encryption_replay_and_every_script_gets_the_final_parameters(jobs):
     job = jobs("encrypted")
     aggregation = {

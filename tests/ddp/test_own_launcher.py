@@ -90,10 +90,7 @@ def test_a_script_starts_as_under_python_and_is_told_that_it_never_used_ddp(tmp_
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        (
-            ["--backup-workers", "2", EXAMPLE],
-            "--backup-workers 2: must be less than the number of workers, 2",
-        ),
+        (["--backup-workers", "2", EXAMPLE], "--backup-workers 2: must be less"),
         (["--backup-workers", "-1", EXAMPLE], "--backup-workers -1"),
         (["--processes-per-worker", "3", EXAMPLE], "--processes-per-worker 3: must divide"),
         (["missing.py"], "no file missing.py"),

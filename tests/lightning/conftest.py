@@ -13,6 +13,5 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 @pytest.fixture
 def job(tmp_path, monkeypatch):
-    monkeypatch.setattr(local_job, "PATIENCE_SECONDS", 280.0)  # Every process imports Lightning.
     with local_job.LocalJob(tmp_path / "job", "lightning") as job:
         yield job

@@ -174,13 +174,12 @@ def test_nothing_outlives_a_killed_backend(job):
     job.wait_until_nothing_is_left()
 
 
-@pytest.mark.slow
-def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(job, monkeypatch):
+@pytest.mark.smoke
+def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(job):
     def wait_for_gradients(mean):
         before = job.output.count(mean)
         job.wait(lambda: job.output.count(mean) >= before + 5)
 
-    monkeypatch.setattr("local_job.PATIENCE_SECONDS", 200.0)  # four ranks import torch
     write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=2)
     job.start("--inject", str(ROOT / "examples/profiles/persistent.yaml"))
     wait_for_gradients("mean rank 0.50")  # both processes of worker 1 skip

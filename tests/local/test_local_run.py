@@ -11,6 +11,7 @@ from backupsync.trace import Header, Iteration
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 
+@pytest.mark.smoke
 def test_a_job_runs_to_its_end_and_leaves_model_report_trace_and_no_process(job):
     job.write(program={"args": {"step_seconds": 0.01}}, aggregation={"workers": 2, "backupWorkers": 1})
     job.start("--report", "r.json", "--trace", "t.jsonl").wait_for_iteration(1)
