@@ -1,8 +1,7 @@
 """With a chief, workers compute only between its parameters and the next update."""
 
 from backupsync.trace import Gradient
-from backupsync_aggregator.round import Origin, events
-from backupsync_aggregator.round.chief import ChiefRound
+from backupsync_aggregator.round import Origin, Round, events
 
 from .round_dsl import Effects, Job, member, spec_of
 
@@ -15,7 +14,7 @@ class ChiefJob(Job):
         document = {"program": {"script": "train.py", "chief": True}, "aggregation": plain.aggregation}
         self.spec, self.origin, self.now = type(plain).model_validate(document), Origin(), 0.0
         self.desired = self.desire(range(workers + backups), workers, backups)
-        self.round, self.assignments = ChiefRound(self.spec, self.origin, self.desired, self.now), {}
+        self.round, self.assignments = Round(self.spec, self.origin, self.desired, self.now), {}
 
     def on(self, event):
         emitted = Effects(self.round.on(event, self.now))

@@ -7,41 +7,23 @@ from backupsync.spec import JobSpec
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.state import Origin, State
-from backupsync_aggregator.round.state_machine import Round
 from backupsync_aggregator.round.termination import end
 from backupsync_aggregator.round.tickets import TicketAllocator
 
 
-class _ChiefState(State):
+class ChiefState(State):
+    """The state of a round whose start, length and end come from the chief's script."""
+
     def __init__(self, spec: JobSpec, origin: Origin, desire: events.DesiredState, now: float) -> None:
         super().__init__(spec, origin, desire, now)
         self.tickets.requeues = spec.aggregation.requeues(every_example=True)
         self.evaluations.unsupported = True  # the chief evaluates by itself
         self.awaits_chief, self.ticket_size = True, 0
+        self.total_steps: int | None = None
 
     def after_update(self, loss: float | None) -> None:
+        """Wait for the chief's step."""
         self.awaits_chief, self.mean_loss = True, loss
-
-
-class ChiefRound(Round):
-    """A round whose start, length and end come from the chief's script."""
-
-    _state_type = _ChiefState
-    iterations_total: int | None = None
-    examples_total = None
-
-    def _handle(self, event: events.Event) -> None:
-        match event:
-            case events.ChiefJoined():
-                on_joined(self._state, event)
-            case events.ParametersPublished():
-                on_published(self._state, event)
-            case events.TotalSteps():
-                self.iterations_total = event.steps
-            case events.ChiefFinished():
-                on_finished(self._state)
-            case _:
-                super()._handle(event)
 
 
 def on_joined(state: State, event: events.ChiefJoined) -> None:
@@ -65,7 +47,12 @@ def on_published(state: State, event: events.ParametersPublished) -> None:
     state.awaits_chief, state.needs_assignment = False, True
 
 
-def on_finished(state: State) -> None:
+def on_total_steps(state: ChiefState, event: events.TotalSteps) -> None:
+    """Record how long the script will train."""
+    state.total_steps = event.steps
+
+
+def on_finished(state: State, _: events.ChiefFinished) -> None:
     """End the job, because the chief's script has. Without a DataLoader, its examples are not known."""
     examples = "" if state.batches_per_epoch is None else f", {state.examples} examples"
     end(state, "Succeeded", reasons.COMPLETED, f"{state.iteration} iterations{examples}")

@@ -16,6 +16,7 @@ from backupsync.control_api import Phase
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import (
     assignment,
+    chief,
     events,
     gradient_outcomes,
     iterations,
@@ -35,10 +36,8 @@ _DISMISSAL = {"Succeeded": "succeeded", "Failed": "failed", "Suspended": "suspen
 class Round:
     """Decides the outcome of every gradient, from the job's start or checkpoint to its end."""
 
-    _state_type = State
-
     def __init__(self, spec: JobSpec, origin: Origin, desire: events.DesiredState, now: float) -> None:
-        self._state = self._state_type(spec, origin, desire, now)
+        self._state = (chief.ChiefState if spec.has_chief else State)(spec, origin, desire, now)
         self._state.roster.desire(desire.members)
 
     def on(self, event: events.Event, now: float) -> list[Effect]:
@@ -48,12 +47,9 @@ class Round:
             return self._dismiss_latecomer(event)
         state.now = now
         state.effects = []
-        self._handle(event)
+        _HANDLERS[type(event)](state, event)
         _settle(state)
         return state.effects
-
-    def _handle(self, event: events.Event) -> None:
-        _HANDLERS[type(event)](self._state, event)
 
     def _dismiss_latecomer(self, event: events.Event) -> list[Effect]:
         finish = self._state.finish
@@ -121,12 +117,13 @@ class Round:
     @property
     def iterations_total(self) -> int | None:
         """The job's total number of updates, exact or estimated."""
-        return iterations_total(self._state)
+        state = self._state
+        return state.total_steps if isinstance(state, chief.ChiefState) else iterations_total(state)
 
     @property
     def examples_total(self) -> int | None:
         """The job's total number of examples, exact or estimated."""
-        return examples_total(self._state)
+        return None if isinstance(self._state, chief.ChiefState) else examples_total(self._state)
 
     @property
     def phase(self) -> Phase:
@@ -217,7 +214,7 @@ def _noticed(state: State, event: events.ProgramWarning) -> None:
         state.record(warning_line(state, event.reason, event.fact, event.remedy))
 
 
-_HANDLERS: dict[type, Callable[[State, Any], None]] = {
+_HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     events.DesiredState: membership.on_desired_state,
     events.MemberJoined: membership.on_joined,
     events.MemberLeft: membership.on_left,
@@ -230,5 +227,9 @@ _HANDLERS: dict[type, Callable[[State, Any], None]] = {
     events.DataLength: job_length.on_data_length,
     events.ProgramWarning: _noticed,
     events.SplitChosen: _chosen,
+    events.ChiefJoined: chief.on_joined,
+    events.ParametersPublished: chief.on_published,
+    events.TotalSteps: chief.on_total_steps,
+    events.ChiefFinished: chief.on_finished,
     events.Tick: _tick,
 }

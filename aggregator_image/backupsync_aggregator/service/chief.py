@@ -13,7 +13,7 @@ from backupsync_aggregator.handlers.chief import ChiefCallbacks, ChiefHandler
 from backupsync_aggregator.handlers.program_warnings import ChiefScriptReports
 from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.network.transport import Link
-from backupsync_aggregator.round.chief import ChiefRound
+from backupsync_aggregator.round import Round
 from backupsync_aggregator.round.events import ChiefJoined
 from backupsync_aggregator.service.base import Claim, Service, origin_from_progress
 from backupsync_aggregator.store.factory import AnyChiefStore
@@ -27,9 +27,9 @@ class ChiefService(Service):
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> None:
         super().__init__(launch, spec, claim.directory, read_progress(claim.directory))
 
-    def _create_round(self, progress: dict[str, Any]) -> ChiefRound:
+    def _create_round(self, progress: dict[str, Any]) -> Round:
         origin = origin_from_progress(progress, self._launch.epoch)
-        return ChiefRound(self._spec, origin, desired_state_event(self._desired), self._real.now())
+        return Round(self._spec, origin, desired_state_event(self._desired), self._real.now())
 
     def _listen_for_chief(self, link: Link, key: bytes) -> ChiefHandler:
         launch, spec = self._launch, self._spec
