@@ -134,13 +134,18 @@ def _set_ready(draft: PlanBuilder) -> None:
         return draft.condition(
             "Ready", "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
         )
+    return draft.kind.set_ready(draft)
+
+
+def _pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
+    """Return the pods that have not started, and their description."""
     stuck = list_pending(draft) if draft.observed.pods else []
-    waiting = "; ".join(filter(None, (describe_pending(stuck), describe_sidecars(draft))))
-    return draft.kind.set_ready(draft, stuck, waiting)
+    return stuck, "; ".join(filter(None, (describe_pending(stuck), describe_sidecars(draft))))
 
 
-def set_ready_with_aggregator(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
+def set_ready_with_aggregator(draft: PlanBuilder) -> None:
     """Set Ready for a job that trains through its aggregator."""
+    stuck, waiting = _pending(draft)
     status, agg = draft.status, draft.aggregator
     if agg is None:
         replica = draft.replicas.get(draft.aggregator_id)
@@ -157,8 +162,9 @@ def set_ready_with_aggregator(draft: PlanBuilder, stuck: list[PendingPod], waiti
     return _set_ready_to_train(draft, agg, stuck, waiting)
 
 
-def set_ready_with_ddp(draft: PlanBuilder, stuck: list[PendingPod], waiting: str) -> None:
+def set_ready_with_ddp(draft: PlanBuilder) -> None:
     """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
+    stuck, waiting = _pending(draft)
     total, agg = draft.spec.aggregation.total, draft.aggregator
     if draft.kind.cannot_train(draft):
         message = "; ".join(filter(None, (f"training needs all {total} workers to run", waiting)))

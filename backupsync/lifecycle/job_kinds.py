@@ -1,7 +1,7 @@
 """The three kinds of job, with the order of their steps. `job_kind` chooses one at the start of each plan."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Final
 
 from backupsync import reasons
@@ -12,51 +12,20 @@ from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregat
 from backupsync.lifecycle.ddp import failures as ddp_failures
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.ddp import workers as ddp_workers
-from backupsync.lifecycle.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, SMALLER_SCRIPT_BATCH
+from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH
 from backupsync.lifecycle.gpus import warn_of_idle_gpus
 from backupsync.lifecycle.node_drain import drain_nodes
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.plan_builder import JobKind, PlanBuilder
 from backupsync.lifecycle.script_completion import ends_with_scripts, wait_for_scripts
 from backupsync.lifecycle.shard_failures import check_shards
 from backupsync.lifecycle.shard_moves import move_shards
 from backupsync.lifecycle.shards import assign_shards, start_shards, stop_unwanted_shards
 from backupsync.lifecycle.straggler_remediation import handle_stragglers
-from backupsync.lifecycle.suspension import (
-    AGGREGATOR_SAVES,
-    CHIEF_SAVES,
-    SuspensionSteps,
-    resume,
-    suspend_if_requested,
-)
-from backupsync.lifecycle.types import Role
+from backupsync.lifecycle.suspension import AGGREGATOR_SAVES, CHIEF_SAVES, resume, suspend_if_requested
 from backupsync.lifecycle.worker_failures import check_workers, record_start_times
 from backupsync.spec import JobSpec
 
 _Step = Callable[[PlanBuilder], None]
-
-
-@dataclass(frozen=True, kw_only=True)
-class JobKind:
-    """What depends on who holds the training state. The defaults apply when the aggregator does."""
-
-    reconcile: _Step
-    checkpoint_owner: Role = "aggregator"
-    """The role that holds the training state and writes the checkpoints."""
-    keeps_checkpoints: Callable[[PlanBuilder], bool] = aggregator.has_durable_storage
-    cannot_train: Callable[[PlanBuilder], bool] = pending_pods.lacks_replicas
-    set_ready: Callable[[PlanBuilder, list[pending_pods.PendingPod], str], None] = set_ready_with_aggregator
-    suspension: SuspensionSteps = AGGREGATOR_SAVES
-    needs_aggregator: bool = True
-    """Whether the aggregator's failures can fail the job."""
-    # The other fields are parts of messages.
-    aggregator_origin: str = ""
-    """What a new aggregator resumes from, if not from a checkpoint."""
-    why_aggregator_left: str = "was asked to exit by something other than BackupSync"
-    shutdown_request: str = SAVE_AND_EXIT
-    download_command: str = "get-model"
-    keep_model: str = "set spec.checkpoint.volumeClaimTemplate, or set spec.checkpoint.path to an s3:// URL"
-    memory_advice: str = SMALLER_BATCH
-    early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'
 
 
 def job_kind(spec: JobSpec) -> JobKind:
@@ -213,8 +182,15 @@ _DDP_STEPS: Final = (
 )
 """The same for a DDP job."""
 
-_AGGREGATOR: Final = JobKind(reconcile=_reconcile_with_aggregator)
-_CHIEF: Final = JobKind(
+_AGGREGATOR: Final = JobKind(
+    reconcile=_reconcile_with_aggregator,
+    keeps_checkpoints=aggregator.has_durable_storage,
+    cannot_train=pending_pods.lacks_replicas,
+    set_ready=set_ready_with_aggregator,
+    suspension=AGGREGATOR_SAVES,
+)
+_CHIEF: Final = replace(
+    _AGGREGATOR,
     reconcile=_reconcile_with_chief,
     checkpoint_owner="chief",
     suspension=CHIEF_SAVES,

@@ -1,13 +1,15 @@
 """The builder that collects a plan's status, actions and explanation during one call of `plan`."""
 
-from typing import TYPE_CHECKING, Any, Literal, get_args, get_type_hints
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple, get_args, get_type_hints
 
 from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED, WAITING_FOR_CHIEF, AggregatorStatus, ChiefStatus
 from backupsync.lifecycle.backoff import history_of, with_history
-from backupsync.lifecycle.descriptions import explain, name_of
+from backupsync.lifecycle.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, explain, name_of
 from backupsync.lifecycle.types import (
     Action,
     Delete,
@@ -29,9 +31,6 @@ from backupsync.lifecycle.types import (
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.stragglers import Assessment
-
-if TYPE_CHECKING:
-    from backupsync.lifecycle.job_kinds import JobKind
 
 BUSY_CHIEF_SECONDS = 10.0
 """A chief that is busy for longer is probably evaluating or saving."""
@@ -366,3 +365,39 @@ class PlanBuilder:
             explanation=explain(self._explanation, self.kind.shutdown_request),
             assessment=self.assessment,
         )
+
+
+class SuspensionSteps(NamedTuple):
+    """The parts of a suspension that depend on who saves the job's progress."""
+
+    announce: Callable[[PlanBuilder, str], None]
+    """Emits the event that starts it, given its cause."""
+    wait: Callable[[PlanBuilder, float], None]
+    """Runs in each plan, given the time of the start, until it calls `finish_suspending`."""
+    message: str
+    """The message of the Suspended condition until then."""
+    allowed: Callable[[PlanBuilder], bool]
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobKind:
+    """What depends on who holds the training state. The defaults apply when the aggregator does."""
+
+    reconcile: Callable[[PlanBuilder], None]
+    checkpoint_owner: Role = "aggregator"
+    """The role that holds the training state and writes the checkpoints."""
+    keeps_checkpoints: Callable[[PlanBuilder], bool]
+    cannot_train: Callable[[PlanBuilder], bool]
+    set_ready: Callable[[PlanBuilder], None]
+    suspension: SuspensionSteps
+    needs_aggregator: bool = True
+    """Whether the aggregator's failures can fail the job."""
+    # The other fields are parts of messages.
+    aggregator_origin: str = ""
+    """What a new aggregator resumes from, if not from a checkpoint."""
+    why_aggregator_left: str = "was asked to exit by something other than BackupSync"
+    shutdown_request: str = SAVE_AND_EXIT
+    download_command: str = "get-model"
+    keep_model: str = "set spec.checkpoint.volumeClaimTemplate, or set spec.checkpoint.path to an s3:// URL"
+    memory_advice: str = SMALLER_BATCH
+    early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'

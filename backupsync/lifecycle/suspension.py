@@ -3,8 +3,7 @@
 A suspension that has started always completes, because the aggregator has already released its workers.
 """
 
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import structs
 
@@ -15,7 +14,7 @@ from backupsync.lifecycle.aggregator_desired_state import request_shutdown, send
 from backupsync.lifecycle.backoff import map_histories, reset_backoff
 from backupsync.lifecycle.chief import allocate_chief
 from backupsync.lifecycle.completion import drain, release_chief, remove_exited
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.exit_codes import Exit
 
@@ -24,18 +23,6 @@ SUSPEND_REFUSED: Final = (
     "checkpoints with the aggregator's pod. To stop the job, delete it; to make the next one suspendable, "
     "set spec.checkpoint.volumeClaimTemplate"
 )
-
-
-class SuspensionSteps(NamedTuple):
-    """The parts of a suspension that depend on who saves the job's progress."""
-
-    announce: Callable[[PlanBuilder, str], None]
-    """Emits the event that starts it, given its cause."""
-    wait: Callable[[PlanBuilder, float], None]
-    """Runs in each plan, given the time of the start, until it calls `finish_suspending`."""
-    message: str
-    """The message of the Suspended condition until then."""
-    allowed: Callable[[PlanBuilder], bool] = can_restart
 
 
 def requested_suspension(draft: PlanBuilder) -> str:
@@ -247,6 +234,8 @@ def _stay_suspended(draft: PlanBuilder) -> None:
 
 _WAITING: Final = "waiting for the {}'s checkpoint before suspending the job"
 AGGREGATOR_SAVES: Final = SuspensionSteps(
-    _announce_checkpoint, _wait_for_aggregator, _WAITING.format("aggregator")
+    _announce_checkpoint, _wait_for_aggregator, _WAITING.format("aggregator"), can_restart
 )
-CHIEF_SAVES: Final = SuspensionSteps(_announce_checkpoint, _wait_for_chief, _WAITING.format("chief"))
+CHIEF_SAVES: Final = SuspensionSteps(
+    _announce_checkpoint, _wait_for_chief, _WAITING.format("chief"), can_restart
+)

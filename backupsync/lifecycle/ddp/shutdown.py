@@ -10,9 +10,8 @@ from backupsync.lifecycle.aggregator_desired_state import report_outcome, send_d
 from backupsync.lifecycle.completion import DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.conditions import forward_warnings
 from backupsync.lifecycle.ddp.workers import update_group
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.suspension import (
-    SuspensionSteps,
     end_suspension,
     finish_suspending,
     request_suspension,
