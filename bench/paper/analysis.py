@@ -35,7 +35,7 @@ class Mean(NamedTuple):
     def reciprocal(self) -> "Interval":
         """Turn a mean speedup into a ratio of times. A speedup that may be zero has no upper bound."""
         speedups = (self.value, self.value + self.half, self.value - self.half)
-        return Interval(*(1 / speedup if speedup > 0 else math.inf for speedup in speedups))
+        return Interval(*(1 / speedup if 0 < speedup < math.inf else math.inf for speedup in speedups))
 
     def __str__(self) -> str:
         if not math.isfinite(self.value):
@@ -91,6 +91,8 @@ class Interval(NamedTuple):
         return "no difference" if narrow else "inconclusive"
 
     def __format__(self, spec: str) -> str:
+        if not math.isfinite(self.value):
+            return "not reached with every seed"
         return f"{self.value:{spec}} ({self.low:{spec}} to {self.high:{spec}})"
 
 

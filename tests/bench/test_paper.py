@@ -23,6 +23,7 @@ def test_the_interval_uses_students_t(bench):
 @pytest.mark.parametrize(("half", "times"), [(1, (1 / 4, 1 / 5, 1 / 3)), (6, (1 / 4, 1 / 10, math.inf))])
 def test_a_speedup_becomes_a_ratio_of_times(bench, half, times):
     assert bench("paper.analysis").Mean(4, half).reciprocal() == times
+    assert "not reached" in f"{bench('paper.analysis').Mean(math.inf, half).reciprocal():.2f}"
 
 
 @pytest.mark.parametrize(
