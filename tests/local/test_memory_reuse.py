@@ -98,6 +98,7 @@ print(sum(int(begin, 16) <= place < int(end, 16) for begin, end in mapped for pl
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator can be told")
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
+@pytest.mark.integration
 def test_initial_parameters_leave_no_holes_that_gradients_fill(begins: str) -> None:
     assert printed(begins)[_MOVED] == "0"
 
