@@ -98,7 +98,7 @@ def test_install_yaml_installs_without_helm(
 def test_dev_install_announces_the_sizes_and_installs_an_operator(
     ns: Namespace, operator: Operator, tmp_path: Path
 ) -> None:
-    printed = subprocess.check_output(["make", "dev-install"], cwd=ROOT, text=True)
+    printed = subprocess.check_output(["make", "dev-install", "ARGS="], cwd=ROOT, text=True)
     print(printed)
 
     assert printed.index(" GB") < printed.index("[1/3]") < printed.index("STEP 1/") < printed.index("[2/3]")
