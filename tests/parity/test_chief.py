@@ -35,6 +35,8 @@ DISTURBED_WORKERS = {
     "rules": [
         {"kind": "Persistent", "ranks": [0], "factor": 4},
         {"kind": "Kill", "ranks": [1], "attempts": [1], "firstIteration": 2},
+        # With two of three workers killed, the job cannot end before a replacement has started.
+        {"kind": "Kill", "ranks": [2], "attempts": [1], "firstIteration": 5},
     ],
 }
 
@@ -112,7 +114,7 @@ def test_parameters_optimizer_losses_and_average_equal_those_of_a_single_process
     else:
         assert len(set(tickets)) == len(tickets)
     if row.get("workers") == "backups":
-        assert job.accepted(rank=1, attempt=2) or job.accepted(rank=1, attempt=3)  # 3 after a stop
+        assert any(job.accepted(rank=rank, attempt=attempt) for rank in (1, 2) for attempt in (2, 3))
         assert any(line.outcome == "dropped" for line in job.lines(Gradient))
 
 
