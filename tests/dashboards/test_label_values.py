@@ -11,7 +11,6 @@ from prometheus_client.samples import Sample
 from backupsync.control_api import MemberStatus, Phase
 from backupsync.kube import names
 from backupsync.lifecycle.types import JobCondition, Role
-from backupsync.run_warnings.counters import RankOutcomes, RunCounters
 from backupsync.stragglers import remediation
 from backupsync.wire.messages import Outcome
 from backupsync_aggregator.telemetry.metrics import Metrics
@@ -43,7 +42,7 @@ def exported(label: str) -> set[str]:
     metrics.set_workers({})
     metrics.shards.publish(2, (), ShardTimings())
     metrics.chief.publish(None)
-    metrics.ddp.publish(RunCounters(ranks={0: RankOutcomes()}), 1)
+    metrics.ddp.publish({0: (0, 0)}, 0.0)
     samples: list[Sample] = [s for family in metrics.registry.collect() for s in family.samples]
     return {s.labels[label] for s in samples if label in s.labels}
 

@@ -76,7 +76,8 @@ class DdpStatus:
         metrics, (received, sent) = self._metrics, self._bytes
         self._recorder.keep_only({MemberId(member.rank, member.attempt) for member in status.members})
         metrics.set_status(status)
-        metrics.ddp.publish(self._recorder.account, status.backups)
+        passes = {rank: (its.passes, its.skipped) for rank, its in self._recorder.account.ranks.items()}
+        metrics.ddp.publish(passes, self._recorder.account.saving(status.backups))
         metrics.received_bytes.inc(link.received_bytes - received)
         metrics.sent_bytes.inc(link.sent_bytes - sent)
         self._bytes = link.received_bytes, link.sent_bytes

@@ -11,11 +11,14 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from backupsync.control_api import AggregatorStatus
-from backupsync.gradient_noise import NoiseScale
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.chief_metrics import ChiefCollector
-from backupsync_aggregator.telemetry.ddp_metrics import DdpCollector
-from backupsync_aggregator.telemetry.shard_metrics import ShardCollector
+from backupsync_aggregator.telemetry.optional_metrics import (
+    OptionalMetrics,
+    chief_families,
+    ddp_families,
+    shard_families,
+)
+from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 from backupsync_aggregator.telemetry.window_stats import (
     ITERATION_QUANTILES,
     MEMBER_QUANTILES,
@@ -207,12 +210,12 @@ class Metrics:
         self.windows = WindowMetrics()
         self.registry.register(self.windows)
         self.workers = gauge("backupsync_workers", "Number of workers in each state.", ["state"])
-        self.shards = ShardCollector()
+        self.shards = OptionalMetrics(shard_families, 0, (), ShardTimings())
         self.registry.register(self.shards)
-        self.chief = ChiefCollector()
+        self.chief = OptionalMetrics(chief_families, None)
         self.registry.register(self.chief)
         self._chief_checkpoint: int | None = None
-        self.ddp = DdpCollector()
+        self.ddp = OptionalMetrics(ddp_families, {}, 0.0)
         self.registry.register(self.ddp)
 
         self.received_bytes = counter(
@@ -245,7 +248,8 @@ class Metrics:
         self.backups.set(status.backups)
         self.set_phase(status.phase)
         self.set_training_metrics(status)
-        self.set_noise(status.noise_scale)
+        self.noise_scale.set(status.noise_scale.value if status.noise_scale else math.nan)
+        self.noise_scale_error.set(status.noise_scale.error if status.noise_scale else math.nan)
         self.set_workers(collections.Counter(member.state for member in status.members))
 
     def set_phase(self, current: str) -> None:
@@ -275,11 +279,6 @@ class Metrics:
         if status.checkpoint_iteration not in (None, self._chief_checkpoint):
             self._chief_checkpoint = status.checkpoint_iteration
             self.checkpoint_success.set_to_current_time()
-
-    def set_noise(self, scale: NoiseScale | None) -> None:
-        """Set the noise scale."""
-        self.noise_scale.set(scale.value if scale else math.nan)
-        self.noise_scale_error.set(scale.error if scale else math.nan)
 
     def set_workers(self, counts: dict[str, int]) -> None:
         """Set the number of workers in each state."""

@@ -1,0 +1,121 @@
+"""The Prometheus metrics that only some jobs have: those of shards, a chief and DDP mode.
+
+The aggregator exports them, as shards and the chief have no HTTP server.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Final, Generic, ParamSpec
+
+from prometheus_client import Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from backupsync.control_api import ChiefStatus, ShardStatus
+from backupsync_aggregator.telemetry.shard_timing import ShardTimings
+
+_SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")
+_SHARD_GAUGES: Final = {
+    "parameter_bytes": "Size of the shard's part of the parameters, without optimizer state.",
+    "step_seconds": "Median time that the shard needs to average its gradients and step its optimizer.",
+    "delay_seconds": "Median delay per iteration of this shard, compared with the job's median shard.",
+    "slow": "1 if the shard persistently delays iterations, otherwise 0.",
+}
+_SHARD_COUNTERS: Final = {
+    "received_bytes": "Bytes that the shard has received from workers.",
+    "sent_bytes": "Bytes that the shard has queued for workers.",
+}
+_CHIEF_STATES: Final = ("Missing", "Live", "Lost")
+_CHIEF_GAUGES: Final = {
+    "step_seconds": "Median time between sending the chief a mean gradient and receiving its new parameters.",
+    "busy_seconds": "How long the workers have been waiting for the chief's current step, evaluation or "
+    "checkpoint.",
+}
+_P = ParamSpec("_P")
+
+
+class OptionalMetrics(Collector, Generic[_P]):
+    """Exports `families` of the latest published values; the event loop writes, scrapes read."""
+
+    def __init__(self, families: Callable[_P, Iterable[Metric]], *args: _P.args, **kwargs: _P.kwargs) -> None:
+        self._families = families
+        self.describe = partial(families, *args, **kwargs)
+        """Yields every family, so that the registry knows their names from the start."""
+        self._latest: Callable[[], Iterable[Metric]] = tuple
+
+    def publish(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
+        """Set the arguments of `families`, which runs in the thread of each scrape."""
+        self._latest = partial(self._families, *args, **kwargs)
+
+    def collect(self) -> Iterable[Metric]:
+        """Yield every family with its current samples; nothing before the first `publish`."""
+        return self._latest()
+
+
+def shard_families(shards: int, statuses: Sequence[ShardStatus], timings: ShardTimings) -> Iterator[Metric]:
+    """Yield the metrics of a job that needs `shards` shards."""
+    yield _shard_states(shards, statuses)
+    for name, text in _SHARD_GAUGES.items():
+        gauge = GaugeMetricFamily(f"backupsync_shard_{name}", text, labels=("shard",))
+        for status in statuses:
+            if status.state in ("Live", "Leaving") and (value := getattr(status, name)) is not None:
+                gauge.add_metric((str(status.index),), float(value))
+        yield gauge
+    for name, text in _SHARD_COUNTERS.items():
+        counter = CounterMetricFamily(f"backupsync_shard_{name}", text, labels=("shard",))
+        for index in range(shards):
+            counter.add_metric((str(index),), getattr(timings, name).get(index, 0))
+        yield counter
+
+
+def _shard_states(shards: int, statuses: Sequence[ShardStatus]) -> Metric:
+    family = GaugeMetricFamily(
+        "backupsync_shard_state",
+        "Number of replicas of the shard in each state (Waiting, Live, Leaving or Lost); the "
+        "state Missing is 1 if no replica has connected.",
+        labels=("shard", "state"),
+    )
+    counts = Counter[tuple[int, str]]((status.index, status.state) for status in statuses)
+    connected = {status.index for status in statuses}
+    for index in range(shards):
+        counts[index, "Missing"] = int(index not in connected)
+        for state in _SHARD_STATES:
+            family.add_metric((str(index), state), counts[index, state])
+    return family
+
+
+def chief_families(chief: ChiefStatus | None) -> Iterator[Metric]:
+    """Yield the metrics of a job with a chief; `chief` is None until it has connected."""
+    states = GaugeMetricFamily(
+        "backupsync_chief_state",
+        "1 for the chief's current state, 0 for the others. It is Missing until its first training step.",
+        labels=("state",),
+    )
+    for state in _CHIEF_STATES:
+        states.add_metric((state,), state == (chief.state if chief else "Missing"))
+    yield states
+    for name, text in _CHIEF_GAUGES.items():
+        gauge = GaugeMetricFamily(f"backupsync_chief_{name}", text, labels=())
+        if chief is not None and chief.state == "Live" and (value := getattr(chief, name)) is not None:
+            gauge.add_metric((), value)
+        yield gauge
+
+
+def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> Iterator[Metric]:
+    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes."""
+    passes = CounterMetricFamily(
+        "backupsync_ddp_backward_passes",
+        "Backward passes of a DDP job's workers, by outcome (computed or skipped).",
+        labels=("rank", "outcome"),
+    )
+    for rank, (total, skipped) in sorted(ranks.items()):
+        passes.add_metric((str(rank), "computed"), total - skipped)
+        passes.add_metric((str(rank), "skipped"), skipped)
+    yield passes
+    yield GaugeMetricFamily(
+        "backupsync_ddp_saved_seconds",
+        "Estimated time that a DDP job has saved over plain DDP; with b = 0, the time that one backup worker "
+        "would have saved.",
+        value=saved_seconds,
+    )
