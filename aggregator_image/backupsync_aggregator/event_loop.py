@@ -10,6 +10,7 @@ import zmq
 
 from backupsync import reasons
 from backupsync.control_api import Desired
+from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import WireSpec
 from backupsync.wire.frames import Rejected
@@ -29,7 +30,6 @@ from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound
 from backupsync_aggregator.round.effects import Finish
 from backupsync_aggregator.round.events import DesiredState, Event, MemberId, MemberLeft, Tick
-from backupsync_aggregator.signals import StopSignal, Waker
 from backupsync_aggregator.status import StatusPublisher
 from backupsync_aggregator.store.interface import ParameterStore
 from backupsync_aggregator.telemetry.clocks import Clock

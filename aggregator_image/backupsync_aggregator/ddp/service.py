@@ -16,6 +16,7 @@ from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch, control_token
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import require_open_files
+from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync.trace import Ended, Line, Resized, Resumed
@@ -28,7 +29,6 @@ from backupsync_aggregator.launch_settings import desired_of, header_of, trace_o
 from backupsync_aggregator.network.admission import RefusalHandler
 from backupsync_aggregator.network.transport import Link, PeerUnreachable, Sender
 from backupsync_aggregator.round.effects import Finish
-from backupsync_aggregator.signals import StopSignal, Waker
 from backupsync_aggregator.telemetry.clocks import Clock
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder

@@ -14,6 +14,7 @@ from backupsync.launch_config import AggregatorLaunch, control_token
 from backupsync.run_warnings import RunCounters
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
+from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec
 from backupsync.trace import Header, Noticed
 from backupsync.trace.files import TraceError, decode
@@ -42,7 +43,6 @@ from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, Origin, Round, VirtualRound
 from backupsync_aggregator.round.events import Event
 from backupsync_aggregator.round.state import Plateau
-from backupsync_aggregator.signals import StopSignal, Waker
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import AnyChiefStore, Store, StoreFactory
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition

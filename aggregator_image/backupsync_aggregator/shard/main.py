@@ -16,6 +16,7 @@ from backupsync.launch_config import ShardLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import raise_open_file_limit
+from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import derive_key
 from backupsync.wire.messages import PROTOCOL, RefusalCode
@@ -28,7 +29,6 @@ from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import ShardState
 from backupsync_aggregator.shard.workers import WorkerServer
-from backupsync_aggregator.signals import StopSignal, Waker
 
 _log = logging.getLogger(__name__)
 

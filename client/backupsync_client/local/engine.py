@@ -29,6 +29,7 @@ from backupsync.lifecycle.types import (
     Stop,
 )
 from backupsync.runtime.exit_codes import Exit, killed_by
+from backupsync.runtime.signals import Waker
 from backupsync.runtime.termination_message import parse_rank_failure
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
@@ -39,7 +40,7 @@ from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.processes import ErrorShortener, ProcessConfig, ProcessTable
 from backupsync_client.local.progress.status import startup_message
-from backupsync_client.local.signals import SecondInterrupt, StopSignals, WakeUp
+from backupsync_client.local.signals import SecondInterrupt, StopSignals
 from backupsync_client.local.sockets import reserved_port, runtime_directory
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings
 from backupsync_client.local.validation import changes, require_capacity, validate_update
@@ -80,8 +81,8 @@ class Engine:
         self._error_output = ErrorShortener()
         self._poller: StatusPoller | None = None
         self._samples: SampleReader | None = None
-        self._wake = WakeUp()
-        self._signals = StopSignals(self._wake.set)
+        self._wake = Waker()
+        self._signals = StopSignals(self._wake.wake)
         self._token = control_token(_key(directory))
 
     def request_stop(self) -> None:
@@ -253,9 +254,9 @@ class Engine:
     def _poll(self, epoch: int) -> None:
         self._close_clients()
         http_file = self._directory.http_file(epoch)
-        self._poller = StatusPoller(http_file, epoch, self._token, self._wake.set)
+        self._poller = StatusPoller(http_file, epoch, self._token, self._wake.wake)
         if not self._facts.virtual_processes:  # in virtual time, a slow worker is not a slow process
-            self._samples = SampleReader(http_file, epoch, self._job.spec.stragglers, self._wake.set)
+            self._samples = SampleReader(http_file, epoch, self._job.spec.stragglers, self._wake.wake)
 
     def _close_clients(self) -> None:
         for client in (self._poller, self._samples):

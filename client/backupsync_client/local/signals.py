@@ -1,6 +1,5 @@
 """Signal handling: the first Ctrl-C stops the job gracefully, the second kills it."""
 
-import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -55,36 +54,6 @@ class StopSignals:
             signal.signal(number, handler)  # type: ignore[arg-type]
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        self._received += 1
-        self._wake()
+        self.request()
         if number == signal.SIGINT and self._received > 1 and not self._final:
             raise SecondInterrupt
-
-
-class WakeUp:
-    """A self-pipe that wakes the reconcile loop."""
-
-    def __init__(self) -> None:
-        self._reader, self._writer = os.pipe()
-        os.set_blocking(self._reader, False)
-        os.set_blocking(self._writer, False)
-
-    def fileno(self) -> int:
-        """Return the descriptor to wait on."""
-        return self._reader
-
-    def set(self) -> None:
-        """Wake the loop."""
-        with suppress(BlockingIOError, OSError):  # full: already set; closed: the loop has ended
-            os.write(self._writer, b"x")
-
-    def clear(self) -> None:
-        """Drain the pipe."""
-        with suppress(BlockingIOError):
-            while os.read(self._reader, 4096):
-                pass
-
-    def close(self) -> None:
-        """Close both ends."""
-        os.close(self._reader)
-        os.close(self._writer)
