@@ -4,41 +4,32 @@ from typing import Final
 
 from backupsync.run_warnings import Remark, RunContext, RunCounters, warnings_for
 from backupsync.run_warnings.checks import format_count
-from backupsync.trace import Line
 
 _MIN_SAVING: Final = 0.01
 """A smaller fraction of the training time is within the error of the estimate."""
 
 
-class SkipTotals:
+class SkipTotals(RunCounters):
     """Counts the trace lines of a DDP job, for the summary under the user's own launcher."""
-
-    def __init__(self) -> None:
-        self._counters = RunCounters()
-
-    def take(self, line: Line) -> None:
-        """Count one line."""
-        self._counters.take(line)
 
     def summary(self, backups: int) -> list[str]:
         """Return the lines of the summary of a job with this many backup workers."""
-        counters = self._counters
-        if not counters.updates:
+        if not self.updates:
             return ["no iteration was recorded"]
         workers = [
             f"worker {rank} skipped {its.skipped:,} of "
             f"{format_count(its.passes, 'backward pass', 'backward passes')} ({percent(its.skipped_ratio)})"
-            for rank, its in sorted(counters.ranks.items())
+            for rank, its in sorted(self.ranks.items())
         ]
         return [
-            f"{format_count(counters.updates, 'iteration')} in {_duration(counters.ddp_seconds)}",
+            f"{format_count(self.updates, 'iteration')} in {_duration(self.ddp_seconds)}",
             *(workers if backups else ()),
-            describe_saving(counters.saving(backups), counters.ddp_seconds, backups),
+            describe_saving(self.saving(backups), self.ddp_seconds, backups),
         ]
 
     def warnings(self) -> list[Remark]:
         """Return the warnings about the finished job, including those of its `Noticed` lines."""
-        return list(warnings_for(self._counters, RunContext(ddp=True, over=True)))
+        return list(warnings_for(self, RunContext(ddp=True, over=True)))
 
 
 def describe_saving(saved: float, seconds: float, backups: int) -> str:

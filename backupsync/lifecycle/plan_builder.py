@@ -61,7 +61,6 @@ class PlanBuilder:
         self.job = job
         self.kind = kind
         self.observed = observed
-        self.before = status
         self.status = status
         self.now = now
         self.replicas: dict[ReplicaId, Replica] = {replica.id: replica for replica in observed.replicas}

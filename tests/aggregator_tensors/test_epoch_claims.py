@@ -75,7 +75,7 @@ def test_a_writer_that_was_overtaken_is_fenced_at_its_next_publish(toys, tmp_pat
 
 def overtake_after_the_last_check(monkeypatch, tmp_path) -> None:
     """Let a successor claim the directory between the old writer's last check and its rename."""
-    verify, checks = Claims.verify, 0
+    verify, checks = Claims.verify_claim, 0
 
     def counting_verify(self: Claims) -> None:
         nonlocal checks
@@ -84,7 +84,7 @@ def overtake_after_the_last_check(monkeypatch, tmp_path) -> None:
         if checks == 2:
             directory(tmp_path, 2)
 
-    monkeypatch.setattr(Claims, "verify", counting_verify)
+    monkeypatch.setattr(Claims, "verify_claim", counting_verify)
 
 
 def test_a_writer_overtaken_just_before_its_rename_publishes_nothing(toys, tmp_path, monkeypatch):

@@ -48,7 +48,7 @@ class Claims:
     """The claims in one checkpoint directory, and this aggregator's scratch space."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         self._folder = path / CLAIMS
         self._epoch: int | None = None
         self._owner = ""
@@ -58,11 +58,11 @@ class Claims:
         """The claimed epoch. Raises CheckpointError before `claim`."""
         if self._epoch is None:
             raise CheckpointError(
-                f"{self._path}: cannot write before this aggregator has locked the directory"
+                f"{self.path}: cannot write before this aggregator has locked the directory"
             )
         return self._epoch
 
-    def highest(self) -> int:
+    def highest_claim(self) -> int:
         """Return the highest epoch ever claimed, or 0. Raises CheckpointError."""
         try:
             names = [file.name for file in self._folder.iterdir()] if self._folder.exists() else []
@@ -73,7 +73,7 @@ class Claims:
     def owner(self) -> str | None:
         """Return the owner of the highest claim, or None if it is unknown."""
         try:
-            file = self._folder / claim_file(self.highest())
+            file = self._folder / claim_file(self.highest_claim())
             owner = json.loads(file.read_bytes()).get("owner")
         except (OSError, ValueError, AttributeError):
             return None
@@ -84,7 +84,7 @@ class Claims:
 
         A predecessor's scratch folders are removed, so that its pending renames fail.
         """
-        if (highest := self.highest()) >= epoch:
+        if (highest := self.highest_claim()) >= epoch:
             raise self._fenced(epoch, highest)
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
@@ -93,14 +93,14 @@ class Claims:
             raise self._fenced(epoch, epoch) from error
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be written: {error.strerror}") from error
-        if (highest := self.highest()) > epoch:
+        if (highest := self.highest_claim()) > epoch:
             raise self._fenced(epoch, highest)
         self._epoch, self._owner = epoch, owner
         self._clear_scratch()
 
-    def verify(self) -> None:
+    def verify_claim(self) -> None:
         """Raise Fenced if another aggregator has taken over, and CheckpointError if our claim is gone."""
-        highest = self.highest()
+        highest = self.highest_claim()
         if highest > self.epoch:
             raise self._fenced(self.epoch, highest)
         if highest < self.epoch:
@@ -114,7 +114,7 @@ class Claims:
 
     def scratch(self) -> Path:
         """Create and return a folder to prepare files in. Raises OSError."""
-        folder = self._path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
+        folder = self.path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
         folder.mkdir()
         return folder
 
@@ -127,7 +127,7 @@ class Claims:
         sync_folder(self._folder)
 
     def _clear_scratch(self) -> None:
-        for folder in self._path.glob(f"{SCRATCH}*"):
+        for folder in self.path.glob(f"{SCRATCH}*"):
             removed = folder.with_name(f"{SCRATCH}removed-{uuid.uuid4().hex}")
             try:
                 folder.rename(removed)  # atomic: its writer's own rename now fails
@@ -137,7 +137,7 @@ class Claims:
 
     def _fenced(self, epoch: int, highest: int) -> Fenced:
         return Fenced(
-            f"{self._path}: aggregator attempt {highest} has taken over this directory, so attempt {epoch} "
+            f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt {epoch} "
             "may not write checkpoints"
         )
 
@@ -171,34 +171,17 @@ class DamagedCheckpoint(Exception):  # noqa: N818 -- a state of a file, which th
     """A checkpoint is unreadable; the loader tries an older one."""
 
 
-class CheckpointDirectory:
+class CheckpointDirectory(Claims):
     """A job's checkpoint directory, with the newest `keep` checkpoints. Raises CheckpointError."""
 
     def __init__(self, path: Path, keep: int) -> None:
-        self.path = Path(path)
+        super().__init__(Path(path))
         self._keep = keep
-        self._claims = Claims(self.path)
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=self.path).close()
         except OSError as error:
             raise self._unwritable("", error) from error
-
-    def claim(self, epoch: int, owner: str) -> None:
-        """Become the only writer. Raises Fenced if `epoch` or a higher one is already claimed."""
-        self._claims.claim(epoch, owner)
-
-    def verify_claim(self) -> None:
-        """Raise Fenced when a newer aggregator has taken over."""
-        self._claims.verify()
-
-    def highest_claim(self) -> int:
-        """Return the highest epoch ever claimed, or 0."""
-        return self._claims.highest()
-
-    def owner(self) -> str | None:
-        """Return the owner of the highest claim, if there is one."""
-        return self._claims.owner()
 
     def save(self, iteration: int, model_state: State, progress: dict[str, Any]) -> Path:
         """Write the checkpoint after `iteration` updates and return its folder; `progress` is any JSON.
@@ -207,7 +190,7 @@ class CheckpointDirectory:
         aggregator has taken over.
         """
         with self._publishing(f"checkpoint {iteration}") as scratch:
-            key = CheckpointKey(self._claims.epoch, iteration)
+            key = CheckpointKey(self.epoch, iteration)
             write_checkpoint(scratch, key, model_state, progress)
             sync_folder(scratch)
             self.verify_claim()
@@ -248,7 +231,7 @@ class CheckpointDirectory:
         self.verify_claim()
         scratch: Path | None = None
         try:
-            scratch = self._claims.scratch()
+            scratch = self.scratch()
             yield scratch
         except OSError as error:
             self.verify_claim()  # a successor may have moved the scratch folder away
@@ -264,12 +247,8 @@ class CheckpointDirectory:
         )
 
     def _checkpoints(self) -> list[tuple[CheckpointKey, Path]]:
-        found = []
         try:
-            for folder in self.path.iterdir():
-                key = CheckpointKey.of(folder.name)
-                if key:
-                    found.append((key, folder))
+            found = [(key, path) for path in self.path.iterdir() if (key := CheckpointKey.of(path.name))]
         except OSError as error:
             raise CheckpointError(
                 f"spec.checkpoint.path {self.path}: cannot be read: {error.strerror}"

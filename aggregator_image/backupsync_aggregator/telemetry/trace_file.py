@@ -4,11 +4,11 @@ Compaction is crash-safe: the compacted trace is written to a second file, which
 has been synced to disk.
 """
 
-import contextlib
 import logging
 import math
 import os
 import re
+import shutil
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +23,6 @@ from backupsync.report.trace_accumulator import Accumulator
 from backupsync.trace import SUMMED_VERSION, Header, Iteration, Line, Resumed, TraceError, TraceWriter
 from backupsync.trace.files import decode, encode, resumed_in
 
-_BLOCK: Final = 1 << 18
 """Bytes copied at once."""
 _PRESERVED: Final = "whole-"
 """Prefix for the preserved copy of a trace that was started by a version without a size limit."""
@@ -68,8 +67,7 @@ class Compaction:
         *earlier, own = self._files
         with own.open("rb") as old, self.temporary.open("ab") as new:
             old.seek(self._copied)
-            while block := old.read(_BLOCK):
-                new.write(block)
+            shutil.copyfileobj(old, new)
         for path in filter(_had_no_limit, self._files):
             with suppress(FileExistsError):
                 path.with_name(_PRESERVED + path.name).hardlink_to(path)
@@ -277,7 +275,7 @@ class TraceFile:
         self._report_incomplete(error)
         writer, self._writer = self._writer, None
         if writer is not None:
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 writer.close()
 
     def _report_incomplete(self, error: OSError | TraceError) -> None:
@@ -298,7 +296,7 @@ def earlier_epochs(path: Path) -> list[Path]:
 def _size(paths: Iterable[Path]) -> int:
     size = 0
     for path in paths:
-        with contextlib.suppress(OSError):  # deleted meanwhile
+        with suppress(OSError):  # deleted meanwhile
             size += path.stat().st_size
     return size
 

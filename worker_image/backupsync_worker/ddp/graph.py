@@ -13,6 +13,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import _CheckpointFrame
 
 from backupsync.runtime.patches import Patch
+from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
 
@@ -46,7 +47,7 @@ class Graph:
     def release(self) -> None:
         """Free the saved activations, as backward would. The script still holds the graph."""
         for node in self.nodes:
-            for name in _saved_names(type(node)):  # type: ignore[arg-type]
+            for name in saved_tensor_names(type(node)):  # type: ignore[arg-type]
                 with suppress(RuntimeError):  # an earlier pass has freed it
                     saved = getattr(node, name)
                     for one in saved if isinstance(saved, tuple) else (saved,):
@@ -66,11 +67,6 @@ def kind_of(hook: Any) -> int:
     """Identify a hook by its code, as a script may create it anew in every step."""
     function = getattr(hook, "func", hook)  # of a partial
     return id(getattr(function, "__code__", type(function)))
-
-
-@cache
-def _saved_names(kind: type) -> list[str]:
-    return [name for name in dir(kind) if name.startswith("_raw_saved_")]
 
 
 def _release(saved: Any) -> None:

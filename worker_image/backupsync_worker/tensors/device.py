@@ -11,12 +11,9 @@ import torch
 from torch import Tensor
 
 from backupsync.errors import ProgramError
+from backupsync.wire.schema import ITEM_BYTES
 
-DTYPES: Final[dict[str, torch.dtype]] = {
-    "float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16,
-    "int64": torch.int64, "int32": torch.int32, "int16": torch.int16, "int8": torch.int8,
-    "uint8": torch.uint8, "bool": torch.bool,
-}  # fmt: skip
+DTYPES: Final[dict[str, torch.dtype]] = {name: getattr(torch, name) for name in ITEM_BYTES}
 """The wire's dtypes, by their names in `backupsync.wire.schema.ITEM_BYTES`."""
 
 _LARGE: Final = 1 << 20

@@ -87,7 +87,7 @@ def free_graph(loss: Tensor) -> None:
 
 def _free_saved_tensors(node: Any) -> None:
     node_type: type = type(node)
-    for name in _saved_tensor_names(node_type):
+    for name in saved_tensor_names(node_type):
         # torch raises for a tensor that is None, is already freed, or has hooks, as under checkpointing.
         with suppress(RuntimeError):
             saved = getattr(node, name)
@@ -97,7 +97,8 @@ def _free_saved_tensors(node: Any) -> None:
 
 
 @cache
-def _saved_tensor_names(node_type: type) -> list[str]:
+def saved_tensor_names(node_type: type) -> list[str]:
+    """Return the attributes in which an autograd node keeps its saved tensors."""
     return [name for name in dir(node_type) if name.startswith("_raw_saved_")]
 
 
