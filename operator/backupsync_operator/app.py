@@ -19,7 +19,7 @@ from backupsync_operator.controller.informers import Informers
 from backupsync_operator.controller.job_secret_keys import operator_key
 from backupsync_operator.controller.reconciler import Reconciler
 from backupsync_operator.controller.suspected_nodes import NodeAnnotator
-from backupsync_operator.controller.workqueue import ReconcileWorkers, WorkQueue
+from backupsync_operator.controller.workqueue import ReconcileWorkers, WorkQueue, cancel_all
 from backupsync_operator.k8s.api import (
     Api,
     ApiError,
@@ -170,7 +170,7 @@ class Operator:
             await events.flush(2.0)
         finally:
             watching = {task for task in running if task.get_name() in ("informers", "workloads")}
-            await _cancel_all(running - watching)  # first: no write may follow the release of the Lease
+            await cancel_all(running - watching)  # first: no write may follow the release of the Lease
             await lease.release()  # early: a standby is waiting, and the remaining tasks only read
             await pollers.close()
             await sample_poller.close()
@@ -178,7 +178,7 @@ class Operator:
             informers.stop()
             workloads.stop()
             await asyncio.wait(watching, timeout=KOPF_SECONDS)
-            await _cancel_all(watching)
+            await cancel_all(watching)
 
     async def _wait_for_crd(self, api: Api) -> None:
         """Wait until the CRD is served in any watched namespace: kopf would not notice it arriving later."""
@@ -231,7 +231,7 @@ class Operator:
                 return True
             return False
         finally:
-            await _cancel_all({task, stopped})
+            await cancel_all({task, stopped})
 
     async def _login(self) -> dict[str, Any]:
         # Reload each time, because service account tokens are rotated.
@@ -272,9 +272,3 @@ async def _crd_problem(api: Api, namespace: str | None) -> str:
         )
     except ApiError as error:
         return str(error)
-
-
-async def _cancel_all(tasks: set["asyncio.Task[Any]"]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -13,7 +13,7 @@ from backupsync.kube import names
 from backupsync.kube.quantities import parse_quantity
 from backupsync.spec.job import KIND
 from backupsync.spec.storage import WarmStartSpec
-from backupsync_operator.k8s.api import Api, Invalid, NotFound
+from backupsync_operator.k8s.api import Api, Invalid
 from backupsync_operator.k8s.kinds import CLAIMS, JOBS
 from backupsync_operator.render import JobContext
 
@@ -151,10 +151,8 @@ async def check_warm_start(api: Api, context: JobContext) -> None:
     warm_start, source = context.beginning, context.job.spec.checkpoint.from_
     if source is None or warm_start is None or warm_start.claim is None or warm_start.mounted:
         return
-    try:
-        found = await api.read(CLAIMS, context.namespace, warm_start.claim)
-    except NotFound:
-        raise WarmStartSourceMissing(_missing_claim_message(source, warm_start.claim)) from None
+    if not (found := await api.find(CLAIMS, context.namespace, warm_start.claim)):
+        raise WarmStartSourceMissing(_missing_claim_message(source, warm_start.claim))
     if "deletionTimestamp" in found["metadata"]:
         raise WarmStartSourceMissing(f": the PVC {warm_start.claim} is being deleted; choose another source")
     if source.job not in (None, context.name) and await _is_running(api, context.namespace, str(source.job)):
@@ -165,11 +163,8 @@ async def check_warm_start(api: Api, context: JobContext) -> None:
 
 
 async def _is_running(api: Api, namespace: str, name: str) -> bool:
-    try:
-        found = await api.read(JOBS, namespace, name)
-    except NotFound:
-        return False
-    return found.get("status", {}).get("state") not in ("Succeeded", "Failed", "Suspended")
+    job = await api.find(JOBS, namespace, name)
+    return bool(job) and job.get("status", {}).get("state") not in ("Succeeded", "Failed", "Suspended")
 
 
 def _missing_claim_message(source: WarmStartSpec, claim: str) -> str:

@@ -116,17 +116,11 @@ class ChildObjects:
                     raise failure
         return tuple(refused)
 
-    async def ensure_secret(self, record: JobRecord, context: render.JobContext) -> None:
-        """Ensure that the key Secret exists before a pod mounts it. Raises ApiError."""
-        await self._ensure_secret(record, context, SECRET_SECONDS)
-
-    async def ensure_secret_for_pending_pods(self, record: JobRecord, context: render.JobContext) -> None:
-        """Ensure the key Secret more often, because pending pods may be waiting for it. Raises ApiError."""
-        await self._ensure_secret(record, context, STARTING_SECONDS)
-
-    async def _ensure_secret(
-        self, record: JobRecord, context: render.JobContext, trust_seconds: float
+    async def ensure_secret(
+        self, record: JobRecord, context: render.JobContext, *, pending: bool = False
     ) -> None:
+        """Ensure that the key Secret exists, more often if `pending` pods may need it. Raises ApiError."""
+        trust_seconds = STARTING_SECONDS if pending else SECRET_SECONDS
         now = asyncio.get_running_loop().time()
         if record.secret_at is None or now > record.secret_at + trust_seconds:
             await self._create(record, render.secret(context, job_key(self._key, record.uid).hex()))
@@ -143,25 +137,16 @@ class ChildObjects:
             self._store.remove(kind, existing)
             return
         except Conflict:
-            if await self._still_exists(kind, existing):
+            found = await self._api.find(kind, meta["namespace"], meta["name"])
+            if found and found["metadata"]["uid"] == meta["uid"]:
                 raise  # the conflict was not about the uid, so the object still has to be deleted
+            self._store.remove(kind, existing)
             return
         left = answer.get("metadata") or {}
         if left.get("uid") == meta["uid"] and left.get("deletionTimestamp") and grace_seconds != 0:
             self._store.put(kind, answer)
         elif not (meta.get("finalizers") or left.get("finalizers")):
             self._store.remove(kind, existing)
-
-    async def _still_exists(self, kind: Kind, existing: Object) -> bool:
-        meta = existing["metadata"]
-        try:
-            found = await self._api.read(kind, meta["namespace"], meta["name"])
-        except NotFound:
-            found = {}
-        if found.get("metadata", {}).get("uid") == meta["uid"]:
-            return True
-        self._store.remove(kind, existing)
-        return False
 
     async def _ensure(self, record: JobRecord, body: Object) -> None:
         kind, name = kind_of(body), body["metadata"]["name"]

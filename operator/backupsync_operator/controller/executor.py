@@ -138,7 +138,7 @@ class Executor:
             await self._children.prepare(record, context, memory)
             replicas = record.view.replicas if record.view is not None else ()
             if any(r.phase == "Pending" and r.reason in ("", reasons.FAILED_MOUNT) for r in replicas):
-                await self._children.ensure_secret_for_pending_pods(record, context)
+                await self._children.ensure_secret(record, context, pending=True)
         else:
             await self._children.drop_budgets(record)
 

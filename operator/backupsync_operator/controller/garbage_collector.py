@@ -113,9 +113,8 @@ class GarbageCollector:
 
     async def force_delete_stuck_pods(self) -> None:
         """Force-delete the pods of deleted jobs that are stuck on lost nodes. Raises ApiError."""
-        for pod in [
-            pod for pod in self._store.objects(PODS) if self._is_terminating_orphan(pod) and self._lost(pod)
-        ]:
+        terminating = filter(_is_deleting, self._store.objects(PODS))
+        for pod in [pod for pod in terminating if self._job_is_deleted(pod) and self._lost(pod)]:
             name = f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
             _log.info("pod %s: force-deleting it, because its job was deleted and its node is lost", name)
             with _ignore_rejection():
@@ -146,10 +145,8 @@ class GarbageCollector:
 
     async def _uid(self, key: Key) -> str:
         """Read a job's uid from the API server, as the cache may lag; empty if the job does not exist."""
-        try:
-            return str((await self._api.read(JOBS, key.namespace, key.name))["metadata"]["uid"])
-        except NotFound:
-            return ""
+        job = await self._api.find(JOBS, key.namespace, key.name)
+        return str(job["metadata"]["uid"]) if job else ""
 
     def _is_ownerless(self, pod: Object) -> bool:
         meta = pod["metadata"]
@@ -159,9 +156,6 @@ class GarbageCollector:
             and not _is_deleting(pod)
             and self._job_is_deleted(pod)
         )
-
-    def _is_terminating_orphan(self, pod: Object) -> bool:
-        return _is_deleting(pod) and self._job_is_deleted(pod)
 
     def _job_is_deleted(self, pod: Object) -> bool:
         key: Key | None = key_of(PODS, pod)

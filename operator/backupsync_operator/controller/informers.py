@@ -19,7 +19,7 @@ import kopf
 
 from backupsync.kube import names
 from backupsync_operator.controller.garbage_collector import SELECTOR
-from backupsync_operator.controller.workqueue import WorkQueue
+from backupsync_operator.controller.workqueue import WorkQueue, cancel_all
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, WORKLOADS, Key, Kind
 from backupsync_operator.telemetry.metrics import OperatorMetrics
@@ -144,10 +144,7 @@ async def restart_on_failure(
 
 async def cancel_watchers(namespace: str | None) -> None:
     """Cancel the watcher tasks that a failed kopf instance leaves running, found by their names."""
-    left = {task for task in asyncio.all_tasks() if _is_watcher(task, namespace)}
-    for task in left:
-        task.cancel()
-    await asyncio.gather(*left, return_exceptions=True)
+    await cancel_all([task for task in asyncio.all_tasks() if _is_watcher(task, namespace)])
 
 
 def _is_watcher(task: "asyncio.Task[object]", namespace: str | None) -> bool:

@@ -4,9 +4,10 @@ import base64
 import hashlib
 import hmac
 import secrets
+from contextlib import suppress
 
 from backupsync.errors import BackupSyncError
-from backupsync_operator.k8s.api import AlreadyExists, Api, NotFound, Object
+from backupsync_operator.k8s.api import AlreadyExists, Api, Object
 from backupsync_operator.k8s.kinds import SECRETS
 
 KEY_BYTES = 32
@@ -20,15 +21,10 @@ def job_key(operator_key: bytes, uid: str) -> bytes:
 
 async def operator_key(api: Api, namespace: str, name: str) -> bytes:
     """Read the operator's key, creating its Secret when it is missing. Raises ApiError, BackupSyncError."""
-    while True:
-        try:
-            return _decode_key(await api.read(SECRETS, namespace, name), f"{namespace}/{name}")
-        except NotFound:
-            pass
-        try:
+    while not (secret := await api.find(SECRETS, namespace, name)):
+        with suppress(AlreadyExists):  # another operator created it first
             await api.create(SECRETS, namespace, _new_key_secret(name))
-        except AlreadyExists:  # another operator created it first
-            continue
+    return _decode_key(secret, f"{namespace}/{name}")
 
 
 def _new_key_secret(name: str) -> Object:

@@ -7,8 +7,8 @@ is queued again afterwards. Failures back off exponentially, with jitter.
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, Final
 
 from backupsync_operator.k8s.api import ApiError
 from backupsync_operator.k8s.kinds import Key
@@ -133,6 +133,13 @@ def loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
+async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel the tasks and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 class ReconcileWorkers:
     """Runs up to `count` reconciles concurrently; a failed reconcile is requeued with backoff."""
 
@@ -150,9 +157,7 @@ class ReconcileWorkers:
         try:
             await asyncio.gather(*self._tasks)
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(self._tasks)
 
     async def drain(self, seconds: float) -> None:
         """Stop taking keys, and wait up to `seconds` for the running reconciles."""

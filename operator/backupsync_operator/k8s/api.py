@@ -9,7 +9,7 @@ import os
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import aiohttp
 from kubernetes.aio.client import ApiClient
@@ -91,6 +91,13 @@ class Api:
         """Read one object. Raises ApiError."""
         return await self._request("GET", kind, kind.path(namespace, name))
 
+    async def find(self, kind: Kind, namespace: str | None, name: str) -> Object:
+        """Read one object, which is empty if it does not exist. Raises ApiError."""
+        try:
+            return await self.read(kind, namespace, name)
+        except NotFound:
+            return {}
+
     async def create(self, kind: Kind, namespace: str | None, body: Object) -> Object:
         """Create an object. Raises AlreadyExists, Invalid or another ApiError."""
         return await self._request("POST", kind, kind.path(namespace), body)
@@ -118,14 +125,13 @@ class Api:
         *,
         uid: str,
         grace_seconds: float | None = None,
-        propagation: Literal["Background", "Foreground", "Orphan"] = "Background",
     ) -> Object:
         """Delete an object if it still has this uid. Raises NotFound, Conflict or another ApiError."""
         body: Object = {
             "kind": "DeleteOptions",
             "apiVersion": "v1",
             "preconditions": {"uid": uid},
-            "propagationPolicy": propagation,
+            "propagationPolicy": "Background",
         }
         if grace_seconds is not None:
             # Round up, because 0 would force the deletion.

@@ -188,9 +188,7 @@ class LeaderElector:
         """Re-read the Lease after a conflict, and keep it if it is still ours (a response was lost)."""
         assert self._held is not None
         try:
-            lease = await self._with_timeout(self._api.read(LEASES, self._namespace, self._name))
-        except NotFound:
-            lease = {}
+            lease = await self._with_timeout(self._api.find(LEASES, self._namespace, self._name))
         except ApiError:
             return
         spec, ours = lease.get("spec") or {}, self._held["spec"]

@@ -194,9 +194,8 @@ class WorkloadReconciler:
         return None
 
     async def _fetch(self, record: JobRecord) -> Object | None:
-        try:
-            found = await self._api.read(WORKLOADS, record.key.namespace, workload_name(record.key.name))
-        except NotFound:
+        found = await self._api.find(WORKLOADS, record.key.namespace, workload_name(record.key.name))
+        if not found:
             return None
         self._store.put(WORKLOADS, found)
         meta = found["metadata"]

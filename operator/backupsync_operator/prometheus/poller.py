@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.stragglers import Samples, unusable_samples
+from backupsync_operator.controller.workqueue import loop_time
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.prometheus.client import PrometheusClient, QueryError
 from backupsync_operator.prometheus.queries import JobQuery, parse_response, promql
@@ -52,7 +53,7 @@ class SampleSource:
             async with self._concurrency:
                 self._raise_if_down()  # the server may have gone down while this query waited
                 if self._down is not None:
-                    self._probe_at = _now() + self._interval * PROBE
+                    self._probe_at = loop_time() + self._interval * PROBE
                 samples = await self._query(question)
         except QueryError as error:
             samples = unusable_samples(error.reason, str(error), epoch=question.epoch)
@@ -61,11 +62,11 @@ class SampleSource:
         return samples
 
     def _raise_if_down(self) -> None:
-        if self._down is not None and _now() < self._probe_at:
+        if self._down is not None and loop_time() < self._probe_at:
             raise self._down
 
     async def _query(self, query: JobQuery) -> Samples:
-        started = _now()
+        started = loop_time()
         try:
             reply = await self._client.query(promql(query))
         except QueryError as error:
@@ -75,10 +76,10 @@ class SampleSource:
             ):
                 if self._down is None or self._down.reason != error.reason:
                     _log.warning("cannot query Prometheus: %s: %s", error.reason, error)
-                self._down, self._probe_at = error, _now() + self._interval * PROBE
+                self._down, self._probe_at = error, loop_time() + self._interval * PROBE
             raise
         finally:
-            self._metrics.query_seconds.observe(_now() - started)
+            self._metrics.query_seconds.observe(loop_time() - started)
         self._unanswered.clear()
         if self._down is not None:
             _log.info("Prometheus is responding again")
@@ -170,7 +171,3 @@ def later_samples(known: Samples | None, received: Samples, stale_after: float) 
 def relevant_fields(samples: Samples | None) -> tuple[Any, ...] | None:
     """Return the fields that the planner depends on, which are equal for samples of the same window."""
     return None if samples is None else (samples.reason, samples.epoch, samples.window_id)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

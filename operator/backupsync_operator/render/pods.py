@@ -172,13 +172,7 @@ def _metadata(context: JobContext, replica: ReplicaId, given: dict[str, Any]) ->
         **(given.get("labels") or {}),
         **names.replica_labels(context.name, context.uid, replica),
     }
-    result = {
-        "name": names.pod_name(context.name, replica),
-        "namespace": context.namespace,
-        "labels": labels,
-        "ownerReferences": [context.owner()],
-    }
-    result |= unknown_metadata(given)
+    result = context.metadata(names.pod_name(context.name, replica), labels) | unknown_metadata(given)
     annotations = {
         **defaults.annotations,
         **context.inherited_annotations(),

@@ -1,6 +1,7 @@
 """The operator's HTTP server: liveness and readiness checks, and the metrics endpoint."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -38,8 +39,8 @@ class HttpServer:
     async def start(self, port: int) -> None:
         """Listen on every address. Raises OSError."""
         application = web.Application()
-        application.router.add_get("/healthz", self._alive)
-        application.router.add_get("/readyz", self._ready)
+        application.router.add_get("/healthz", partial(self._respond, self._health.alive))
+        application.router.add_get("/readyz", partial(self._respond, self._health.ready))
         application.router.add_get("/metrics", self._exposition)
         self._runner = web.AppRunner(application, access_log=None)
         await self._runner.setup()
@@ -54,19 +55,13 @@ class HttpServer:
         if self._runner is not None:
             await self._runner.cleanup()
 
-    async def _alive(self, _: web.Request) -> web.Response:
-        return self._respond(self._health.alive)
-
-    async def _ready(self, _: web.Request) -> web.Response:
-        return self._respond(self._health.ready)
-
     async def _exposition(self, _: web.Request) -> web.Response:
         return web.Response(
             body=self._metrics.exposition(),
             headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
         )
 
-    def _respond(self, checks: Mapping[str, Check]) -> web.Response:
+    async def _respond(self, checks: Mapping[str, Check], _: web.Request) -> web.Response:
         problems = self._health.problems(checks)
         if problems:
             return web.Response(status=503, text="\n".join(problems) + "\n")
