@@ -357,12 +357,9 @@ def _run_script(
     connection: Connection, where: tuple[str, str, str], uid: str, remove: Sequence[str]
 ) -> list[Run]:
     command = ["python3", "-c", RUNS_SCRIPT, CHECKPOINT_DIRECTORY, uid, *remove]
-    output = CommandOutput(connection, *where, command)
-    try:
+    with CommandOutput(connection, *where, command) as output:
         stdout = output.read()
         output.finish()
-    finally:
-        output.close()
     return read_runs(stdout or b"")
 
 

@@ -266,11 +266,8 @@ def _fetch_from_pod(
 ) -> list[Path]:
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".backupsync-", dir=out) as folder:
-        output = CommandOutput(connection, *where, command)
-        try:
+        with CommandOutput(connection, *where, command) as output:
             unpack(output, Path(folder))
-        finally:
-            output.close()
         return write_model_files(Path(folder), out, averaged)
 
 

@@ -61,24 +61,6 @@ class Decision(_CamelCase, frozen=True, kw_only=True):
     text: str = ""
 
 
-class _Status(_CamelCase, frozen=True, kw_only=True):
-    observed_generation: int = 0
-    state: JobState = "Pending"
-    conditions: tuple[Condition, ...] = ()
-    start_time: datetime | None = None
-    completion_time: datetime | None = None
-    workers: Workers = Workers()
-    aggregator: Aggregator = Aggregator()
-    ranks: tuple[Member, ...] = ()
-    shards: tuple[Shard, ...] = ()
-    chief: Chief | None = None
-    progress: Progress | None = None
-    images: dict[str, str] = field(default_factory=dict)
-    operator_version: str = ""
-    decisions: tuple[Decision, ...] = ()
-    remarks: tuple[Remark, ...] = ()
-
-
 class Job(_CamelCase, frozen=True, kw_only=True):
     """A BackupSyncJob: the main fields of its spec, and its status."""
 
@@ -89,9 +71,9 @@ class Job(_CamelCase, frozen=True, kw_only=True):
     deleting: bool
     generation: int
     """Incremented on every change to the spec."""
-    observed_generation: int
+    observed_generation: int = 0
     """The generation that the operator last reconciled, or 0 if it has not seen the job yet."""
-    state: JobState
+    state: JobState = "Pending"
     aggregation: Aggregation
     suspend: bool
     """Whether suspension is requested (`spec.runPolicy.suspend`)."""
@@ -99,17 +81,17 @@ class Job(_CamelCase, frozen=True, kw_only=True):
     """The straggler detection settings (`spec.stragglers`)."""
     stragglers_paused: bool
     """Whether straggler remediation is paused by an annotation."""
-    conditions: tuple[Condition, ...]
-    workers: Workers
-    aggregator: Aggregator
-    ranks: tuple[Member, ...]
-    progress: Progress | None
-    start_time: datetime | None
-    completion_time: datetime | None
-    images: dict[str, str]
+    conditions: tuple[Condition, ...] = ()
+    workers: Workers = Workers()
+    aggregator: Aggregator = Aggregator()
+    ranks: tuple[Member, ...] = ()
+    progress: Progress | None = None
+    start_time: datetime | None = None
+    completion_time: datetime | None = None
+    images: dict[str, str] = field(default_factory=dict)
     """The images that the job runs, pinned when it was accepted."""
-    operator_version: str
-    decisions: tuple[Decision, ...]
+    operator_version: str = ""
+    decisions: tuple[Decision, ...] = ()
     """The operator's most recent decisions, oldest first."""
     remarks: tuple[Remark, ...] = ()
     """Warnings that do not stop training."""
@@ -204,28 +186,25 @@ def job_of(document: dict[str, Any]) -> Job:
     """Parse a BackupSyncJob from the API server. Raises ClusterError if it is malformed."""
     meta, spec = document.get("metadata") or {}, document.get("spec") or {}
     name = str(meta.get("name", ""))
+    fields = {
+        "name": name,
+        "namespace": str(meta.get("namespace", "")),
+        "uid": str(meta.get("uid", "")),
+        "created": meta.get("creationTimestamp"),
+        "deleting": meta.get("deletionTimestamp") is not None,
+        "generation": meta.get("generation", 0),
+        "aggregation": spec.get("aggregation") or {},
+        "ddp": bool((spec.get("program") or {}).get("ddp")),
+        "suspend": bool((spec.get("runPolicy") or {}).get("suspend", False)),
+        "stragglers": spec.get("stragglers") or {},
+        "stragglersPaused": (meta.get("annotations") or {}).get(PAUSE_ANNOTATION) == "true",
+    }
     try:
-        status = msgspec.convert(document.get("status") or {}, _Status, strict=False)
-        aggregation = msgspec.convert(spec.get("aggregation") or {}, Aggregation)
-        created = msgspec.convert(meta.get("creationTimestamp"), datetime | None)
+        return msgspec.convert((document.get("status") or {}) | fields, Job, strict=False)
     except msgspec.ValidationError as error:
         raise ClusterError(
             f"job {name}: cannot parse its status: {error}; check that this client is as new as the operator"
         ) from error
-    return Job(
-        name=name,
-        namespace=str(meta.get("namespace", "")),
-        uid=str(meta.get("uid", "")),
-        created=created,
-        deleting=meta.get("deletionTimestamp") is not None,
-        generation=int(meta.get("generation", 0)),
-        aggregation=aggregation,
-        ddp=bool((spec.get("program") or {}).get("ddp")),
-        suspend=bool((spec.get("runPolicy") or {}).get("suspend", False)),
-        stragglers=dict(spec.get("stragglers") or {}),
-        stragglers_paused=(meta.get("annotations") or {}).get(PAUSE_ANNOTATION) == "true",
-        **{name: getattr(status, name) for name in status.__struct_fields__},
-    )
 
 
 def event_of(document: dict[str, Any]) -> Event:

@@ -10,7 +10,7 @@ from multiprocessing.connection import wait
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
+from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
@@ -270,7 +270,8 @@ class Engine:
             return self._launches.chief(self._job, replica, resume=self._status.begun)
         if replica.role == "shard":
             return self._launches.shard(self._job, replica)
-        desired = self._status.desired or _desired(self._planned)
+        desired = self._status.desired
+        assert desired is not None, "the plan that starts an aggregator also sets its desired state"
         return self._launches.aggregator(self._job, replica, desired, begun=self._status.begun)
 
     def _finished(self) -> bool:
@@ -325,18 +326,6 @@ class Engine:
 
 def _key(directory: JobDirectory) -> bytes:
     return bytes.fromhex(directory.key_file.read_text(encoding="ascii").strip())
-
-
-def _desired(job: BackupSyncJob) -> Desired:
-    aggregation = job.spec.aggregation
-    return Desired(
-        term=0,
-        generation=0,
-        members=tuple(DesiredMember(rank, 1) for rank in range(aggregation.total)),
-        workers=aggregation.workers,
-        backup_workers=aggregation.backup_workers,
-        chief=int(job.spec.has_chief),
-    )
 
 
 def _exit_event(replica: Replica, status: JobStatus) -> Event:

@@ -8,6 +8,7 @@ final history. If the start of the trace was compacted, the replay starts from a
 import json
 import shutil
 import tempfile
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -192,14 +193,10 @@ def _failure_message(status: JobStatus, ended: Ended | None) -> str:
         return ended.message
     progress = status.progress
     message = progress.message if progress is not None and progress.phase == "Failed" else ""
-    return message or _reason(status)
-
-
-def _reason(status: JobStatus) -> str:
-    failed = [c for c in status.conditions if c.type == "Failed" and c.status == "True"]
-    return (
-        f"{failed[0].reason}: {failed[0].message}" if failed else f"the replay ended in phase {status.phase}"
+    failed = (
+        f"{c.reason}: {c.message}" for c in status.conditions if (c.type, c.status) == ("Failed", "True")
     )
+    return message or next(failed, f"the replay ended in phase {status.phase}")
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
@@ -233,15 +230,12 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
 
 def _require_complete(trace: Path, history: History, first: int) -> None:
     """Raise ReplayError if the trace has a gap at or after iteration `first`."""
-    applied: dict[int, int] = {}
-    for gradient in _accepted(history):
-        update = applied_in(gradient)
-        applied[update] = applied.get(update, 0) + 1
+    applied = Counter(map(applied_in, _accepted(history)))
     for number, iteration in enumerate(history.iterations, first):
-        if iteration.iteration != number or applied.get(number, 0) != iteration.accepted:
+        if iteration.iteration != number or applied[number] != iteration.accepted:
             raise ReplayError(
                 f"{trace}: cannot be replayed, because the file is truncated: iteration {number} is "
-                f"incomplete ({applied.get(number, 0)} of {iteration.accepted} gradients)"
+                f"incomplete ({applied[number]} of {iteration.accepted} gradients)"
             )
 
 

@@ -9,7 +9,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -172,11 +172,9 @@ class JobDirectory:
         text = job.model_dump_json(by_alias=True, indent=2, exclude_unset=exclude_unset)
         write_atomically(self.job_file, text.encode() + b"\n")
 
-    @contextmanager
-    def editing(self) -> Iterator[None]:
+    def editing(self) -> AbstractContextManager[None]:
         """Lock the manifest against concurrent edits."""
-        with exclusive_lock(self.path / "edit.lock"):
-            yield
+        return exclusive_lock(self.path / "edit.lock")
 
     def job_signature(self) -> tuple[int, int]:
         """Return a value that changes whenever job.json is replaced or deleted."""

@@ -14,7 +14,7 @@ from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_cluster, with_cluster_default
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
-from backupsync_client.cli.output import print_json, print_result
+from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Run
 
 
@@ -120,13 +120,8 @@ def checkpoints(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with target.client() as client:
         runs = client.checkpoints(job, remove=remove or (), image=image)
-    if output is Output.JSON:
-        print_json(runs)
-        return
-    for run in runs:
-        typer.echo(_line(run))
-    if not runs:
-        typer.echo(f"job {job}: no checkpoints yet")
+    text = [_line(run) for run in runs] or [f"job {job}: no checkpoints yet"]
+    print_result(CommandResult(text=text, data=runs), output)
 
 
 def _line(run: Run) -> str:
