@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
 
 import msgspec
 from rich.cells import cell_len
@@ -50,56 +50,45 @@ _NARROW: Final = 80
 """Below this width, each message is printed under its condition."""
 
 
-class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
+class _ReplicaRow(msgspec.Struct, frozen=True, kw_only=True):
+    attempt: int
+    state: str | None = None
+    """As the aggregator reports it; None or empty if it does not, as for a worker's pod."""
+    phase: str = ""
+    """The phase of its pod, or the activity of a worker process."""
+    node: str = ""
+    slow: bool = False
+    crashes_total: int = 0
+    losses: int = 0
+    evictions: int = 0
+
+    @classmethod
+    def of(cls, replica: object) -> Self:
+        """Copy the fields that `replica` has."""
+        return msgspec.convert(replica, cls, from_attributes=True)
+
+
+class WorkerRow(_ReplicaRow, frozen=True, kw_only=True):
     """One worker's statistics, with the field names of `control.MemberStatus` and `cluster.Member`."""
 
     rank: int
-    attempt: int
-    state: str | None = None
-    """None for a pod."""
-    phase: str = ""
-    node: str = ""
     accepted: int = 0
     dropped: int = 0
     refused: int = 0
     skipped_ratio: float | None = None
     """None unless it is a DDP job."""
     busy_p50_seconds: float | None = None
-    crashes_total: int = 0
-    losses: int = 0
-    evictions: int = 0
     restarts: int = 0
-    slow: bool = False
     busy_ratio: float | None = None
 
-    @classmethod
-    def of(cls, member: object) -> "WorkerRow":
-        """Copy the fields that `member` has."""
-        return msgspec.convert(member, cls, from_attributes=True)
 
-
-class ShardRow(msgspec.Struct, frozen=True, kw_only=True):
+class ShardRow(_ReplicaRow, frozen=True, kw_only=True):
     """One shard's statistics, with the field names of `control.ShardStatus` and `cluster.Shard`."""
 
     index: int
-    attempt: int
-    state: str | None = None
-    """As the aggregator reports it; None or empty if it does not."""
-    phase: str = ""
-    """The phase of its pod; empty for a process."""
-    node: str = ""
     parameter_bytes: int = 0
     step_seconds: float | None = None
     delay_seconds: float | None = None
-    slow: bool = False
-    crashes_total: int = 0
-    losses: int = 0
-    evictions: int = 0
-
-    @classmethod
-    def of(cls, shard: object) -> "ShardRow":
-        """Copy the fields that `shard` has."""
-        return msgspec.convert(shard, cls, from_attributes=True)
 
 
 _Row = TypeVar("_Row", WorkerRow, ShardRow)

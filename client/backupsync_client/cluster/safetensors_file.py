@@ -15,16 +15,15 @@ from msgspec import Struct
 from backupsync.checkpoints.layout import state_key_prefix
 from backupsync.checkpoints.shard_files import safetensors_header
 from backupsync.errors import CheckpointError
+from backupsync.wire.schema import ITEM_BYTES
 
 _LARGEST_HEADER: Final = 100_000_000
 """The limit of the safetensors library."""
-_SIZES: Final = {
-    "F64": 8, "F32": 4, "BF16": 2, "F16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U8": 1, "BOOL": 1,
-}  # fmt: skip
 _NAMES: Final = {
     "float64": "F64", "float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64", "int32": "I32",
     "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL",
 }  # fmt: skip
+_SIZES: Final = {_NAMES[dtype]: size for dtype, size in ITEM_BYTES.items()}
 
 
 class Tensor(Struct, frozen=True):

@@ -7,6 +7,7 @@ hidden, so a program can still use a second one. A worker of a DDP job is a node
 import os
 import socket
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -137,7 +138,7 @@ class LaunchBuilder:
         self._runtime = runtime
         self._shard_endpoint = f"ipc://{runtime}/shards"
         self._log_format = log_format
-        self._gpus: Gpus | None = None
+        self._gpus = cache(gpus_for)  # detected once, while the aggregator starts
 
     def worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
         """Return the configuration of a worker process."""
@@ -157,7 +158,7 @@ class LaunchBuilder:
             virtual=virtual,
         )
         log = self._directory.worker_log(replica.rank, replica.attempt, start)
-        gpus = self._gpus_of(job.spec).for_worker(replica.rank, job.spec.worker.process_count)
+        gpus = self._gpus(job.spec.training.device).for_worker(replica.rank, job.spec.worker.process_count)
         return ProcessConfig(launch, log, gpus)
 
     def worker_of_chief(self, job: BackupSyncJob, replica: ReplicaId, starts: int) -> ProcessConfig:
@@ -172,7 +173,9 @@ class LaunchBuilder:
         launch, log, *_ = self.worker(job, replica, starts)
         message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
         message.write_bytes(b"")
-        gpus = self._gpus_of(job.spec).only_for_worker(replica.rank, job.spec.worker.process_count)
+        gpus = self._gpus(job.spec.training.device).only_for_worker(
+            replica.rank, job.spec.worker.process_count
+        )
         return ProcessConfig(
             msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}"),
             log,
@@ -248,11 +251,6 @@ class LaunchBuilder:
             "endpoint": endpoint_of(job.spec, self._facts.endpoint_port, self._runtime),
             "log_format": self._log_format,
         }
-
-    def _gpus_of(self, spec: JobSpec) -> Gpus:
-        if self._gpus is None:  # detected once, while the aggregator starts
-            self._gpus = gpus_for(spec.training.device)
-        return self._gpus
 
     def _free_start(self, replica: ReplicaId, starts: int) -> int:
         # Skip the start numbers of earlier engines: the aggregator knows them, and their logs exist.

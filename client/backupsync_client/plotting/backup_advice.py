@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
@@ -21,7 +20,6 @@ def plot(advice: "Advice", out: Path, marked: "Split | None" = None) -> None:
 def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
     """Return the figure, highlighting `marked` or else the best split."""
     figure = Figure(figsize=(12, 4.5), layout="constrained")
-    FigureCanvasAgg(figure)
     time, speed = figure.subplots(1, 2)
     required = [division.workers for division in advice.divisions]
     unit = time_unit(max(division.iteration_seconds for division in advice.divisions))

@@ -11,7 +11,6 @@ from statistics import median
 from typing import Final, TypeVar
 
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from msgspec.structs import replace
 
@@ -96,7 +95,6 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
     """Return the figure, without using pyplot's global state. Each of `names` gets an extra panel."""
     heights = [4.5, 4.5] + [3.0] * -(-len(names) // 3)
     figure = Figure(figsize=(17, sum(heights)), layout="constrained")
-    FigureCanvasAgg(figure)
     grid = figure.add_gridspec(len(heights), _COLUMNS, height_ratios=heights)
     runs = [
         report_panels.PlottedRun(without_pauses(report), COLOURS[index])

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
@@ -29,7 +28,6 @@ def plot(result: "Comparison", out: Path) -> None:
 def draw(result: "Comparison") -> Figure:
     """Return the figure for a comparison."""
     figure = Figure(figsize=(16, 6), layout="constrained")
-    FigureCanvasAgg(figure)
     axes = figure.subplots(1, 3, width_ratios=[1.1, 1.1, 1.0])
     rules = [line for line in result.totals if line.rule not in BASELINES]
     colours = {line.rule: COLOURS[at % len(COLOURS)] for at, line in enumerate(rules)}

@@ -5,8 +5,6 @@ needed grows as 1 + n / N, where n is the gradient noise scale in mini-batches. 
 cheap; with a large n the number of gradients matters most.
 """
 
-from collections.abc import Sequence
-
 import numpy as np
 from msgspec import Struct
 
@@ -19,7 +17,6 @@ from backupsync_client.simulate.job_model import (
     ProgressCallback,
     ignore_progress,
 )
-from backupsync_client.simulate.step_times import StepTimes
 
 
 class SweepPoint(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -81,10 +78,7 @@ def gain(faster: float, required: int, machines: int, noise_scale: float) -> flo
 
 def _seconds(setting: Setting, shape: JobShape, most: int, progress: ProgressCallback) -> list[float]:
     """Return the mean iteration time for 0 to `most` backups, all with the same step times."""
-    step_times: Sequence[StepTimes] = [
-        StepTimes(profile, shape.workers, setting.step_seconds, setting.heals_by_restart)
-        for profile in setting.profiles
-    ]
+    step_times = setting.step_times(shape.workers)
     rows = [JobRow(job, b, shape.workers - b) for b in range(most + 1) for job in range(len(step_times))]
     world = JobSimulator(shape, step_times, rows)
     for _ in world.run(progress):

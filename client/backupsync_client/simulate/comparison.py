@@ -41,16 +41,17 @@ class Setting(Struct, frozen=True, kw_only=True):
     lost_scrapes: float = 0.0
     """Fraction of windows that are hidden from all rules."""
 
+    def step_times(self, workers: int) -> list[StepTimes]:
+        """Return the step times of each job."""
+        return [StepTimes(each, workers, self.step_seconds, self.heals_by_restart) for each in self.profiles]
+
 
 def simulate(
     setting: Setting, rules: Sequence[Rule], shape: JobShape, tell: ProgressCallback = ignore_progress
 ) -> list[Score]:
     """Return each rule's score on the setting's jobs. Time saved is relative to never acting."""
     all_rules = [*rules] if NEVER in rules else [NEVER, *rules]
-    step_times = [
-        StepTimes(profile, shape.workers, setting.step_seconds, setting.heals_by_restart)
-        for profile in setting.profiles
-    ]
+    step_times = setting.step_times(shape.workers)
     rows = [JobRow(job, rule) for rule in range(len(all_rules)) for job in range(len(step_times))]
     detectors = [all_rules[row.rule].begin() for row in rows]
     ledgers = [ScoreKeeper(row.job, step_times[row.job].onsets(STRAGGLER_FACTOR)) for row in rows]

@@ -3,15 +3,16 @@
 import time
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import Mode, StragglerSpec
+from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.options import Output, OutputOption, PlotOption
-from backupsync_client.cli.output import print_json, print_message, show_progress
+from backupsync_client.cli.output import print_message, print_result, show_progress
 from backupsync_client.cli.validation import read_job
 
 if TYPE_CHECKING:
@@ -240,7 +241,7 @@ def _compare(request: SimulationRequest, patience: int, plot: Path | None, outpu
     with show_progress("simulating") as on_progress:
         result = compare(asked, rules, shape, 0 if request.tuning else FIRST_SEED, on_progress)
     took = time.monotonic() - began
-    _print(output, result, render(result))
+    print_result(CommandResult(text=render(result).splitlines(), data=result), output)
     hours = result.worker_hours
     print_message(
         f"simulated {hours:,.0f} worker-hours of training in {took:.1f} s ({hours / took:,.0f} worker-hours "
@@ -265,7 +266,7 @@ def _sweep(request: SimulationRequest, most: int, output: Output) -> None:
             sweep_backups(one.setting, shape, most, partial_progress(on_progress, done, len(asked)))
             for done, one in enumerate(asked)
         ]
-    _print(output, swept, render_sweep(swept))
+    print_result(CommandResult(text=render_sweep(swept).splitlines(), data=swept), output)
     print_message(
         f"simulated {request.jobs} jobs of {shape.iterations:,} iterations for each number of backup workers"
     )
@@ -322,10 +323,3 @@ def _resolve(
     asked = asked or scenarios.builtin_scenarios(request.scenarios, shape, seeds, step)
     lossy = {"lost_scrapes": request.lost_scrapes}
     return [structs.replace(one, setting=structs.replace(one.setting, **lossy)) for one in asked], shape
-
-
-def _print(output: Output, result: Any, text: str) -> None:
-    if output is Output.JSON:
-        print_json(result)
-    else:
-        typer.echo(text, nl=False)

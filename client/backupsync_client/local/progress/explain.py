@@ -71,17 +71,14 @@ def explain_status(status: JobStatus) -> Iterator[str]:
                 f"{refusal.detail}"
             )
     yield from (f"{remark.reason}: {remark.message}" for remark in status.remarks)
-    histories = [("shard", h) for h in status.shard_histories] + [("worker", h) for h in status.ranks]
-    for role, history in histories:
+    histories = [(f"shard {h.rank}", h) for h in status.shard_histories]
+    histories += [(f"worker {h.rank}", h) for h in status.ranks]
+    histories += [("the chief", status.chief.history)] if status.chief else []
+    for who, history in histories:
         if history.crashes_total:
             yield (
-                f"{role} {history.rank}: {plural(history.crashes_total, 'crash')}, {history.crashes} "
+                f"{who}: {plural(history.crashes_total, 'crash')}, {history.crashes} "
                 f"counted toward backoffLimit; started {plural(history.attempts, 'time')}"
             )
-    if status.chief is not None and (history := status.chief.history).crashes_total:
-        yield (
-            f"the chief: {plural(history.crashes_total, 'crash')}, {history.crashes} counted toward "
-            f"backoffLimit; started {plural(status.chief.attempt, 'time')}"
-        )
     if status.aggregator.history.crashes:
         yield f"the aggregator has had {plural(status.aggregator.history.crashes, 'crash')} in a row"
