@@ -3,6 +3,7 @@
 from enum import StrEnum
 from functools import reduce
 from pathlib import Path
+from statistics import median_high
 from typing import Any, Self
 
 from pydantic import Field, ValidationError, model_validator
@@ -44,7 +45,7 @@ class Recorded(SpecModel):
         length = max(map(len, (self.times or {}).values()))
         at = iteration % length
         known = row[at] if at < len(row) else None
-        return self.scale * (known if known is not None else _median(row))
+        return self.scale * (known if known is not None else median_high(s for s in row if s is not None))
 
 
 class Profile(SpecModel):
@@ -124,8 +125,3 @@ def _applies(rule: Rule, step: Step) -> bool:
 
 def _combine(one: Effect, other: Effect) -> Effect:
     return Effect(one.factor * other.factor, one.seconds + other.seconds, one.kill or other.kill)
-
-
-def _median(row: list[float | None]) -> float:
-    known = sorted(seconds for seconds in row if seconds is not None)
-    return known[len(known) // 2]

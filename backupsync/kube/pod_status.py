@@ -47,6 +47,11 @@ class WaitingReason(NamedTuple):
         return ": ".join(filter(None, (self.container, self.reason, self.message)))
 
 
+def condition(status: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
+    """Return the condition of type `kind`, or an empty mapping."""
+    return next((c for c in status.get("conditions") or () if c.get("type") == kind), {})
+
+
 def container_status(status: Status, name: str) -> Status:
     """Return the status of the container `name`; empty if the kubelet has not reported it."""
     return next((c for c in status.get("containerStatuses") or () if c.get("name") == name), {})
@@ -130,7 +135,8 @@ def waiting_reason(status: Status, name: str) -> WaitingReason | None:
             reason=reasons.CRASH_LOOP_BACK_OFF if restarts else failed.reason, container=label
         )
     # A running, ready init container is a native sidecar, so the pod is waiting for something else.
-    if "running" in (newest.get("state") or {}) and not newest.get("ready") and not _initialized(status):
+    initialized = condition(status, "Initialized").get("status") == "True"
+    if "running" in (newest.get("state") or {}) and not newest.get("ready") and not initialized:
         if last := _last_exit(newest):  # running briefly between two crashes
             return WaitingReason(reasons.CRASH_LOOP_BACK_OFF, _exit(last), label)
         probed = newest.get("started") is False
@@ -171,8 +177,3 @@ def _exit(terminated: Status) -> str:
 def _last_exit(container: Status) -> Status:
     found: Status = (container.get("lastState") or {}).get("terminated") or {}
     return found
-
-
-def _initialized(status: Status) -> bool:
-    conditions = status.get("conditions") or ()
-    return any(c.get("type") == "Initialized" and c.get("status") == "True" for c in conditions)

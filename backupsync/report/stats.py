@@ -36,17 +36,12 @@ def mean(values: Sequence[float]) -> float | None:
 
 def summary(values: Sequence[float]) -> Quantiles | None:
     """Return p50, p90, p99 and the mean, or None without values."""
-    if not values:
-        return None
-    ascending = sorted(values)
-    p50, p90, p99 = (quantile(ascending, q) for q in (0.5, 0.9, 0.99))
-    return Quantiles(p50, p90, p99, sum(ascending) / len(ascending))
+    return Histogram(values=list(values)).summary()
 
 
 def percentiles(values: Sequence[float]) -> list[float]:
     """Return the 101 percentiles from 0 to 100, or an empty list without values."""
-    ascending = sorted(values)
-    return [quantile(ascending, i / 100) for i in range(101)] if ascending else []
+    return Histogram(values=list(values)).quantiles([percent / 100 for percent in range(101)])
 
 
 class Histogram(Struct, omit_defaults=True):

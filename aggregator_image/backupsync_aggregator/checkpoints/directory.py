@@ -73,7 +73,7 @@ class Claims:
     def owner(self) -> str | None:
         """Return the owner of the highest claim, or None if it is unknown."""
         try:
-            file = self._folder / claim_file(self.highest_claim())
+            file = self._folder / claim_file(self.highest())
             owner = json.loads(file.read_bytes()).get("owner")
         except (OSError, ValueError, AttributeError):
             return None
@@ -111,6 +111,8 @@ class Claims:
         # Another run may have emptied the directory and reused the same numbers.
         if self.owner() not in (self._owner, None):
             raise self._fenced(self.epoch, highest)
+
+    highest, verify = highest_claim, verify_claim  # their former names
 
     def scratch(self) -> Path:
         """Create and return a folder to prepare files in. Raises OSError."""

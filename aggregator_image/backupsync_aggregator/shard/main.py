@@ -24,10 +24,9 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
 from backupsync_aggregator.network.transport import Link
-from backupsync_aggregator.shard.checkpoint_writer import CheckpointWriter
 from backupsync_aggregator.shard.chief_state import ChiefShardState
 from backupsync_aggregator.shard.server import ShardServer
-from backupsync_aggregator.shard.state import ShardState
+from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
 from backupsync_aggregator.shard.workers import WorkerServer
 
 _log = logging.getLogger(__name__)

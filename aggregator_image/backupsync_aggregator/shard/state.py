@@ -1,10 +1,14 @@
 """A shard's tensors: its part of the model, which is a `ModelState` of its own, and its snapshots."""
 
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import torch
 
+from backupsync.checkpoints.object_store import ObjectStore, is_store_url
+from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.chunked_array import ChunkedArray
@@ -13,12 +17,36 @@ from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.serialization import restore, tensors_of
-from backupsync_aggregator.checkpoints.tensor_files import bytes_of, entry_of
-from backupsync_aggregator.shard.checkpoint_writer import CheckpointWriter
+from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
 from backupsync_aggregator.tensors.flat_storage import DTYPES
 from backupsync_aggregator.tensors.gradient_mean import GradientMean, LayoutConverter, WeightedGradient
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
+
+
+class CheckpointWriter:
+    """The shard's access to the job's checkpoint directory or object store."""
+
+    def __init__(self, location: str | None) -> None:
+        self._location = location
+        self._store: ObjectStore | None = None
+
+    def write(self, name: str, tensors: Tensors) -> str:
+        """Write a file below the location, and return its SHA-256 (hex). Raises CheckpointError."""
+        try:
+            if self._location is None:
+                raise CheckpointError("the shard has no access to the job's checkpoints")
+            if not is_store_url(self._location):  # the aggregator has created the folder
+                return write_tensors(Path(self._location, name), tensors, {"format": "pt"})
+            self._store = self._store or ObjectStore(self._location)
+            with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
+                digest = write_tensors(Path(folder, "state"), tensors, {"format": "pt"})
+                self._store.upload(Path(folder, "state"), name)
+        except OSError as error:
+            raise CheckpointError(
+                f"{error.filename}: cannot be written: {error.strerror or error}"
+            ) from error
+        return digest
 
 
 class ShardState:

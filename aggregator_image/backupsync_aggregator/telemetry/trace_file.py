@@ -302,5 +302,4 @@ def _size(paths: Iterable[Path]) -> int:
 
 
 def _free(path: Path) -> int:
-    found = os.statvfs(path.parent)
-    return found.f_bavail * found.f_frsize
+    return shutil.disk_usage(path.parent).free

@@ -302,13 +302,11 @@ class Reconciler:
         self, record: JobRecord, planned: Plan, view: StatusInputs, observed: Observed
     ) -> None:
         """Store the plan if it changed anything important; this always precedes its execution."""
-        if record.needs_write(planned.status, record.generation):
+        if important := record.needs_write(planned.status, record.generation):
             await self._writer.write(record, planned.status, view)
             self.progress.written(record.key, loop_time())
-            record.memory, record.view = planned.status, view
-            return
         record.memory, record.view = planned.status, view
-        if is_idle(planned.status, observed):
+        if not important and is_idle(planned.status, observed):
             await self._writer.write_progress(record)
 
     def _track_progress(self, record: JobRecord, memory: JobStatus, observed: Observed) -> None:

@@ -133,7 +133,9 @@ class InformerCache:
 
     def _on_node(self, name: str) -> Iterable[Key]:
         places = self._objects[PODS].items()
-        return [key for key, place in places if any(_node(cached) == name for cached in place.values())]
+        return [
+            key for key, place in places if any(pod["spec"].get("nodeName") == name for pod in place.values())
+        ]
 
 
 def owned_by(cached: Object, uid: str) -> bool:
@@ -206,10 +208,6 @@ def _foreign_uid(job: Object) -> str:
 def _without_version(cached: Object) -> Object:
     meta = {field: value for field, value in cached["metadata"].items() if field != "resourceVersion"}
     return {**cached, "metadata": meta}
-
-
-def _node(pod: Object) -> str:
-    return str(pod["spec"].get("nodeName", ""))
 
 
 def _version(cached: Object) -> int:

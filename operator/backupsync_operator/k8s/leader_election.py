@@ -145,11 +145,9 @@ class LeaderElector:
         base = lease or _empty(self._name)
         labels = {**(base["metadata"].get("labels") or {}), **_LABELS}
         body = {**base, "metadata": {**base["metadata"], "labels": labels}, "spec": spec}
+        write = self._api.create if lease is None else self._api.replace
         try:
-            if lease is None:
-                self._held = await self._with_timeout(self._api.create(LEASES, self._namespace, body))
-            else:
-                self._held = await self._with_timeout(self._api.replace(LEASES, self._namespace, body))
+            self._held = await self._with_timeout(write(LEASES, self._namespace, body))
         except (AlreadyExists, Conflict):
             return False  # another operator acquired it first
         except ApiError as error:

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
+from backupsync.kube.pod_status import condition
 from backupsync.lifecycle.types import Replica
 from backupsync.stragglers.remediation_history import MAX_NODES
 
@@ -64,11 +65,6 @@ def unreachable_since(node: Mapping[str, Any]) -> float | None:
     if ready.get("status") != "Unknown":
         return None
     return seconds_of(ready.get("lastTransitionTime")) or 0.0
-
-
-def condition(status: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
-    """Return the condition of type `kind`, or an empty mapping."""
-    return next((c for c in status.get("conditions") or () if c.get("type") == kind), {})
 
 
 def seconds_of(time: str | None) -> float | None:

@@ -19,7 +19,7 @@ from backupsync.runtime.exit_codes import Exit, ExitKind, kind_of
 from backupsync.runtime.termination_message import decode_final_status
 from backupsync_operator.k8s.api import Api, ApiError, Object
 from backupsync_operator.k8s.kinds import EVENTS
-from backupsync_operator.k8s.nodes import Nodes, condition, node_state, seconds_of
+from backupsync_operator.k8s.nodes import Nodes, node_state, seconds_of
 
 _ALIASES: Final = {"ErrImagePull": reasons.IMAGE_PULL_BACK_OFF}
 """The kubelet alternates between the two for one and the same image."""
@@ -177,7 +177,7 @@ def _init_failed(gone: Replica, container: str, ended: Part) -> Replica:
 
 def _disruption(status: Part) -> tuple[str, str]:
     """Return the reason and message of an external disruption of the pod, or empty strings."""
-    target = condition(status, "DisruptionTarget")
+    target = pod_status.condition(status, "DisruptionTarget")
     if _exceeded_own_limit(status):
         return "", ""
     if status.get("phase") == "Failed" and status.get("reason") not in (None, "", _OWN_DEADLINE):
@@ -199,7 +199,7 @@ def _evicted(status: Part) -> str:
 
 
 def _why_pending(base: Replica, status: Part) -> pod_status.WaitingReason:
-    scheduled = condition(status, "PodScheduled")
+    scheduled = pod_status.condition(status, "PodScheduled")
     if scheduled.get("status") == "False":
         reason = str(scheduled.get("reason") or reasons.UNSCHEDULABLE)
         return pod_status.WaitingReason(reason, str(scheduled.get("message") or ""))
@@ -207,7 +207,7 @@ def _why_pending(base: Replica, status: Part) -> pod_status.WaitingReason:
         return found
     if not base.node:
         return pod_status.WaitingReason("", "is waiting to be scheduled")
-    if condition(status, "PodReadyToStartContainers").get("status") == "False":
+    if pod_status.condition(status, "PodReadyToStartContainers").get("status") == "False":
         return pod_status.WaitingReason(
             "", f"is waiting for its volumes, network or images on node {base.node}"
         )

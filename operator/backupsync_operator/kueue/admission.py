@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from backupsync.control_api import Desired
+from backupsync.kube import pod_status
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.kueue.workload import KEPT_ANNOTATION
 from backupsync_operator.status.builder import time_of
@@ -159,8 +160,7 @@ def _why_pending(workload: Mapping[str, Any]) -> str:
 
 def condition(workload: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
     """Return a Workload's condition of type `kind`, or an empty mapping."""
-    found = (c for c in workload["status"].get("conditions") or () if c["type"] == kind)
-    return next(found, {})
+    return pod_status.condition(workload["status"], kind)
 
 
 def _is_true(workload: Mapping[str, Any], kind: str) -> bool:

@@ -263,10 +263,9 @@ class WorkloadReconciler:
         priority = await (self._default_priority() if asked is None else self._priority_class(*asked))
         queue = queue_of(resource) or (found or {})["spec"]["queueName"]
         body = workload(context, queue, sets, priority)
-        namespace, name = record.key.namespace, body["metadata"]["name"]
         if found is None:
             try:
-                updated = await self._api.create(WORKLOADS, namespace, body)
+                self._store.put(WORKLOADS, await self._api.create(WORKLOADS, record.key.namespace, body))
             except AlreadyExists as error:  # an earlier job's, which awaits garbage collection
                 raise Conflict(error.code, error.reason, str(error)) from error
         else:
@@ -281,8 +280,7 @@ class WorkloadReconciler:
                 "metadata": {"annotations": body["metadata"]["annotations"]},
                 "spec": optional | body["spec"],
             }
-            updated = await self._api.patch(WORKLOADS, namespace, name, patch)
-        self._store.put(WORKLOADS, updated)
+            await self._patch(found, patch)
         return True
 
     async def _priority_class(self, group: str, name: str) -> Priority:

@@ -54,7 +54,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     if replica.role == "worker":
         context.kind.complete_worker(replica, spec)
     _avoid_suspected_nodes(context, replica, spec)
-    apply_defaults(spec, context.defaults[replica.role], _peers(context, replica.role))
+    peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
+    apply_defaults(spec, context.defaults[replica.role], peers)
     if replica.role == "shard":
         shards.place(context, spec)
     elif replica.role in ("worker", "chief") and (nodes := context.status.nodes_without_gpu):
@@ -158,10 +159,6 @@ def _resources(context: JobContext, role: Role) -> dict[str, Any]:
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
     return dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])
-
-
-def _peers(context: JobContext, role: Role) -> dict[str, str]:
-    return {names.UID_LABEL: context.uid, names.ROLE_LABEL: role}
 
 
 def _metadata(context: JobContext, replica: ReplicaId, given: dict[str, Any]) -> dict[str, Any]:
