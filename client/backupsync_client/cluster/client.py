@@ -177,7 +177,7 @@ class Client:
             if document is not None and job is not None and on_change is not None:
                 on_change(job)
             if has_reached(until, job, gone=document is None):
-                return job if job is not None else self._deleted_job(name)
+                return job or job_of({"metadata": {"name": name, "namespace": self.namespace}})
         state = f"it is {job.state}" if job else "the job could not be read in that time"
         raise TimedOut(
             f"{self._describe(name)}: did not reach the state {until} within {timeout:g} s; {state}"
@@ -467,9 +467,6 @@ class Client:
             return claim
         owned = any(owner.get("uid") == uid for owner in meta.get("ownerReferences") or [])
         return None if owned else claim
-
-    def _deleted_job(self, name: str) -> Job:
-        return job_of({"metadata": {"name": name, "namespace": self.namespace}})
 
     def _describe(self, name: str) -> str:
         return f"job {name} in namespace {self.namespace}"

@@ -96,7 +96,8 @@ class Executor:
         if starts and not refused:
             refused = await self._start(record, record.tries, context, starts)
         again = self._record_rejections(record, record.tries, refused, tried=bool(starts))
-        return again if refused else _shortest(again, await self._surge(record, context, surges))
+        surge = None if refused else await self._surge(record, context, surges)
+        return min((pause for pause in (again, surge) if pause is not None), default=None)
 
     async def _surge(self, record: JobRecord, context: JobContext, starts: list[Start]) -> float | None:
         """Start surge replicas next to the pods they replace; their backoff delays no other pod."""
@@ -188,10 +189,6 @@ def _remaining_backoff(tries: CreationBackoff, starts: list[Start]) -> float:
     if any(start.replica.role != "worker" for start in starts) and only_workers(tries.rejections):
         return 0.0
     return tries.until - loop_time()
-
-
-def _shortest(*pauses: float | None) -> float | None:
-    return min((pause for pause in pauses if pause is not None), default=None)
 
 
 async def _gather_errors(*steps: Coroutine[None, None, None]) -> list[ApiError]:

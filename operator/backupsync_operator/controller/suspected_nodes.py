@@ -9,8 +9,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
@@ -108,8 +108,8 @@ class NodeAnnotator:
         """Patch the nodes whose annotation is out of date. Raises ApiError."""
         notes = desired_annotations(self._store.objects(JOBS), self._clock())
         for name, node in list(self._store.nodes.items()):
-            current, note = _current_annotation(node), notes.get(name)
-            if current != note:
+            note = notes.get(name)
+            if (node["metadata"].get("annotations") or {}).get(ANNOTATION) != note:
                 _log.info("node %s: updating the annotation %s: %s", name, ANNOTATION, note or "removed")
                 await self._write(name, note)
 
@@ -121,8 +121,3 @@ class NodeAnnotator:
             _log.info("node %s no longer exists", name)
         except Invalid as error:  # a policy may cover only this node, so continue with the others
             _log.warning("could not annotate node %s: %s", name, error)
-
-
-def _current_annotation(node: Mapping[str, Any]) -> str | None:
-    current: str | None = (node["metadata"].get("annotations") or {}).get(ANNOTATION)
-    return current

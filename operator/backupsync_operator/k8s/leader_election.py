@@ -142,7 +142,7 @@ class LeaderElector:
             "renewTime": _now(),
             "leaseTransitions": transitions,
         }
-        base = lease or _empty(self._name)
+        base = lease or {"apiVersion": LEASES.api_version, "kind": "Lease", "metadata": {"name": self._name}}
         labels = {**(base["metadata"].get("labels") or {}), **_LABELS}
         body = {**base, "metadata": {**base["metadata"], "labels": labels}, "spec": spec}
         write = self._api.create if lease is None else self._api.replace
@@ -195,10 +195,6 @@ class LeaderElector:
             self._held = None
             raise LeaseLost(f"lease {self._name} is now held by {holder} ({cause})")
         self._held = lease
-
-
-def _empty(name: str) -> Object:
-    return {"apiVersion": LEASES.api_version, "kind": "Lease", "metadata": {"name": name}}
 
 
 def _now() -> str:
