@@ -302,10 +302,8 @@ class ProcessTable:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(entry.pid, number)
 
-    @staticmethod
-    def _kill(entry: _Entry) -> None:
+    def _kill(self, entry: _Entry) -> None:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(entry.pid, signal.SIGKILL)
         if entry.process is not None and entry.process.exitcode is None:
-            with suppress(ProcessLookupError, PermissionError):
-                os.kill(entry.pid, signal.SIGKILL)
+            self._signal(entry, signal.SIGKILL)
