@@ -2,9 +2,12 @@
 
 import logging
 import os
+import sys
 import tempfile
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from types import FrameType
 from typing import Literal
 
 from backupsync import reasons
@@ -13,6 +16,7 @@ from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environ
 from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
+from backupsync_worker.runtime.program_digests import is_user_file
 
 _warned: set[str] = set()
 
@@ -90,6 +94,29 @@ def must_resume() -> bool:
 def starts_over_error(remedy: str, cause: str = "has not resumed from a checkpoint") -> ProgramError:
     """Build the error with which a restarted chief that has no checkpoint fails its job as NoCheckpoint."""
     return ProgramError(f"the restarted chief {cause}, so it {CHIEF_STARTS_OVER}; {remedy}")
+
+
+def script_frames() -> Iterator[FrameType]:
+    """Yield the frames of the user's own code that have led to this call, the innermost first."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        is_main = frame.f_globals.get("__name__") == "__main__"
+        if is_main or _is_script(frame.f_code.co_filename):
+            yield frame
+        if is_main and frame.f_code.co_name == "<module>":
+            return  # the frames beyond it have started the script
+        frame = frame.f_back
+
+
+@cache
+def _is_script(filename: str) -> bool:
+    return (path := Path(filename)).is_absolute() and is_user_file(path)
+
+
+def script_line() -> str:
+    """Name the line of the user's code that has led to this call, as in `train.py, line 12`."""
+    frame = next(script_frames(), None)
+    return "the script" if frame is None else f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"
 
 
 def notice(reason: reasons.Reason, fact: str, remedy: str) -> None:
