@@ -222,8 +222,8 @@ class EventLoop:
         except Rejected as error:
             parts.refuser.refuse(route, peer, error)
         if peer is None:
-            is_chief = parts.chief is not None and parts.chief.link.admits(route)
-            parts.link.limiter.count_message(frames[0], joined=is_chief or bool(parts.peers.by_route(route)))
+            admitted = parts.chief is not None and parts.chief.admits(route)
+            parts.link.limiter.count_message(frames[0], joined=admitted or bool(parts.peers.by_route(route)))
         if parts.sender.lost:
             self._drain()
 

@@ -22,6 +22,12 @@ class Messenger:
 
     def __init__(self, peers: Peers, sender: Sender, spec: WireSpec, epoch: int) -> None:
         self._peers, self._sender, self._spec, self._epoch = peers, sender, spec, epoch
+        self._chief: int | UnsetType = UNSET
+        self._state: dict[str, bytes] | UnsetType = UNSET
+
+    def set_published(self, chief: int, state: dict[str, bytes] | UnsetType) -> None:
+        """Send the chief's attempt and its published state with every ticket from now on."""
+        self._chief, self._state = chief, state
 
     def send(self, member: MemberId, message: wire.FromAggregator) -> None:
         """Send a message to a worker, if it is connected."""
@@ -47,6 +53,7 @@ class Messenger:
             self._spec.packs and effect.shared_blocks and peer.hello.protocol >= wire.TENSOR_BLOCKS
         )
         companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
+        reads_state = peer.hello.protocol >= wire.CHIEF_STATE
         assign = wire.Assign(
             self._epoch,
             effect.iteration,
@@ -58,6 +65,8 @@ class Messenger:
             serial=UNSET if serial is None else serial,
             companded=companded or UNSET,
             loss=UNSET if effect.loss is None else effect.loss,
+            chief=self._chief if reads_state else UNSET,
+            state=self._state if reads_state else UNSET,
         )
         self._sender.send(peer, assign)
 

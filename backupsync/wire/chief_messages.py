@@ -24,8 +24,9 @@ from backupsync.wire.messages import (
     TensorEntry,
 )
 
-CHIEF_PROTOCOL: Final = 6
-"""The version in which these messages last changed. A chief and its aggregator must agree on it."""
+CHIEF_PROTOCOL: Final = 8
+"""The version in which these messages last changed."""
+SUPPORTED_CHIEF_PROTOCOLS: Final = (6, CHIEF_PROTOCOL)
 CHUNK_BYTES: Final = 2 * 1024 * 1024
 """Maximum payload of a message."""
 
@@ -91,6 +92,25 @@ class Publish(Message, tag="publish", frozen=True):
     """Tickets in one pass over the chief's dataset."""
     keeps_mean: bool = False
     """The script still references the previous mean, so its shared memory must not be reused."""
+    state: dict[str, bytes] | UnsetType = UNSET
+    """Small values that every ticket of this iteration carries. Since version 8."""
+    restart_at: Index | UnsetType | None = UNSET
+    """The first ticket of the pass over the data that this iteration begins; None within a pass. Since
+    version 8."""
+
+
+class SetValue(Message, tag="set-value", frozen=True):
+    """Sets a value in the key-value store (payload: its next part). Since version 8."""
+
+    key: str
+    more: bool = False
+    """Another part follows."""
+
+
+class DeleteValue(Message, tag="delete-value", frozen=True):
+    """Deletes a value from the key-value store. Since version 8."""
+
+    key: str
 
 
 class ChiefReport(Message, tag="chief-report", frozen=True):
@@ -155,7 +175,16 @@ class Mean(Message, tag="mean", frozen=True):
 
 
 FromChief = (
-    ChiefHello | ChiefProof | Model | ParameterChunk | Publish | ChiefReport | ChiefFinished | Heartbeat
+    ChiefHello
+    | ChiefProof
+    | Model
+    | ParameterChunk
+    | Publish
+    | SetValue
+    | DeleteValue
+    | ChiefReport
+    | ChiefFinished
+    | Heartbeat
 )
 ToChief = Challenge | ChiefWelcome | Refused | Leave | MeanChunk | Mean
 

@@ -1,4 +1,4 @@
-"""The messages of wire protocol version 7, as tagged structs.
+"""The messages of wire protocol version 8, as tagged structs.
 
 A message is a msgpack header and an optional payload frame of raw tensor bytes. On one host it may name
 shared memory instead. Nothing is ever unpickled. Fields added in later versions are `UNSET` when unused,
@@ -10,9 +10,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-PROTOCOL: Final = 7
+PROTOCOL: Final = 8
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -47,6 +47,8 @@ SHARDS: Final = 6
 """First version in which a worker can exchange tensors with shards."""
 DEVICES: Final = 7
 """First version in which a worker names its device."""
+CHIEF_STATE: Final = 8
+"""First version in which a chief can publish state with each step, and has a key-value store."""
 
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
@@ -504,6 +506,10 @@ class Assign(Message, tag="assign", frozen=True):
     """With shards, the number under which the gradient is sent to them. Since version 6."""
     loss: float | UnsetType = UNSET
     """With a chief, the mean loss of the previous iteration. Since version 6."""
+    chief: Index | UnsetType = UNSET
+    """The attempt of the chief whose parameters these are. Since version 8."""
+    state: dict[str, bytes] | UnsetType = UNSET
+    """The state that the chief has published with them, if any. Since version 8."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):

@@ -142,6 +142,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "assign/shared-blocks": Assign(2, 7, 42, None, True, shared_blocks=True),
     "assign/companded": Assign(2, 7, 42, None, True, companded=True),
     "assign/serial": Assign(2, 7, 42, None, True, serial=19),
+    "assign/state": Assign(2, 7, 42, None, True, chief=2, state={"phase": b"\x01"}),
     "assign/loss": Assign(2, 7, 42, None, True, loss=2.25),
     "shards": Shards(
         4, (("tcp://10.0.0.7:5555", digest(0)), ("tcp://10.0.0.8:5555", digest(32))), {"w": (1, 0)}

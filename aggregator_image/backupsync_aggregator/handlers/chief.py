@@ -8,15 +8,17 @@ from statistics import median
 from typing import Final, NamedTuple
 
 import zmq
+from msgspec import UnsetType
 
 from backupsync import reasons
 from backupsync.control_api import WAITING_FOR_CHIEF, ChiefStatus
 from backupsync.trace import Evaluation
 from backupsync.wire import chief_messages as chief
 from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import LOCAL_PARAMETERS, RefusalCode
+from backupsync.wire.messages import LOCAL_PARAMETERS, Heartbeat, RefusalCode
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.executor import Executor
+from backupsync_aggregator.handlers.key_value_store import KeyValueStore
 from backupsync_aggregator.network.chief_link import ChiefLink, ChiefPeer
 from backupsync_aggregator.round import events
 from backupsync_aggregator.store.chief import ChiefStore
@@ -38,6 +40,7 @@ class ChiefCallbacks(NamedTuple):
     apply_desired: Callable[[], None]
     now: Callable[[], float]
     compare_program: Callable[[str, Mapping[str, bytes]], None]
+    set_published: Callable[[int, dict[str, bytes] | UnsetType], None]
 
 
 class ChiefHandler:
@@ -47,6 +50,7 @@ class ChiefHandler:
         self,
         link: ChiefLink,
         store: ChiefStore,
+        values: KeyValueStore,
         executor: Executor,
         recorder: Recorder,
         saver: Saver,
@@ -56,23 +60,31 @@ class ChiefHandler:
         self.must_hand_over = False
         """A second connection has brought a model, so the iteration may have gone back."""
         self._store, self._executor, self._recorder, self._saver = store, executor, recorder, saver
-        self._callbacks = callbacks
+        self._values, self._callbacks = values, callbacks
+        self._starting = True
+        """The chief has at most set values. Its start-up code may block heartbeats, so it cannot be lost."""
         self._published: int | None = None
         self._steps: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._waiting_since: float | None = None
 
+    def admits(self, route: bytes) -> bool:
+        """Whether this connection belongs to the chief, or to a process that reads its values."""
+        return self.link.admits(route) or self._values.admits(route)
+
     def take(self, route: bytes, frames: Sequence[zmq.Frame]) -> bool:
-        """Handle a message if it comes from a chief; return whether it does. Raises Rejected."""
+        """Handle a message if it comes from a chief or a reader; return whether it does. Raises Rejected."""
         if (found := self.link.decode(route, frames)) is None:
-            return False
+            return self._values.take(route, frames, self._executor.leave)
         message, payload = found
         if isinstance(message, chief.ChiefHello):
             self.link.on_hello(route, message)
         elif isinstance(message, chief.ChiefProof):
             self._callbacks.apply_desired()
             self.link.on_proof(route, message)
+            self._values.clear()
         elif (peer := self.link.peer) is not None:
             peer.silent_seconds = 0.0
+            self._starting &= isinstance(message, chief.SetValue | chief.DeleteValue | Heartbeat)
             if isinstance(message, chief.ChiefReport):  # also a checkpoint that it wrote after LEAVE
                 self._on_report(message)
             elif not peer.closed and self._executor.finished is None:
@@ -90,15 +102,15 @@ class ChiefHandler:
 
     def obstacle(self) -> tuple[reasons.Reason, str] | None:
         """Return the reason and the message if the job cannot train for lack of a chief."""
-        if self.link.lost:
+        if self.link.lost and not self._starting:
             return WAITING_FOR_CHIEF, "the chief has lost its connection to the aggregator"
         if self._published is None:
             return WAITING_FOR_CHIEF, "the chief's script has not reached its next training step yet"
         return None
 
     def status(self) -> ChiefStatus | None:
-        """Return the status of the chief that has connected."""
-        if (peer := self.link.peer) is None:
+        """Return the status of the chief that has begun to train."""
+        if (peer := self.link.peer) is None or self._starting:
             return None
         running = self._executor.finished is None
         return ChiefStatus(
@@ -111,6 +123,8 @@ class ChiefHandler:
     def _on_message(self, peer: ChiefPeer, message: chief.FromChief, payload: Buffer | None) -> None:
         source = self.link.source
         match message:
+            case chief.SetValue() | chief.DeleteValue():
+                self._values.write(message, payload)
             case chief.ChiefFinished():
                 if source is None and message.iteration is not None and message.position is not None:
                     self._callbacks.resume(message.iteration, message.position)
@@ -145,6 +159,9 @@ class ChiefHandler:
     def _on_publish(self, message: chief.Publish) -> None:
         self.poll()
         is_new = self._store.on_publish(message)
+        assert self.link.source is not None
+        self._callbacks.set_published(self.link.source.hello.attempt, message.state)
+        self._values.complete = True
         first, self._published = self._published is None, message.iteration
         seconds = None
         if self._waiting_since:

@@ -60,6 +60,11 @@ class ChiefLink:
         peer = self.peer
         return peer is not None and (peer.closed or peer.silent_seconds > self._wire.stall_seconds)
 
+    @property
+    def current(self) -> chief.ChiefHello | None:
+        """The HELLO of the admitted chief, unless the backend has replaced it."""
+        return self.peer.hello if self.peer and self.peer.hello.attempt == self._desired else None
+
     def admits(self, route: bytes) -> bool:
         """Whether this is the admitted chief's connection."""
         return self.peer is not None and self.peer.route == route

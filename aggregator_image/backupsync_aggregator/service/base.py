@@ -158,7 +158,7 @@ class Service(ABC):
         sender = Sender(link, launch.epoch, wire.chunk_bytes)
         refusals = RefusalLog()
         refuser = RefusalHandler(sender, self._metrics, refusals)
-        messenger = Messenger(peers, sender, wire, launch.epoch)
+        self._messenger = messenger = Messenger(peers, sender, wire, launch.epoch)
         self._executor = Executor(peers, messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None

@@ -10,6 +10,7 @@ from backupsync.wire.chief_messages import DataPosition
 from backupsync_aggregator.checkpoints.saver import read_progress
 from backupsync_aggregator.event_loop import desired_state_event
 from backupsync_aggregator.handlers.chief import ChiefCallbacks, ChiefHandler
+from backupsync_aggregator.handlers.key_value_store import KeyValueStore
 from backupsync_aggregator.handlers.program_warnings import ChiefScriptReports
 from backupsync_aggregator.network.chief_link import ChiefLink
 from backupsync_aggregator.network.transport import Link
@@ -44,8 +45,10 @@ class ChiefService(Service):
             self._apply_desired,
             self._clock.now,
             self._compare_program,
+            self._messenger.set_published,
         )
-        return ChiefHandler(chief, store, self._executor, self._recorder, self._saver, callbacks)
+        values = KeyValueStore(link, chief, launch.uid, key, launch.epoch)
+        return ChiefHandler(chief, store, values, self._executor, self._recorder, self._saver, callbacks)
 
     def _position(self) -> DataPosition:
         return DataPosition(self._round.examples, self._round.next_ticket, self._round.returned)

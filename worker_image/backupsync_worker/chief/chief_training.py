@@ -29,6 +29,7 @@ from backupsync_worker.chief.chief_model import ChiefModel
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import notice, starts_over_error
+from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Forward, SaveAndExit, StepResult, Training
 from backupsync_worker.runtime.signals_and_restart import STOP
@@ -63,7 +64,7 @@ class ChiefTraining(Training):
             model, spec.aggregation.wire.gradient_dtype, local_parameter_names(model, spec.training)
         )
         warn_of_rounding(model, spec.aggregation.wire.dtype, notice)
-        self._connection = ChiefConnection(launch, spec)
+        self._connection = STORE.connection
         self._exit_code: Exit | None = None
         self._position: chief.DataPosition | None = None
         self._last: chief.Mean | None = None
@@ -97,8 +98,9 @@ class ChiefTraining(Training):
         self._report = msgspec.structs.replace(self._report, iteration=self.steps_done, **known)
         values = {"evaluation": _numbers(evaluation), "metrics": _numbers(metrics)}
         self._unsent.append(msgspec.structs.replace(self._report, **values))
-        with suppress(ConnectionLost):  # the next step reconnects
-            self._send_reports()
+        if self.stepped:  # until then, the aggregator does not know the chief's step
+            with suppress(ConnectionLost):  # the next step reconnects
+                self._send_reports()
 
     def finish(self) -> None:
         """Tell the aggregator that the script has ended."""
@@ -106,10 +108,6 @@ class ChiefTraining(Training):
         report_end(
             self._connection, self._spec, self.steps_done if self.stepped else None, position, self._unsent
         )
-
-    def close(self) -> None:
-        """Disconnect."""
-        self._connection.close()
 
     def _on_first_step(self) -> None:
         if self._launch.resume and not self.step_given:
@@ -203,6 +201,7 @@ class ChiefTraining(Training):
                 HOOKS.learning_rate(),
                 self._tickets_per_epoch(),
                 keeps_mean,
+                self.published or msgspec.UNSET,
             )
         )
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 import zmq
+from msgspec import UNSET, structs
 
 from backupsync.connector import Connector
 from backupsync.errors import Refused as RefusedError
@@ -15,7 +16,8 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import JobSpec
 from backupsync.wire import chief_messages as chief
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Heartbeat, Leave, Message, RefusalCode, Refused
+from backupsync.wire.messages import CHIEF_STATE, Heartbeat, Leave, Message, RefusalCode, Refused
+from backupsync.wire.schema import chunks
 from backupsync.wire.shared_memory import map_writable
 from backupsync.zmq_client import ConnectionLost, Link
 
@@ -35,6 +37,10 @@ class ChiefConnection:
         self._connector = Connector(
             self._context, launch.endpoint, key, self._wire, chief.TO_CHIEF, spec.security.encryption
         )
+        self.protocol: int | None = None
+        """The version of the latest connection; None before the first."""
+        self.values: dict[str, bytes] = {}
+        """The contents of the key-value store."""
         self.maps = False
         """Whether this process can map the aggregator's memory."""
         self.chunks: list[tuple[chief.MeanChunk, Buffer]] = []
@@ -42,7 +48,6 @@ class ChiefConnection:
         self.leave: Leave | None = None
         self._closed = threading.Event()
         self._heartbeats = threading.Thread(target=self._run_heartbeats, name="heartbeat", daemon=True)
-        self._heartbeats.start()
 
     @property
     def connected(self) -> bool:
@@ -50,15 +55,36 @@ class ChiefConnection:
         return self._link is not None
 
     def connect(self, check: Callable[[], None]) -> None:
-        """Retry until an aggregator admits the chief; `check` may raise to cancel. Raises errors.Refused."""
+        """Retry until an aggregator admits the chief, and fill its key-value store.
+
+        `check` may raise to cancel. Raises ConnectionLost, errors.Refused.
+        """
         if self._link is None:
             seconds = (
                 0.0 if self._connector.epoch else self._wire.stall_seconds
             )  # only a new chief can be early
             self._link = self._connector.retry(lambda: self._join(check), check, unlisted_seconds=seconds)
+            if self._heartbeats.ident is None:
+                self._heartbeats.start()
+            for key in self.values:
+                self._send_value(key)
+
+    def set_value(self, key: str, value: bytes | None) -> None:
+        """Set a value in the key-value store, or delete it with None, now or on the next connection."""
+        if value is None:
+            del self.values[key]
+        else:
+            self.values[key] = value
+        with suppress(ConnectionLost):  # the next step reconnects
+            self._send_value(key)
 
     def send(self, message: Message, payload: Buffer | None = None) -> None:
-        """Send a message. Raises ConnectionLost."""
+        """Send a message, without what the aggregator is too old to read. Raises ConnectionLost."""
+        if self.protocol is not None and self.protocol < CHIEF_STATE:
+            if isinstance(message, chief.SetValue | chief.DeleteValue):
+                return
+            if isinstance(message, chief.Publish):
+                message = structs.replace(message, state=UNSET, restart_at=UNSET)
         self._connected().send(message, payload)
 
     def poll(self, seconds: float = 0.0) -> None:
@@ -94,7 +120,8 @@ class ChiefConnection:
     def close(self) -> None:
         """Release all resources."""
         self._closed.set()
-        self._heartbeats.join()
+        if self._heartbeats.is_alive():
+            self._heartbeats.join()
         link, self._link = self._link, None
         if link is not None:
             link.close(_LINGER_SECONDS)
@@ -105,14 +132,30 @@ class ChiefConnection:
             raise ConnectionLost("the chief is not connected to the aggregator")
         return self._link
 
+    def _send_value(self, key: str) -> None:
+        if key not in self.values:
+            self.send(chief.DeleteValue(key))
+            return
+        data = memoryview(self.values[key])
+        for offset, size in list(chunks(len(data), chief.CHUNK_BYTES)) or [(0, 0)]:
+            self.send(chief.SetValue(key, more=offset + size < len(data)), data[offset : offset + size])
+
     def _join(self, check: Callable[[], None]) -> Link[chief.ToChief]:
-        hello = chief.ChiefHello(
-            self._launch.uid, self._launch.attempt, chief.CHIEF_PROTOCOL, secrets.token_bytes(32)
-        )
+        oldest, *newer = chief.SUPPORTED_CHIEF_PROTOCOLS
+        for protocol in reversed(newer):
+            try:
+                return self._join_with(protocol, check)
+            except RefusedError as error:
+                if error.code != RefusalCode.PROTOCOL:
+                    raise
+        return self._join_with(oldest, check)
+
+    def _join_with(self, protocol: int, check: Callable[[], None]) -> Link[chief.ToChief]:
+        hello = chief.ChiefHello(self._launch.uid, self._launch.attempt, protocol, secrets.token_bytes(32))
         link, welcome = self._connector.connect(
             hello, chief.ChiefProof, chief.ChiefWelcome, chief.CHUNK_BYTES, check
         )
-        self.maps = False
+        self.protocol, self.maps = protocol, False
         if welcome.probe is not None:
             with suppress(OSError), map_writable(welcome.probe):
                 self.maps = True

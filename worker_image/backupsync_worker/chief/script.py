@@ -18,6 +18,7 @@ from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.start import current_training
+from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import SaveAndExit
 from backupsync_worker.chief.worker_files import WORKER_FILES
@@ -62,7 +63,8 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
 
 
 def _run_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], None]) -> int:
-    try:
+    with closing(ChiefConnection(launch, spec)) as connection:
+        STORE.write_to(connection)
         if (code := _run_until_dismissed(script)) is not None:
             return code
         if current_training() is None and not launch.resume:
@@ -71,12 +73,8 @@ def _run_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], None]) 
         if isinstance(training := current_training(), ChiefTraining):
             training.finish()
         else:  # the checkpoint that it resumed from was the last
-            with closing(ChiefConnection(launch, spec)) as connection:
-                report_end(connection, spec)
+            report_end(connection, spec)
         return Exit.SUCCESS
-    finally:
-        if isinstance(training := current_training(), ChiefTraining):
-            training.close()
 
 
 def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
@@ -116,7 +114,7 @@ def _run_until_dismissed(script: Callable[[], None]) -> Exit | None:
 
 def _dismissal() -> Exit | None:
     known = current_training() or current()
-    code = None if known is None else known.exit_code
+    code = STORE.exit_code if known is None or known.exit_code is None else known.exit_code
     # A script that handles SIGTERM itself saves and returns, which must not count as finishing.
     return Exit.RESTART if code is None and STOP.intercepted else code
 

@@ -64,6 +64,8 @@ class Training(ABC):
         """Whether the script has said which step it begins at, as it must in order to resume."""
         self.script_holds_batch = False
         """Whether the forward pass ignores its argument, because the script has already taken its batch."""
+        self.published: dict[str, bytes] = {}
+        """Small values that the chief sends with every step. A worker has those of its current ticket."""
         self.in_forward = False
         """Whether a worker is reading data, or is in its forward or backward pass."""
 

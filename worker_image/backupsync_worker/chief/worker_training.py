@@ -20,6 +20,7 @@ from backupsync.spec import JobSpec
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import notice
+from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.training import UNKNOWN_LOSS, Forward, Loss, StepResult, Training
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.data.forked_loader_pool import ForkedLoaderPool
@@ -46,6 +47,7 @@ class _ScriptSession(Session):
         self.custom_loop = False  # the chief's parameters replace whatever the script writes between steps
         self._create_loop(model, None, None)
         self.use(data)
+        STORE.on_wait = self._record_progress
         self._join()
 
     def _create_setup(self, flat: FlatModel) -> DeferredSetup:
@@ -62,6 +64,9 @@ class _ScriptSession(Session):
     def set_step(self, step: int) -> None:
         """Record the script's step, and that it has made progress."""
         self.setup.script_step = step
+        self._record_progress()
+
+    def _record_progress(self) -> None:
         self._member.progress += 1
 
 
@@ -163,6 +168,9 @@ class WorkerTraining(Training):
                 if steps.begin_step() is None:
                     raise SystemExit(self._session.exit_code)
         task = steps.current_task("backward")
+        if isinstance(task.assign.chief, int):
+            STORE.follow(task.assign.chief)
+        self.published = task.assign.state or {}
         if isinstance(task.assign.loss, float):
             self._loss = task.assign.loss
         return task
