@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         log,
         logged_metrics,
         prepare,
+        world_size,
     )
 
 __all__ = [
@@ -48,6 +49,7 @@ __all__ = [
     "log",
     "logged_metrics",
     "prepare",
+    "world_size",
 ]
 
 __version__ = version("backupsync")

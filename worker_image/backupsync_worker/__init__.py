@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from backupsync.errors import ProgramError
 
 if TYPE_CHECKING:
-    from backupsync_worker.chief import SaveAndExit, is_chief, job_uid
+    from backupsync_worker.chief import SaveAndExit, is_chief, job_uid, world_size
     from backupsync_worker.chief.plain_loop import backward, logged_metrics, prepare
     from backupsync_worker.program import Program
     from backupsync_worker.session import Iteration, Session, finish, join, log
@@ -31,6 +31,7 @@ __all__ = [
     "log",
     "logged_metrics",
     "prepare",
+    "world_size",
 ]
 
 _FOUND_IN: Final = {
@@ -44,6 +45,7 @@ _FOUND_IN: Final = {
     "SaveAndExit": "chief",
     "is_chief": "chief",
     "job_uid": "chief",
+    "world_size": "chief",
     "backward": "chief.plain_loop",
     "logged_metrics": "chief.plain_loop",
     "prepare": "chief.plain_loop",

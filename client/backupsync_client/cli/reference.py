@@ -296,7 +296,7 @@ def _program() -> Iterator[str]:
     loop = _source("backupsync_worker.chief.plain_loop")
     yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))
     process = _source("backupsync_worker.chief.process")
-    yield from (function_section(process, name) for name in ("is_chief", "job_uid"))
+    yield from (function_section(process, name) for name in ("is_chief", "world_size", "job_uid"))
     yield _class_section(_source("backupsync_worker.chief.training"), "SaveAndExit")
     yield "## Hugging Face Transformers\n\nImport these classes from `backupsync.transformers`.\n"
     trainers = _source("backupsync_worker.integrations.transformers")

@@ -60,7 +60,14 @@ def is_chief() -> bool:
 
 
 def world_size() -> int:
-    """Return the number of DDP processes that would train on the same global batch: N × processes."""
+    """Return the number of DDP processes that would train on the same global batch.
+
+    Returns:
+        N × `worker.processes`, or 1 in a script that runs without BackupSync.
+
+    Raises:
+        ProgramError: The job has no chief.
+    """
     job = current_job()
     return 1 if job is None else job[1].aggregation.workers * job[1].worker.process_count
 
