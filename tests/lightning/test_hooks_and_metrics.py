@@ -17,9 +17,9 @@ from torchmetrics import (
 from torchmetrics.regression import CosineSimilarity, MeanAbsoluteError, MeanSquaredError
 
 from backupsync_worker import chief
+from backupsync_worker.chief.encoding import decode, encode
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, LogCall, replay
 from backupsync_worker.integrations.lightning.checks import check_trainer
-from backupsync_worker.integrations.lightning.encoding import decode, encode
 from backupsync_worker.integrations.lightning.metrics import MetricRecorder, MetricUpdate, apply_updates
 from backupsync_worker.integrations.lightning.published_state import ChangedAttributes
 from backupsync_worker.integrations.lightning.unsent_changes import UnsentChangeCheck

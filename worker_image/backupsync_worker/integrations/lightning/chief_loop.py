@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync_worker import chief
+from backupsync_worker.chief.encoding import decode
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, replay
-from backupsync_worker.integrations.lightning.encoding import decode
 from backupsync_worker.integrations.lightning.published_state import (
     ChangedAttributes,
     ModelWithState,

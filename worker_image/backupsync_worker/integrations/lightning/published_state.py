@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
-from backupsync_worker.integrations.lightning.encoding import decode, encode
+from backupsync_worker.chief.encoding import decode, encode
 from backupsync_worker.integrations.lightning.user_hooks import training_callbacks
 
 _CAPACITY: Final = 16 * 1024

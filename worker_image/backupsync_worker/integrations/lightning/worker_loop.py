@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 import torch
 
 from backupsync_worker import chief
+from backupsync_worker.chief.encoding import encode
 from backupsync_worker.integrations.lightning.batch_record import Recorder
-from backupsync_worker.integrations.lightning.encoding import encode
 from backupsync_worker.integrations.lightning.published_state import (
     ModelWithState,
     PublishedState,
