@@ -125,6 +125,18 @@ EVALUATED_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
     "next step, and a new worker repeats every earlier evaluation.",
     remedy="Put the evaluation under `if backupsync.is_chief():`.",
 )
+LOADER_READ_AHEAD = groups.PROGRAM_WARNINGS.declare(
+    "LoaderReadAhead",
+    "A loop with a chief fetches a batch ahead. A worker's next batch is known only after its step, so in "
+    "each epoch the batches of one step are used twice, and those of another not at all.",
+    remedy="Pass the prefetching loader itself to `prepare()`, or iterate over the loader directly.",
+)
+WORKER_IN_OTHER_LOOP = groups.PROGRAM_WARNINGS.declare(
+    "WorkerInOtherLoop",
+    "A worker takes a step in another loop, phase or epoch of the script than the chief, and cannot follow "
+    "it there. This is harmless if both places train on the same data with the same loss.",
+    remedy="Let every process take the chief's decision with `backupsync.broadcast()`, or use `--ddp`.",
+)
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
     "LengthBeforePrepare",
     "The script called `len(loader)` before `prepare()`, which divides the length by N. A number of steps "

@@ -28,6 +28,7 @@ class Patch(Enum):
     IGNORED_CODE = """Optimizer.add_param_group Optimizer.state_dict register_optimizer_step_pre_hook
         LRScheduler.step GradScaler.scale clip_grad_norm_ clip_grad_value_"""
     OWN_OPTIMIZER = "Optimizer.__init__ Optimizer.step GradScaler.__init__"
+    OWN_LOADER = "DataLoader._get_iterator itertools.cycle Fabric.setup_dataloaders"
     LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
     WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
         os.unlink"""

@@ -143,7 +143,7 @@ def test_a_range_is_divided_between_workers_and_a_loop_may_fetch_ahead(scripts):
     assert len(steps) == 4
     assert steps[0] == steps[1] == pytest.approx(5), "the first batches are used twice"
     assert steps[1] < steps[2] < steps[3]
-    assert scripts.warnings == set()
+    assert scripts.warnings == {"LoaderReadAhead"}
 
 
 def test_workers_leave_the_chiefs_files_alone_and_warn_of_what_they_should_not_run(scripts):

@@ -4,13 +4,8 @@ import pytest
 import torch
 from message_facts import mentions
 from torch.utils.data import (
-    BatchSampler,
     DataLoader,
     DistributedSampler,
-    RandomSampler,
-    SequentialSampler,
-    SubsetRandomSampler,
-    WeightedRandomSampler,
 )
 
 from backupsync.errors import ProgramError
@@ -39,7 +34,6 @@ AT_THE_START = {
     "too few for one step of 2": f"loader = DataLoader(data, batch_size=20, drop_last=True); {FIRST_BATCH}",
     "accumulate=0: must be": "prepare(model, accumulate=0)",
     "accumulation changed from 1 to 2": f"{FIRST_BATCH}; next(iter(prepare(model, loader, accumulate=2)[1]))",
-    "batch size changed from 2 to 4": f"{FIRST_BATCH}; loader = DataLoader(data, 4); {FIRST_BATCH}",
     "before prepare(model)": "backward(lambda: 0)",
     "needs the forward pass as a function": "prepare(model); backward(model(torch.ones(3)))",
     "without a new batch": "prepare(model, loader); next(iter(loader)); backward(lambda: 0)",
@@ -159,23 +153,6 @@ def test_ddp_is_refused(scripts):
     """)
     assert "wrapped in DistributedDataParallel" in output
     assert code == Exit.BAD_INPUT
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"sampler": WeightedRandomSampler([1.0] * 23, 23)},
-        {"sampler": SubsetRandomSampler(range(23))},
-        {"sampler": RandomSampler(DATA, replacement=True)},
-        {"sampler": RandomSampler(DATA, num_samples=5)},
-        {"sampler": SequentialSampler(DATA[:5])},
-        {"sampler": BatchSampler(SequentialSampler(DATA), 2, drop_last=False), "batch_size": None},
-        {"batch_sampler": [[0, 1], [2]]},
-    ],
-)
-def test_a_sampler_that_the_job_would_override_is_refused(settings):
-    with pytest.raises(ProgramError, match=r"the DataLoader has the (batch )?sampler"):
-        TrainingData.of(DataLoader(DATA, **settings))
 
 
 @pytest.mark.parametrize("drop_last", [False, True])

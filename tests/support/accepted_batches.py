@@ -7,11 +7,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from backupsync.report.trace_history import History
-from backupsync.spec.training import LoaderSpec
 from backupsync.trace import Line
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.ticket_batches import TicketBatches
 from backupsync_worker.chief.worker_training import script_seed
-from backupsync_worker.data.batches import Batches
 from backupsync_worker.runtime.local_rank import LocalRank
 
 
@@ -33,15 +32,12 @@ def accepted_batches(
     """
     data = TrainingData.of(loader)
     readers = [
-        Batches(
-            data.dataset,
-            data.batch_size * accumulate * processes,
-            script_seed(0, torch_seed),
-            data.collate,
-            LoaderSpec(drop_last=data.drop_last),
-            micro_batches=accumulate,
+        TicketBatches(
+            data,
+            None,
+            accumulate,
+            seed=script_seed(0, torch_seed),
             local_rank=LocalRank(process, processes),
-            shuffle=data.shuffle,
             passes=1_000_000,
         )
         for process in range(processes)

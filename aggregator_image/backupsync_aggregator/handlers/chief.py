@@ -8,7 +8,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 import zmq
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from backupsync import reasons
 from backupsync.control_api import WAITING_FOR_CHIEF, ChiefStatus
@@ -168,7 +168,9 @@ class ChiefHandler:
             seconds, self._waiting_since = time.monotonic() - self._waiting_since, None
             self._steps.append(seconds)
         self._executor.chief_published(message.iteration, seconds, is_new=is_new)
-        self._callbacks.feed(events.ParametersPublished(message.batches_per_epoch))
+        restart_at = message.restart_at if isinstance(message.restart_at, int) else None
+        whole_passes = message.restart_at is not UNSET
+        self._callbacks.feed(events.ParametersPublished(message.batches_per_epoch, whole_passes, restart_at))
         if first:
             self._callbacks.begin(message.batches_per_epoch)
 

@@ -38,7 +38,7 @@ def offer(state: State, worker: WorkerState) -> None:
     if ticket is None:
         return
     state.roster.waiting.pop(worker.member, None)
-    if not worker.exhausted:
+    if not worker.exhausted and state.quorum.left_in_pass is None:
         worker.reserved = state.tickets.reserve(
             worker.member.rank, _count_without_ticket(state, worker) if first else 0
         )
@@ -83,7 +83,16 @@ def may_compute(state: State, worker: WorkerState) -> bool:
         and worker.assignment is None
         and not worker.evaluating
         and not state.has_contributed(worker.member.rank)
+        and _needs_another_rank(state, worker)
     )
+
+
+def _needs_another_rank(state: State, worker: WorkerState) -> bool:
+    """The short last step of a pass has only b spare workers, whose mini-batches are of the next pass."""
+    if (left := state.quorum.left_in_pass) is None or left >= state.quorum.required:
+        return True
+    others = {*state.accepted_ranks, *(one.member.rank for one in state.computing())} - {worker.member.rank}
+    return len(others) < left + state.quorum.backups
 
 
 def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") -> None:

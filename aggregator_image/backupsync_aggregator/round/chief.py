@@ -5,6 +5,7 @@ from dataclasses import replace
 from backupsync import reasons
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import events
+from backupsync_aggregator.round.assignment import release_reserved
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.state import Origin, State
 from backupsync_aggregator.round.termination import end
@@ -43,8 +44,37 @@ def on_published(state: State, event: events.ParametersPublished) -> None:
         state.quorum = Quorum(state.spec.aggregation, desire.workers, desire.backup_workers, state.now)
         state.quorum.set_excused(desire.waiting, state.now)
         state.needs_check = True
-    state.batches_per_epoch = event.batches_per_epoch
+    state.batches_per_epoch, state.data_may_change = event.batches_per_epoch, event.whole_passes
     state.awaits_chief, state.needs_assignment = False, True
+    if event.restart_at is not None:
+        _restart_tickets(state, event.restart_at)
+    if event.whole_passes:
+        _end_step_with_pass(state)
+
+
+def _restart_tickets(state: State, first: int) -> None:
+    for worker in state.roster.workers.values():
+        worker.reserved = None
+        if worker.assignment is not None:  # it is late, and its ticket must not come back
+            worker.assignment = worker.assignment._replace(requeued=True)
+    state.tickets.restart(first)
+
+
+def _end_step_with_pass(state: State) -> None:
+    """In the last step of a pass, offer all its remaining tickets, and wait for only that many gradients."""
+    quorum, used = state.quorum, state.tickets.next - len(state.unfinished_tickets())
+    left = None if not (length := state.batches_per_epoch) else length - used % length
+    quorum.left_in_pass = left if left is not None and left <= quorum.required else None
+    if state.begun:
+        quorum.open()
+    if quorum.left_in_pass is not None:
+        end = used + quorum.left_in_pass
+        waiting = state.roster.waiting
+        kept = {key: one for key, one in waiting.items() if one.reserved is not None and one.reserved < end}
+        for worker in state.roster.workers.values():
+            if worker.member not in kept:
+                release_reserved(state, worker)
+        state.roster.waiting = kept | waiting  # those that have prefetched a remaining ticket come first
 
 
 def on_total_steps(state: ChiefState, event: events.TotalSteps) -> None:

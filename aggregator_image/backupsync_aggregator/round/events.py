@@ -151,6 +151,10 @@ class ParametersPublished:
     """The chief's parameters for the current iteration are complete."""
 
     batches_per_epoch: int | None = None
+    whole_passes: bool = False
+    """Whether a step ends with the last ticket of a pass. False for an older chief."""
+    restart_at: int | None = None
+    """The next ticket, if the script has left the unfinished ones behind."""
 
 
 @dataclass(frozen=True, slots=True)

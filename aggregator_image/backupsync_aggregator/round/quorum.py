@@ -32,6 +32,8 @@ class Quorum:
         """Gradients that the current iteration needs."""
         self.note: str | None = None
         """Why the current iteration needs fewer than N."""
+        self.left_in_pass: int | None = None
+        """The mini-batches that remain if the iteration is the last of a chief's pass over its loader."""
         self.excused = False
         """Whether the missing workers cannot start yet, so that the backend's deadline applies instead."""
         self._below_since: float | None = now
@@ -87,6 +89,8 @@ class Quorum:
         """Start an iteration."""
         self.goal = self.required
         self.note = "Shrunk" if self.goal < self.nominal else None
+        if self.left_in_pass is not None:
+            self._lower(self.left_in_pass, "EndOfData")
 
     def begin(self) -> None:
         """Start training."""

@@ -28,7 +28,9 @@ from backupsync.zmq_client import SLICE, ConnectionLost
 from backupsync_worker.chief.chief_model import ChiefModel
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.passes import Passes
 from backupsync_worker.chief.process import notice, starts_over_error
+from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Forward, SaveAndExit, StepResult, Training
@@ -67,6 +69,13 @@ class ChiefTraining(Training):
         self._connection = STORE.connection
         self._exit_code: Exit | None = None
         self._position: chief.DataPosition | None = None
+        self.passes = Passes(
+            spec.aggregation.workers, spec.worker.process_count, accumulate, torch.initial_seed()
+        )
+        self.loop: LoopStep | None = None
+        """What a plain loop has done before the next step."""
+        self._loss: float | None = None
+        self._restart_at: int | None = None
         self._last: chief.Mean | None = None
         """The newest mean on this connection, which says how to publish the next parameters."""
         self._received: tuple[chief.Mean, Bytes, Bytes | None] | None = None
@@ -102,6 +111,11 @@ class ChiefTraining(Training):
             with suppress(ConnectionLost):  # the next step reconnects
                 self._send_reports()
 
+    def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:
+        """Start a pass with the next step."""
+        self.passes.begin(epoch)
+        self.passes.skip(steps_done)
+
     def finish(self) -> None:
         """Tell the aggregator that the script has ended."""
         position = self._position_now() if self.stepped else None
@@ -126,7 +140,9 @@ class ChiefTraining(Training):
     def _micro_step(self, forward: Forward, *, last: bool) -> StepResult:  # noqa: ARG002
         if self._received is None:
             HOOKS.on_step()
+            self._record_step()
             self._received = self._exchange()
+            self._loss = self._received[0].loss
         mean, gradient, buffers = self._received
         if last:
             self._received = None
@@ -135,6 +151,14 @@ class ChiefTraining(Training):
                 self._model.set_buffers(buffers)
         outputs = tuple((msgspec.msgpack.decode(data), weight) for data, weight in mean.outputs)
         return StepResult(mean.loss, mean.examples, outputs, mean.logged)
+
+    def _record_step(self) -> None:
+        """Choose the step's tickets, and tell the workers where the script is."""
+        data, passes = self.data, self.passes
+        self._restart_at = passes.next_step(data, self.steps_done, self._position)
+        sampled = data is not None and data.sampler is not None
+        step = Step(self._loss, passes.number, passes.steps, passes.examples, sampled, self.loop)
+        self.history.append(self.steps_done, step, self.published, step_given=self.step_given)
 
     def _exchange(self) -> tuple[chief.Mean, Bytes, Bytes | None]:
         """Publish the parameters and wait for their mean gradient, with as many aggregators as it takes."""
@@ -199,9 +223,10 @@ class ChiefTraining(Training):
                 self.steps_done,
                 self._frozen_digest,
                 HOOKS.learning_rate(),
-                self._tickets_per_epoch(),
+                self.passes.tickets,
                 keeps_mean,
                 self.published or msgspec.UNSET,
+                restart_at=self._restart_at,
             )
         )
 
@@ -249,16 +274,10 @@ class ChiefTraining(Training):
         batch_size = 1 if self.data is None else self.data.batch_size
         return batch_size * self.accumulate * self._spec.worker.process_count
 
-    def _tickets_per_epoch(self) -> int | None:
-        if self.data is None or isinstance(self.data.dataset, torch.utils.data.IterableDataset):
-            return None
-        examples, size = len(self.data.dataset), self._ticket_size()
-        return examples // size if self.data.drop_last else -(-examples // size)
-
     def _position_now(self) -> chief.DataPosition:
-        """Return the aggregator's last position, or assume that every step has used the next N tickets."""
-        tickets = self.steps_done * self._spec.aggregation.workers
-        return self._position or chief.DataPosition(tickets * self._ticket_size(), tickets, estimated=True)
+        """Return the aggregator's last position, or an estimate from the script's step."""
+        examples = self.steps_done * self._spec.aggregation.workers * self._ticket_size()
+        return self._position or chief.DataPosition(examples, self.passes.first_ticket, estimated=True)
 
 
 def report_end(

@@ -1,10 +1,15 @@
-"""Reads from a script's DataLoader how the job's tickets must choose their examples."""
+"""Reads from a script's DataLoader which examples the job's tickets stand for."""
 
-from collections.abc import Callable, Sized
+import copy
+import operator
+from collections.abc import Callable, Iterator, Sized
+from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
+import torch
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -15,8 +20,15 @@ from torch.utils.data import (
 )
 
 from backupsync.errors import ProgramError
+from backupsync_worker.chief.loader_wrappers import LoaderWrapper, unwrap
+from backupsync_worker.chief.process import script_line
 from backupsync_worker.data.readers import MapReader, Task
-from backupsync_worker.tensors.seeding import fork_rng
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything
+
+_EXAMPLES_TRIED: Final = 4
+
+Order = list[list[Any]]
+"""The indices of each batch of a pass."""
 
 
 class TrainingData(NamedTuple):
@@ -24,73 +36,160 @@ class TrainingData(NamedTuple):
 
     dataset: Any
     batch_size: int
+    """For a batch sampler, only the size of the example batch."""
     collate: Callable[[list[Any]], Any]
     shuffle: bool
     drop_last: bool
     workers: int
     worker_init_fn: Callable[[int], None] | None = None
+    sampler: Any = None
+    """The batch sampler, which the chief runs. None if every worker can compute the order by itself."""
+    wrapper: LoaderWrapper | None = None
 
     @classmethod
-    def of(cls, loader: DataLoader[Any]) -> Self:
+    def of(cls, loader: Any) -> Self:
         """Read the settings. Raises ProgramError if tickets would choose other examples than the loader."""
-        loader = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-        if not isinstance(loader, DataLoader):
-            raise ProgramError(
-                f"the training data is a {type(loader).__name__}, but the job can only divide a single "
-                "torch.utils.data.DataLoader between its workers; wrap the dataset in one"
-            )
-        dataset, batches = loader.dataset, loader.batch_sampler
+        loader, wrapper = unwrap(loader)
+        dataset, batches, collate = loader.dataset, loader.batch_sampler, loader.collate_fn
         if batches is None:  # with batch_size=None, every item of the dataset is a mini-batch
-            sampler, size, drop_last = loader.sampler, 1, False
-            collate: Callable[[list[Any]], Any] = partial(_convert_item, loader.collate_fn)
-        elif type(batches) is BatchSampler:
-            sampler, size, drop_last = batches.sampler, batches.batch_size, batches.drop_last
-            collate = loader.collate_fn
-        else:
-            raise ProgramError(
-                f"the DataLoader has the batch sampler {type(batches).__name__}, but the job builds each "
-                "mini-batch from single examples, so that any worker can compute it; pass batch_size and "
-                "shuffle instead"
-            )
-        shuffle = not isinstance(dataset, IterableDataset) and _shuffles(sampler, dataset)
-        return cls(dataset, size, collate, shuffle, drop_last, loader.num_workers, loader.worker_init_fn)
+            batches = BatchSampler(loader.sampler, 1, drop_last=False)
+            collate = partial(_convert_item, collate)
+        shuffle = False if isinstance(dataset, IterableDataset) else _shuffles(batches, dataset)
+        if shuffle is None:
+            _check_sampler(batches)
+        size = getattr(batches, "batch_size", None)
+        return cls(
+            dataset,
+            size if isinstance(size, int) else 1,
+            collate,
+            bool(shuffle),
+            shuffle is not None and batches.drop_last,
+            loader.num_workers,
+            loader.worker_init_fn,
+            batches if shuffle is None else None,
+            wrapper,
+        )
+
+    @property
+    def examples(self) -> int | None:
+        """The length of the dataset, if it has one."""
+        return len(self.dataset) if isinstance(self.dataset, Sized) else None
 
     def steps_per_epoch(self, world_size: int, accumulate: int) -> int | None:
         """Return the optimizer steps in an epoch under DDP; None for a stream without a length."""
-        if not isinstance(self.dataset, Sized):
+        if self.sampler is not None:
+            return -(-len(self.sampler) // (world_size * accumulate))
+        if self.examples is None:
             return None
-        share = -(-len(self.dataset) // world_size)  # DistributedSampler pads the last round
+        share = -(-self.examples // world_size)  # DistributedSampler pads the last round
         batches = share // self.batch_size if self.drop_last else -(-share // self.batch_size)
         return -(-batches // accumulate)
 
-    def first_batch(self) -> Any:
-        """Read the first mini-batch, without changing any random state."""
+    def set_epoch(self, epoch: int) -> None:
+        """Pass the epoch to the samplers, as Accelerate's loaders do."""
+        for sampler in _nested(self.sampler):
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+
+    def sample(self, seed: int, epoch: int) -> Order:
+        """Run the batch sampler for one pass. A resumed job gets the same order again."""
+        length = len(self.sampler)  # some samplers only estimate it, and some never end
         with fork_rng():
-            if self.workers and self.worker_init_fn is not None:  # it may open the dataset's files
-                settings: dict[str, Any] = {"collate_fn": self.collate, "worker_init_fn": self.worker_init_fn}
-                return next(iter(DataLoader(self.dataset, self.batch_size, num_workers=1, **settings)))
-            if isinstance(self.dataset, IterableDataset):
-                return self.collate(list(islice(self.dataset, self.batch_size)))
-            indices = tuple(range(min(self.batch_size, len(self.dataset))))
-            return self.collate(MapReader(self.dataset, 0)(Task(0, 0, indices)))
+            seed_everything(seed, "sampler", epoch)
+            order = [list(map(_plain_index, batch)) for batch in islice(self.sampler, 4 * length)]
+        if not any(order):
+            raise ProgramError(
+                f"{script_line()}: the DataLoader's sampler yields no batch in epoch {epoch}; it must start "
+                "over whenever it is iterated"
+            )
+        return list(filter(None, order[:length] if len(order) == 4 * length else order))
+
+    def example(self, number: int = 0) -> Any:
+        """Read one of the first batches, if possible one without NaN, and leave the random state alone."""
+        with fork_rng():
+            order = None if self.sampler is None else self._first_indices(number + _EXAMPLES_TRIED)
+            for tried in range(number, number + _EXAMPLES_TRIED):
+                if _is_intact(batch := self._read(tried, order)):
+                    break
+        return batch
+
+    def _first_indices(self, batches: int) -> Order:
+        sampler = self.sampler
+        with suppress(TypeError, RuntimeError):  # a copy leaves the sampler's own generator alone
+            sampler = copy.deepcopy(sampler, {id(self.dataset): self.dataset})
+        return [list(batch) for batch in islice(sampler, batches)]
+
+    def _read(self, number: int, order: Order | None) -> Any:
+        size, settings = self.batch_size, {"num_workers": 1, "collate_fn": self.collate}
+        initialize = self.worker_init_fn if self.workers else None  # it may open the dataset's files
+        loader: Callable[..., Any] = partial(DataLoader, self.dataset, worker_init_fn=initialize, **settings)
+        if isinstance(self.dataset, IterableDataset):
+            return next(iter(loader(size))) if initialize else self.collate(list(islice(self.dataset, size)))
+        if not order:
+            length = len(self.dataset)
+            indices = [(number * size + index) % length for index in range(min(size, length))]
+        else:
+            indices = order[number % len(order)]
+        if initialize:
+            return next(iter(loader(batch_sampler=[indices])))
+        return self.collate(MapReader(self.dataset, 0)(Task(0, 0, tuple(indices))))
 
 
 def _convert_item(convert: Callable[[Any], Any], items: list[Any]) -> Any:
     return convert(items[0])
 
 
-def _shuffles(sampler: Any, dataset: Any) -> bool:
-    """Return whether a sampler shuffles. Raises ProgramError unless it yields every example once."""
+def _plain_index(index: Any) -> Any:
+    """Convert the integers of NumPy and torch. An index may also be a key, a tuple or a list."""
+    if type(index) is not int and not getattr(index, "ndim", 0):
+        with suppress(TypeError):
+            return operator.index(index)
+    return index
+
+
+def _is_intact(batch: Any) -> bool:
+    tensors = (one for one in tree_leaves(batch) if type(one) is torch.Tensor and one.is_floating_point())
+    dense = (one for one in tensors if one.layout is torch.strided and not one.is_nested)
+    return batch is not None and all(one.isfinite().all() for one in dense)
+
+
+def _shuffles(batches: Any, dataset: Any) -> bool | None:
+    """Return whether one of torch's samplers over all the examples shuffles them; None for any other."""
+    if type(batches) is not BatchSampler or not isinstance(dataset, Sized):
+        return None
+    sampler: Any = batches.sampler
     kind = type(sampler)
     if kind is DistributedSampler:
         return bool(sampler.shuffle)
     if kind is SequentialSampler and len(sampler) == len(dataset):
         return False
     is_random = kind is RandomSampler or kind.__name__ == "SeedableRandomSampler"  # Accelerate's
-    if is_random and not sampler.replacement and len(sampler) == len(dataset):
-        return True
-    raise ProgramError(
-        f"the DataLoader has the sampler {kind.__name__}, which the job would override, because it assigns "
-        "the mini-batches to workers itself; use shuffle=True or False, and select or repeat examples in the "
-        "dataset, for example with torch.utils.data.Subset"
-    )
+    return True if is_random and not sampler.replacement and len(sampler) == len(dataset) else None
+
+
+def _nested(sampler: Any) -> Iterator[Any]:
+    """Yield a batch sampler and the samplers inside it."""
+    seen: list[int] = []
+    while sampler is not None and id(sampler) not in seen:
+        seen.append(id(sampler))
+        yield sampler
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))
+
+
+def _check_sampler(batches: Any) -> None:
+    for sampler in _nested(batches):
+        for name in ("num_replicas", "world_size", "num_processes"):
+            if isinstance(count := getattr(sampler, name, 1), int) and count > 1:
+                raise ProgramError(
+                    f"{script_line()}: the sampler {type(sampler).__name__} has {name}={count}, so it yields "
+                    "only one process's share, but the job divides the batches between its workers itself; "
+                    f"create it with {name}=1 and rank=0, or start the script with --ddp"
+                )
+    try:
+        len(batches)
+    except (TypeError, NotImplementedError):
+        name = type(batches.sampler if type(batches) is BatchSampler else batches).__name__
+        raise ProgramError(
+            f"{script_line()}: the sampler {name} has no length, so the chief cannot know where an epoch "
+            "ends; give it a __len__, or start the script with --ddp"
+        ) from None

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.loop_checks import WorkerChecks
+from backupsync_worker.chief.loop_tracking import ChiefTracker, Pass, WorkerTracker, tracker_for
 from backupsync_worker.chief.start import start_training
 from backupsync_worker.chief.training import Training
 
@@ -30,8 +31,9 @@ class LoopState:
         self.training: Training | None = None
         self.checks: WorkerChecks | None = None
         """None except on a worker."""
-        self.unused_batches = 0
-        """The batches of the loader's current pass for which `backward` has not been called yet."""
+        self.tracker: ChiefTracker | WorkerTracker | None = None
+        self.current: Pass | None = None
+        """The pass whose batch the script holds."""
         self.backward_calls = 0
         self.logged: Mapping[str, Any] = {}
 
@@ -53,6 +55,7 @@ class LoopState:
         first = self.training is None
         self.training = training = start_training(self.model, self.loader, accumulate=self.accumulate)
         training.script_holds_batch = True
+        self.tracker = self.tracker or tracker_for(training)
         if first and self.logged:
             training.report(metrics=self.logged)
         return training

@@ -13,8 +13,9 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync_worker.chief.loop_checks import WorkerChecks
 from backupsync_worker.chief.loop_state import LOOP
+from backupsync_worker.chief.loop_tracking import Pass
 from backupsync_worker.chief.prepared_loader import PreparedLoader
-from backupsync_worker.chief.process import current_job, role
+from backupsync_worker.chief.process import current_job, role, script_line
 from backupsync_worker.chief.start import check_accumulate, check_model, check_same_model
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Loss
@@ -37,9 +38,9 @@ def prepare(model: Model, loader: Any = None, *, accumulate: int | None = None) 
 
     Args:
         model: The model. Put several into one `torch.nn.ModuleList`.
-        loader: The training data: a DataLoader, or a list or range with one item per mini-batch. The job
-            gives each worker different mini-batches of it. Omit it if the script draws random mini-batches
-            itself; the random generators then differ between workers.
+        loader: The training data: a DataLoader, a wrapper around one, or a list or range with one item per
+            mini-batch. The job gives each worker different mini-batches of it. Omit it if the script draws
+            random mini-batches itself; the random generators then differ between workers.
         accumulate: The number of `backward` calls per optimizer step. By default it is the Accelerator's
             `gradient_accumulation_steps`, or 1.
 
@@ -107,7 +108,7 @@ def backward(
         scaler: The script's GradScaler, which scales the loss when the script runs without BackupSync.
 
     Returns:
-        The mean loss of the step, detached. A worker gets that of the newest complete step.
+        The mean loss of the step, detached.
 
     Raises:
         SaveAndExit: The job is being suspended or stopped, so the chief should save a checkpoint.
@@ -122,22 +123,36 @@ def backward(
         if role() is not None:
             raise ProgramError("backward() was called before prepare(model); call backupsync.prepare() first")
         return _backward_alone(forward, scaler)
-    if LOOP.loader is not None and LOOP.unused_batches < 1:
-        raise ProgramError(
-            "backward() was called without a new batch from the loader that prepare() returned; iterate over "
-            "that loader in every epoch, and call backward() once per batch with the sum of its losses, or, "
-            "for alternating optimizers, call prepare(model) without the loader"
-        )
-    LOOP.unused_batches, LOOP.backward_calls = LOOP.unused_batches - 1, LOOP.backward_calls + 1
-    training, checks = LOOP.training or LOOP.join(), LOOP.checks
+    _use_batch(current := LOOP.current)
+    training, checks, tracker = LOOP.training or LOOP.join(), LOOP.checks, LOOP.tracker
+    assert tracker is not None
 
     def compute(_: object) -> Loss:
         assert checks is not None, "the chief ran a forward pass"
         return checks.run(forward, training)
 
+    takes_part = tracker.enter_step(current)
+    if current is not None:
+        current.taken = 0
+    if not takes_part:
+        return torch.tensor(training.history.loss(training.steps_done - 1) or 0.0)
     result = training.micro_step(compute, step)
+    tracker.after_step(current)
     LOOP.logged = result.logged
     return torch.tensor(result.loss)
+
+
+def _use_batch(current: Pass | None) -> None:
+    LOOP.backward_calls += 1
+    if current is not None and current.unused > 0:
+        current.unused -= 1
+    elif LOOP.loader is not None:
+        raise ProgramError(
+            f"{script_line()}: backward() was called without a new batch from the loader that prepare() "
+            "returned; iterate over that loader in every epoch, without keeping its batches in a list or in "
+            "itertools.cycle(iter(loader)), and call backward() once per batch with the sum of its losses, "
+            "or, for alternating optimizers, call prepare(model) without the loader"
+        )
 
 
 def _backward_alone(forward: Callable[[], Any], scaler: torch.amp.GradScaler | None) -> Tensor:

@@ -1,22 +1,30 @@
 """The loader that `prepare` returns in a job."""
 
 import copy
+import itertools
 import sys
 import threading
 from collections.abc import Iterator
-from functools import cached_property
-from typing import Any, Self
+from functools import partial
+from types import ModuleType
+from typing import Any, Final, Self
 
 import torch
 from torch.utils.data import DataLoader
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.loader_wrappers import inner_loader
+from backupsync_worker.chief.loop_position import call_site, position_of_pass
 from backupsync_worker.chief.loop_state import LOOP
-from backupsync_worker.chief.process import notice, world_size
+from backupsync_worker.chief.loop_tracking import Pass
+from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
 from backupsync_worker.chief.torch_hooks import HOOKS
-from backupsync_worker.chief.worker_training import WorkerTraining
+from backupsync_worker.chief.training import Training
+
+_EXAMPLES: Final = 8
 
 
 class PreparedLoader:
@@ -28,13 +36,15 @@ class PreparedLoader:
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         """Raises ProgramError for a loader that the job cannot divide between its workers."""
+        self._measured = HOOKS.was_measured(inner_loader(loader))
         self.original, self._data = loader, TrainingData.of(loader)
-        self._skipped = 0
+        self._skipped, self._site = 0, call_site()
+        self._placeholder, self._epochs = _Placeholder(), itertools.count()
         self._thread = threading.current_thread()
         if self._data.steps_per_epoch(1, 1) is None:
             raise ProgramError(
-                f"prepare(): the dataset {type(loader.dataset).__name__} has no length, so the chief cannot "
-                "know where an epoch ends; give it a __len__"
+                f"prepare(): the dataset {type(self._data.dataset).__name__} has no length, so the chief "
+                "cannot know where an epoch ends; give it a __len__"
             )
 
     def __len__(self) -> int:
@@ -50,6 +60,12 @@ class PreparedLoader:
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("original"), name)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "original" or name.startswith("_"):
+            vars(self)[name] = value
+        else:
+            setattr(self.original, name, value)
+
     def without_first(self, batches: int) -> Self:
         """Return a loader with a shorter epoch, for a script that resumes in the middle of one."""
         shorter = copy.copy(self)
@@ -58,7 +74,7 @@ class PreparedLoader:
 
     def check_length_unread(self) -> None:
         """Refuse, or warn of, a schedule that may have been computed from the original loader's length."""
-        if world_size() == 1 or not HOOKS.was_measured(self.original):
+        if world_size() == 1 or not self._measured:
             return
         fact = (
             f"the script called len() on its loader before prepare(), and got "
@@ -69,39 +85,63 @@ class PreparedLoader:
             raise ProgramError(f"{fact}, so its learning rate schedule may be too long; {remedy}")
         notice(reasons.LENGTH_BEFORE_PREPARE, fact, remedy)
 
-    @cached_property
-    def _placeholder(self) -> Any:
-        return self._data.first_batch()
-
     def _batches(self) -> Iterator[Any]:
+        training, current = self._begin_pass()
+        tracker, calls, wrapper = LOOP.tracker, LOOP.backward_calls, self._data.wrapper
+        assert tracker is not None
+        read = partial(self._read, training, current, training.micro_batch - current.index)
+        try:
+            while tracker.has_next(current):
+                batch = read() if wrapper is None else wrapper.apply(read)
+                held = LOOP.current
+                if held is None or held.ended or not held.taken or held.number is None:
+                    LOOP.current = current  # else the script looks at this batch during another one's step
+                current.advance()
+                yield batch
+        finally:
+            current.ended = True
+        if wrapper is not None:
+            wrapper.end_pass()
+        if is_chief() and LOOP.backward_calls == calls and current.taken > training.accumulate:
+            raise ProgramError(
+                f"{script_line()}: the script iterated over the loader from prepare() without calling "
+                "backward(), so it saw only placeholders; to evaluate on the training data, iterate under "
+                "torch.no_grad() or over the original loader"
+            )
+
+    def _begin_pass(self) -> tuple[Training, Pass]:
         if threading.current_thread() is not self._thread:
             raise ProgramError(
                 "the loader from prepare() is read in another thread, but a worker's next batch is known "
-                "only after its step; remove the prefetching thread, and set the DataLoader's num_workers"
+                "only after its step; pass the prefetching loader itself to prepare(), or remove it and set "
+                "the DataLoader's num_workers"
             )
-        LOOP.loader, LOOP.unused_batches = self.original, 0
-        training, calls, length = LOOP.join(), LOOP.backward_calls, len(self)
-        training.start_epoch()
-        first, check = training.micro_batch, _SurplusCheck(training.accumulate)
-        for index in range(length):
-            if LOOP.loader is not self.original:
-                raise ProgramError(
-                    "the script reads two loaders from prepare() at once, but a job divides only one between "
-                    "its workers; prepare only the training loader, with a dataset that returns all inputs"
-                )
-            check.on_batch(training.steps_done)
-            if isinstance(training, WorkerTraining):
-                batch = training.ticket_batch((first + index) % training.accumulate)
-            else:
-                batch = self._placeholder
-            LOOP.unused_batches += 1
-            yield copy.deepcopy(batch)  # the script may change it, and may get it again in a skipped step
-        if LOOP.backward_calls == calls and length > training.accumulate:
+        LOOP.loader = self.original
+        training = LOOP.join()
+        assert training.data is not None
+        self._data = training.data
+        if not is_chief():
+            training.start_epoch()
+        elif (accelerate := sys.modules.get("accelerate")) and accelerate.PartialState._shared_state:
+            self._data.set_epoch(next(self._epochs))
+        length = len(self) + self._skipped
+        return training, Pass(self._site, call_site(), position_of_pass(self._site), length, self._skipped)
+
+    def _read(self, training: Training, current: Pass, offset: int) -> Any:
+        """Return a copy of the ticket's batch or of a placeholder, because the script may change it."""
+        if LOOP.loader is not self.original:
             raise ProgramError(
-                "the script iterated over the loader from prepare() without calling backward(), so it saw "
-                "one mini-batch again and again; to evaluate on the training data, iterate under "
-                "torch.no_grad() or over the original loader, and to skip a short batch, set drop_last=True"
+                f"{script_line()}: the script reads two loaders from prepare() at once, but a job divides "
+                "only one between its workers; prepare only the training loader, with a dataset that returns "
+                "all inputs, or start the script with --ddp"
             )
+        assert LOOP.tracker is not None
+        placeholder = self._placeholder
+        placeholder.settle(LOOP.backward_calls)
+        current.has_ticket_batch = LOOP.tracker.wants_ticket_batch(current)
+        if current.has_ticket_batch:
+            return placeholder.offer(training.ticket_batch((current.index + offset) % training.accumulate))
+        return placeholder.offer(placeholder.choose(training))
 
     def _to_device(self, batch: Any) -> Any:
         """Move a batch as Accelerate's loaders do, whether it has prepared the loader or only the model."""
@@ -114,22 +154,55 @@ class PreparedLoader:
         return batch if device is None else accelerate.utils.send_to_device(batch, device)
 
 
-class _SurplusCheck:
-    """Refuses a loop that takes more batches per step than a ticket has, because it would get copies.
+class _Placeholder:
+    """Finds a batch that the script does not skip: the last one that it has used, or else an example."""
 
-    That may happen once in a pass, when a loop begins to fetch ahead, or skips batches after a resume.
-    """
+    def __init__(self) -> None:
+        self._used: list[Any] = []
+        self._offered: list[Any] = []
+        self._calls = self._tries = 0
 
-    def __init__(self, accumulate: int) -> None:
-        self._accumulate = accumulate
-        self._step, self._batches, self._surplus_steps = -1, 0, 0
+    def settle(self, backward_calls: int) -> None:
+        """Keep the last batch if `backward` has been called since."""
+        if backward_calls != self._calls:
+            self._used, self._calls = self._offered, backward_calls
 
-    def on_batch(self, step: int) -> None:
-        self._step, self._batches = step, self._batches + 1 if step == self._step else 1
-        self._surplus_steps += self._batches == self._accumulate + 1
-        if self._surplus_steps > 1:
-            raise ProgramError(
-                f"the script takes more than {self._accumulate} batch(es) per step from the loader that "
-                "prepare() returned, so it would get the same one twice; call backward() once for each "
-                "batch, and pass the number of batches per step as prepare(accumulate=)"
-            )
+    def choose(self, training: Training) -> Any:
+        """Return the placeholder. Few are read for a script that skips many batches to resume."""
+        if self._used:
+            return self._used[0]
+        self._tries += 1
+        another = self._tries <= _EXAMPLES or self._tries.bit_count() == 1
+        return training.example_batch(self._tries - 1) if another else self._offered[0]
+
+    def offer(self, batch: Any) -> Any:
+        """Return a copy of the batch for the script."""
+        self._offered = [batch]
+        return copy.deepcopy(batch)
+
+
+def patch_cycle() -> None:
+    """Make `itertools.cycle` read a prepared loader again. It would repeat one worker's first pass."""
+
+    class cycle(itertools.cycle):  # type: ignore[type-arg]  # noqa: N801
+        def __new__(cls, iterable: Any, /) -> Any:
+            if isinstance(iterable, PreparedLoader):
+                return itertools.chain.from_iterable(itertools.repeat(iterable))
+            return super().__new__(cls, iterable) if cls is not cycle else original(iterable)
+
+    original = itertools.cycle
+    Patch.OWN_LOADER.replace(itertools, "cycle", cycle)
+
+
+def patch_fabric(module: ModuleType) -> None:
+    """Let `Fabric.setup_dataloaders` take a prepared loader."""
+
+    def set_up(original: Function, fabric: Any, *loaders: Any, **keywords: Any) -> Any:
+        def set_up_one(loader: Any) -> Any:
+            if isinstance(loader, PreparedLoader):
+                return PreparedLoader(original(fabric, loader.original, **keywords))
+            return original(fabric, loader, **keywords)
+
+        return set_up_one(*loaders) if len(loaders) == 1 else list(map(set_up_one, loaders))
+
+    Patch.OWN_LOADER.wrap(module.Fabric, "setup_dataloaders", around(set_up))

@@ -8,7 +8,7 @@ from typing import Final
 
 import backupsync_lightning_hook
 
-from backupsync.errors import ProgramError
+from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
@@ -17,11 +17,14 @@ from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.loop_state import LOOP
+from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER
+from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import SaveAndExit
 from backupsync_worker.chief.worker_files import WORKER_FILES
+from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.integrations.accelerate import patch_accelerate
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.runtime.signals_and_restart import STOP
@@ -31,6 +34,9 @@ from backupsync_worker.tensors.seeding import seed_everything
 HOW_TO_JOIN: Final = (
     'use backupsync.prepare() and backupsync.backward(), Lightning\'s strategy="backupsync", or '
     "backupsync.transformers.Trainer"
+)
+_EMPTY_EPOCH: Final = (
+    "an epoch that is empty on the workers, because only the chief has left the loop around it"
 )
 _ON_WORKER: Final = (
     "workers run the whole script, but have no gradients, optimizer state or checkpoints; put code that "
@@ -48,6 +54,9 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     HOOKS.install()
     backupsync_lightning_hook.install()
     backupsync_lightning_hook.after_import("accelerate", patch_accelerate)
+    for package in ("lightning.fabric", "lightning_fabric"):
+        backupsync_lightning_hook.after_import(package, patch_fabric)
+    patch_cycle()
     seed_everything(spec.training.seed, "init")  # so that all processes split their data in the same way
     if launch.chief:
         STOP.watch()
@@ -81,9 +90,17 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
     try:
         if (code := _run_until_dismissed(script)) is not None:
             return code
-    except (AttributeError, TypeError, KeyError, FileNotFoundError) as error:
+    except Exception as error:
         training = current_training()
-        if training is None or not training.stepped or training.in_forward:
+        if (
+            LOOP.tracker is not None
+            and LOOP.tracker.leaves_out
+            and not isinstance(error, BackupSyncError | RestartRequired)
+        ):
+            error.add_note(f"{error!r} was raised after {_EMPTY_EPOCH}; {DECIDE_TOGETHER}")
+            raise ProgramError("the script failed on a worker") from error
+        needs_chief = isinstance(error, AttributeError | TypeError | KeyError | FileNotFoundError)
+        if not needs_chief or training is None or not training.stepped or training.in_forward:
             raise
         error.add_note(f"{error!r} was raised between two steps; {_ON_WORKER}")  # the status shows this line
         raise ProgramError("the script failed on a worker") from error

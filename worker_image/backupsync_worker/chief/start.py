@@ -9,7 +9,6 @@ from torch.utils.data import DataLoader
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.spec import JobSpec
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining
@@ -37,8 +36,8 @@ def start_training(
 
     Args:
         model: The model, on its device and without a `DistributedDataParallel` wrapper.
-        loader: The job takes the dataset, batch size, collate function, shuffling, `drop_last` and
-            `num_workers` from it, but never iterates over it. None if the script draws its own data.
+        loader: The job takes the dataset, sampler, collate function and `num_workers` from it, and
+            reads the batches itself. None if the script draws its own data.
         accumulate: The number of the loader's batches that each process computes per step.
         loss_scaling: Whether the forward pass runs in float16. An enabled GradScaler implies it.
 
@@ -53,7 +52,7 @@ def start_training(
     data = None if loader is None else TrainingData.of(loader)
     check_model(model)
     check_accumulate(accumulate)
-    _check_data(data, accumulate, spec)
+    _check_data(data, accumulate)
     if (training := current_training()) is not None:
         _check_same(training, model, accumulate)
         training.use(data)
@@ -101,10 +100,10 @@ def check_accumulate(accumulate: int) -> None:
         raise ProgramError(f"accumulate={accumulate!r}: must be a whole number, 1 or more")
 
 
-def _check_data(data: TrainingData | None, accumulate: int, spec: JobSpec) -> None:
+def _check_data(data: TrainingData | None, accumulate: int) -> None:
     if data is None or not isinstance(data.dataset, Sized):
         return
-    needed = data.batch_size * accumulate * spec.worker.process_count if data.drop_last else 1
+    needed = data.batch_size if data.drop_last else 1
     if len(data.dataset) < needed or not data.steps_per_epoch(world_size(), accumulate):
         raise ProgramError(
             f"the dataset has {len(data.dataset)} examples, too few for one step of {world_size()} processes "

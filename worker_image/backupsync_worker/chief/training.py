@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
@@ -10,9 +10,7 @@ from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import world_size
-
-UNKNOWN_LOSS: Final = 1.0
-"""The loss of a step that a new worker skips. It is finite and not small, so no check ends the loop."""
+from backupsync_worker.chief.step_history import StepHistory
 
 
 class Loss(NamedTuple):
@@ -30,7 +28,7 @@ Forward = Callable[[Any], Tensor | Loss]
 
 
 class StepResult(NamedTuple):
-    """The result of a step. A worker knows only the loss of the newest complete step."""
+    """The result of a step. A worker knows only its loss and, until the step is complete, the one before."""
 
     loss: float
     """The weighted mean over all accepted micro-batches."""
@@ -66,6 +64,7 @@ class Training(ABC):
         """Whether the forward pass ignores its argument, because the script has already taken its batch."""
         self.published: dict[str, bytes] = {}
         """Small values that the chief sends with every step. A worker has those of its current ticket."""
+        self.history = StepHistory()
         self.in_forward = False
         """Whether a worker is reading data, or is in its forward or backward pass."""
 
@@ -79,13 +78,24 @@ class Training(ABC):
         """The steps in an epoch under DDP; None without a loader, or for a stream without a length."""
         return None if self.data is None else self.data.steps_per_epoch(world_size(), self.accumulate)
 
-    def example_batch(self) -> Any:
-        """Read the loader's first mini-batch, as a placeholder for a loop that only counts steps."""
+    def example_batch(self, number: int = 0) -> Any:
+        """Read one of the loader's first mini-batches, as a placeholder for a loop that only counts steps."""
         assert self.data is not None, "there is no example batch without a DataLoader"
-        return self.data.first_batch()
+        return self._wrapped(self.data.example(number))
 
-    def start_epoch(self) -> None:  # noqa: B027 -- the chief reads no training data
-        """Make the next mini-batch reflect what the script has changed in its dataset, as DataLoader does."""
+    @abstractmethod
+    def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:
+        """Start a pass over the loader, with the dataset and the sampler as they are at its first step.
+
+        Args:
+            epoch: Its number. By default, the passes are counted.
+            steps_done: Its steps before a resume. By default, all earlier passes are taken to be complete.
+        """
+
+    def chief_ended_epoch(self) -> bool:
+        """Return whether the last step was the last of its pass. The chief does not know that yet."""
+        last, following = (self.history.step(self.steps_done + offset) for offset in (-1, 0))
+        return last is not None and following is not None and last.pass_number != following.pass_number
 
     def ticket_batch(self, micro_batch: int) -> Any:  # noqa: ARG002
         """Return a micro-batch of a worker's next ticket. The chief gets a placeholder."""
@@ -148,14 +158,19 @@ class Training(ABC):
         """
 
     def use(self, data: TrainingData | None) -> None:
-        """Read from another loader from now on. Raises ProgramError if its batches have another size."""
-        before, after = (None if one is None else one.batch_size for one in (self.data, data))
-        if before != after:
+        """Read from another loader from now on. Raises ProgramError if only one of the two is None."""
+        if (data is None) != (self.data is None):
             raise ProgramError(
-                f"the batch size changed from {before} to {after} during the job; keep it fixed, or train "
-                "each phase as a job of its own"
+                "the script trains both with and without a prepared loader; pass the loader of every phase "
+                "to prepare(), or of none"
             )
         self.data = data
+
+    def _wrapped(self, batch: Any) -> Any:
+        """Run the loader's own `__iter__` on a batch. In a plain loop, the prepared loader does that."""
+        if self.data is None or self.data.wrapper is None or self.script_holds_batch:
+            return batch
+        return self.data.wrapper.apply(lambda: batch)
 
     @abstractmethod
     def _on_first_step(self) -> None:

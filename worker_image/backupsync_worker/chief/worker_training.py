@@ -6,32 +6,32 @@ reaches the code after its last step.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final
 
 import msgspec
 import torch
 from torch import nn
 
+from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
-from backupsync.spec.training import LoaderSpec
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import notice
+from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
 from backupsync_worker.chief.store import STORE
-from backupsync_worker.chief.training import UNKNOWN_LOSS, Forward, Loss, StepResult, Training
+from backupsync_worker.chief.ticket_batches import TicketReader, reads_same
+from backupsync_worker.chief.training import Forward, Loss, StepResult, Training
 from backupsync_worker.connection.membership import RestartRequired
-from backupsync_worker.data.forked_loader_pool import ForkedLoaderPool
 from backupsync_worker.session import Session, register
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.seeding import stream_seed
 from backupsync_worker.training.gradient_task import GradientTask
 from backupsync_worker.training.ticket_setup import DeferredSetup
+from backupsync_worker.training.worker_loop import WorkerLoop
 
-_MAX_LOADER_PROCESSES: Final = 64
 _MAX_OUTPUT_BYTES: Final = 1 << 16
 """Per micro-batch. The outputs of a whole step must fit into one message header."""
 
@@ -39,27 +39,20 @@ _MAX_OUTPUT_BYTES: Final = 1 << 16
 class _ScriptSession(Session):
     """A session whose batch size, accumulation and loader come from the script and not from the manifest."""
 
-    def connect(self, model: nn.Module, data: TrainingData | None, settings: dict[str, Any]) -> None:
+    def connect(self, model: nn.Module, settings: dict[str, Any]) -> WorkerLoop:
         """Join the job."""
         self._spec = self._spec.model_copy(
             update={"training": self._spec.training.model_copy(update=settings)}
         )
         self.custom_loop = False  # the chief's parameters replace whatever the script writes between steps
-        self._create_loop(model, None, None)
-        self.use(data)
+        loop = self._create_loop(model, None, None)
         STORE.on_wait = self._record_progress
         self._join()
+        return loop
 
     def _create_setup(self, flat: FlatModel) -> DeferredSetup:
         self.setup = DeferredSetup(self._spec, flat)
         return self.setup
-
-    def use(self, data: TrainingData | None) -> None:
-        """Read the tickets' examples from `data`."""
-        assert self._loop is not None
-        if data is not None:
-            create_pool = partial(ForkedLoaderPool, dataset=data.dataset, initialize=data.worker_init_fn)
-            self._loop.use(data.dataset, data.collate, shuffle=data.shuffle, create_pool=create_pool)
 
     def set_step(self, step: int) -> None:
         """Record the script's step, and that it has made progress."""
@@ -90,56 +83,71 @@ class WorkerTraining(Training):
             "accumulate": accumulate,
             "batch_size": (data.batch_size if data else 1) * accumulate * spec.worker.process_count,
             "autocast": "float16" if loss_scaling else "None",
-            "loader": LoaderSpec(
-                workers=min(data.workers, _MAX_LOADER_PROCESSES) if data else 0,
-                drop_last=bool(data and data.drop_last),
-            ),
         }
         self._session = session = _ScriptSession(launch)
         register(session)
         self._eval_mode = EvalModeCheck(model, notice)
         self._device = next(p.device for p in model.parameters() if p.requires_grad)
         self._computing = False
-        self._new_epoch = False
+        self._checked_pass = -1
+        self._task: GradientTask | None = None
         self._not_finite_at: int | None = None
         """The last step whose gradient was not finite."""
         self._loss = UNKNOWN_LOSS
         with self._own_code():
-            session.connect(model, data, settings)
+            self._reader = TicketReader(session.connect(model, settings), session.steps, accumulate)
 
     @property
     def exit_code(self) -> Exit | None:
         """The code with which the worker must exit, because the job has ended or replaced it."""
         return self._session.exit_code
 
-    def use(self, data: TrainingData | None) -> None:
-        """Read from another loader from now on, also for a ticket that the worker already has."""
-        super().use(data)
-        with self._own_code():
-            self._session.use(data)
-
     def chief_step(self) -> int:
         """Wait for the next ticket, and return its step."""
         return self._ticket().assign.iteration
 
+    def script_record(self) -> Step | None:
+        """Return the chief's record of the script's step; None if there is none, or that step is unknown."""
+        self._session.set_step(self.steps_done)
+        return self.history.step(self.steps_done) if self._knows_step() else None
+
+    def read_ticket(self) -> bool:
+        """Wait for a ticket, and read its mini-batch if it may be for the script's step; return if it is."""
+        while (task := self._ticket()).assign.iteration == self.steps_done or not self._knows_step():
+            step = self.history.step(task.assign.iteration)
+            if not self._knows_step() and step and self.data and not reads_same(step, self.data):
+                break
+            if self._read(task):
+                return True
+        return False
+
     def ticket_batch(self, micro_batch: int) -> Any:
         """Wait for the next ticket, and return one of its micro-batches; the last if it has too few."""
-        task = self._ticket()
+        while not self._read(self._ticket()):
+            pass
+        batches = self._session.steps.batches()
+        return self._wrapped(batches[min(micro_batch, len(batches) - 1)].data)
+
+    def example_batch(self, number: int = 0) -> Any:
+        """Read one of the loader's first mini-batches."""
         with self._own_code():
-            self._follow_dataset(task)
-            batches = self._session.steps.batches()
-        return batches[min(micro_batch, len(batches) - 1)].data
+            return super().example_batch(number)
 
-    def start_epoch(self) -> None:
-        """Read the next computed ticket again, because it was read before the script began its epoch."""
-        self._new_epoch = True
+    def start_epoch(self, epoch: int | None = None, steps_done: int | None = None) -> None:  # noqa: ARG002
+        """Read the current or next ticket from the dataset as it is then. The chief chooses the batches."""
+        self._reader.outdated = True
+        if self.data is not None and self.data.wrapper is not None and not self.script_holds_batch:
+            self.data.wrapper.end_pass()
 
-    def _follow_dataset(self, task: GradientTask) -> None:
-        if not self._new_epoch or task.pushed or (self.stepped and task.assign.iteration != self.steps_done):
-            return
-        self._new_epoch = False
-        if task.source is not None and task.source.reload():
-            task.batches = None
+    def _knows_step(self) -> bool:
+        return not self.chief_step() or self.stepped or not self.history.may_resume
+
+    def _read(self, task: GradientTask) -> bool:
+        """Read a ticket's mini-batch. If that cannot be done, give the ticket back and return False."""
+        if self.data is None:
+            return True
+        with self._own_code():
+            return self._reader.read(task, self.data, self.history.step(task.assign.iteration))
 
     def _on_first_step(self) -> None:
         if (step := self.chief_step()) < self.steps_done:
@@ -158,7 +166,8 @@ class WorkerTraining(Training):
             while self._computing or self._begin():  # another ticket follows a refusal or a reconnection
                 self._computing = self._compute(forward)
             self._session.set_step(self.steps_done + 1)
-        return StepResult(self._loss)
+        loss = self.history.loss(self.steps_done)
+        return StepResult(self._loss if loss is None else loss)
 
     def _ticket(self) -> GradientTask:
         """Return the current ticket, or wait for the next. Raises SystemExit when the job has ended."""
@@ -168,9 +177,13 @@ class WorkerTraining(Training):
                 if steps.begin_step() is None:
                     raise SystemExit(self._session.exit_code)
         task = steps.current_task("backward")
+        if task is self._task:
+            return task
+        self._task = task
         if isinstance(task.assign.chief, int):
             STORE.follow(task.assign.chief)
         self.published = task.assign.state or {}
+        self.history.update(self.published)
         if isinstance(task.assign.loss, float):
             self._loss = task.assign.loss
         return task
@@ -183,17 +196,28 @@ class WorkerTraining(Training):
                     f"this worker's gradient for step {self.steps_done} was not finite, and its script "
                     "cannot go back to take another mini-batch, so the worker restarts"
                 )
-            if not self._session.steps.end_if_late():
+            if not self._session.steps.end_if_late() and self._read(task):
+                self._check_length()
                 self._session.setup.start(task)
                 return True
         return False
+
+    def _check_length(self) -> None:
+        step = self.history.step(self.steps_done)
+        if step is not None and step.pass_number != self._checked_pass and self.data is not None:
+            self._checked_pass = step.pass_number
+            if step.examples != self.data.examples:
+                notice(
+                    reasons.DATA_DIFFERS,
+                    f"a worker's dataset has {self.data.examples} examples, the chief's {step.examples}",
+                    "give every process the same data, in the same order",
+                )
 
     def _compute(self, forward: Forward) -> bool:
         """Compute one micro-batch; return whether its ticket has more."""
         steps, task = self._session.steps, self._ticket()
         with self._own_code():
-            self._follow_dataset(task)
-            result = forward(None if self.data is None else steps.batch())
+            result = forward(None if self.data is None else self._wrapped(steps.batch()))
             loss = result if isinstance(result, Loss) else Loss(result)
             self._eval_mode.check(loss.value)
             with torch.autocast(self._device.type, enabled=False):

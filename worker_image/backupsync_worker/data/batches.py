@@ -20,7 +20,7 @@ from torch.utils.data import IterableDataset, default_collate
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data.collate import Collate, Collated, Collator
+from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.readers import (
     BLOCK,
@@ -93,6 +93,7 @@ class Batches:
         shuffle: bool = True,
         create_pool: Callable[..., LoaderPool] = LoaderPool,
         pin_for: torch.device | None = None,
+        sizes: Sizes | None = None,
     ) -> None:
         """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each."""
         self._step_size, batch_size = batch_size, batch_size * steps
@@ -101,7 +102,7 @@ class Batches:
         self._dataset, self._shuffle, self._create_pool = dataset, shuffle, create_pool
         self._loader, self._device = loader or LoaderSpec(), device or torch.device("cpu")
         custom = None if collate is default_collate else collate
-        self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank)
+        self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank, sizes)
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         self._shard: ShardPosition | None = None
         self._read: Callable[[Any], list[Any] | None]
@@ -136,7 +137,7 @@ class Batches:
         self._pending: dict[int, list[Future[Any]]] = {}
         self._epoch = 0
         """The latest epoch that was started."""
-        self._has_read = self._reloaded = False
+        self._has_read = False
         self._unreadable: set[int] = set()
         """Tickets that failed since the last successful read."""
         self._order = functools.lru_cache(maxsize=2)(self._permutation)
@@ -233,7 +234,7 @@ class Batches:
         if self._collator.local_rank == SINGLE_PROCESS:
             return tasks
         blocks = [place // BLOCK for place in range(len(indices))]
-        needed = {block for part, _, _ in self._collator.own_parts(blocks) for block in part}
+        needed = {block for part, _, _ in self._collator.own_parts(blocks, number) for block in part}
         return [task._replace(needed=task.block in needed) for task in tasks]
 
     def _start_epoch(self, number: int) -> None:
@@ -249,18 +250,7 @@ class Batches:
                 "make dataset() return all examples from the start, or stop and resume the job so that it "
                 "uses the new length",
             )
-        if not self._reloaded:
-            self._update_loaders()
-
-    def reload(self) -> bool:
-        """Pick up changes to a map-style dataset now, and return whether it is one.
-
-        From then on the caller says when an epoch begins: a script's epochs are not exactly the tickets'.
-        """
-        if self._length is not None:
-            self._reloaded = True
-            self._update_loaders()
-        return self._reloaded
+        self._update_loaders()
 
     def _update_loaders(self) -> None:
         if self._pool is None:

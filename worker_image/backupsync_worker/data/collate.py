@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +14,8 @@ from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 
 Collate = Callable[[list[Any]], Any]
+Sizes = Callable[[int, int], list[int] | None]
+"""Takes a ticket and its number of examples. Returns the micro-batches' sizes, or None to split evenly."""
 
 
 class Collated(NamedTuple):
@@ -36,6 +38,7 @@ class Collator:
     """Examples per local step, each split into `parts`; None if a ticket is one mini-batch."""
     local_rank: LocalRank = SINGLE_PROCESS
     """Each of a worker's processes collates only its own `parts` micro-batches."""
+    sizes: Sizes | None = None
 
     def __call__(self, ticket: int, read: Sequence[list[Any] | None]) -> list[Collated] | None:
         """Return the micro-batches of a ticket from its blocks of examples, or None if some are missing.
@@ -49,11 +52,16 @@ class Collator:
             seed_everything(self.seed, "collate", ticket, *self.local_rank.stream)
         collate = self.collate or _default
         return [
-            Collated(collate(part), count, count / whole) for part, count, whole in self.own_parts(examples)
+            Collated(collate(part), count, count / whole)
+            for part, count, whole in self.own_parts(examples, ticket)
         ]
 
-    def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
+    def own_parts(self, examples: list[Any], ticket: int) -> list[tuple[list[Any], int, int]]:
         """Return each micro-batch of this process, the examples it counts for, and its mini-batch's size."""
+        if self.sizes is not None and (sizes := self.sizes(ticket, len(examples))):
+            parts = [examples[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
+            own = self.local_rank.share_of(parts)
+            return [(part, len(part) if counts else 0, len(examples)) for part, counts in own]
         size = self.step_size or len(examples) or 1
         steps = (examples[at : at + size] for at in range(0, len(examples), size))
         return [

@@ -31,7 +31,6 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES
 from backupsync_worker.runtime.program_errors import trim_traceback
@@ -150,41 +149,34 @@ class WorkerLoop:
         info = ModelInfo(flat.schema, initial, lambda: self.batches_per_epoch, flat.frozen())
         return info
 
-    def use(
-        self,
-        dataset: Any,
-        collate: Callable[[list[Any]], Any] | None = None,
-        *,
-        shuffle: bool = True,
-        create_pool: Callable[..., LoaderPool] = LoaderPool,
-    ) -> None:
-        """Read mini-batches from `dataset` from now on."""
-        if dataset is self._dataset:
-            return
+    def use(self, dataset: Any) -> None:
+        """Read mini-batches from `dataset` from now on, as the manifest describes them."""
+        if dataset is not self._dataset:
+            training = self._spec.training
+            settings = {"collate": self._collate, "loader": training.loader, "steps": self._steps}
+            self.open(
+                partial(Batches, dataset, training.batch_size, micro_batches=training.accumulate), **settings
+            )
+            self._dataset = dataset
+
+    def open(self, create: Callable[..., Batches], **settings: Any) -> None:
+        """Replace the source of the mini-batches with a new one for this process."""
         self.close()
-        training, launch, rank = self._spec.training, self._launch, self._launch.rank
+        launch = self._launch
         first = (launch.attempt, launch.start) == (1, 0)
-        self._batches = Batches(
-            dataset,
-            training.batch_size,
-            training.seed,
-            collate or self._collate,
-            training.loader,
-            self.setup.batch_device,
-            training.accumulate,
-            rank,
-            max(self._spec.aggregation.total, rank + 1),
+        self._batches = create(
+            seed=self._spec.training.seed,
+            device=self.setup.batch_device,
+            rank=launch.rank,
+            total=max(self._spec.aggregation.total, launch.rank + 1),
             passes=self.setup.epochs,
             progress=self._on_reading,
             notice=self._member.notice,
             reading="all" if launch.virtual else "first" if first else "again",
-            steps=self._steps,
             local_rank=self._local_rank,
-            shuffle=shuffle,
-            create_pool=create_pool,
             pin_for=self._flat.device,
+            **settings,
         )
-        self._dataset = dataset
 
     def _on_reading(self) -> None:
         self._member.enter("data")
@@ -351,20 +343,27 @@ class WorkerLoop:
         self._seen_iteration = assign.iteration
         injected = self._pacer.begin(assign.iteration, assign.ticket)
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
-        if self._batches is not None:
-            try:
-                self.fetch(task)
-            except EndOfData:
-                _log.info("the dataset has no more data at mini-batch %d", assign.ticket)
-                self._member.send(Exhausted(assign.iteration, assign.ticket))
-                return None
-            except Exception as error:
-                if self._member.protocol < UNREADABLE or not self._batches.is_skippable(assign.ticket, error):
-                    raise
-                self._skip(assign, error)
-                return None
+        if self._dataset is not None and not self.read(task):
+            return None
         self.setup.begin(task)
         return task
+
+    def read(self, task: GradientTask) -> bool:
+        """Read the task's mini-batch. If that cannot be done, give the ticket back and return False."""
+        assign = task.assign
+        try:
+            self.fetch(task)
+        except EndOfData:
+            _log.info("the dataset has no more data at mini-batch %d", assign.ticket)
+            self._member.send(Exhausted(assign.iteration, assign.ticket))
+            return False
+        except Exception as error:
+            assert self._batches is not None
+            if self._member.protocol < UNREADABLE or not self._batches.is_skippable(assign.ticket, error):
+                raise
+            self._skip(assign, error)
+            return False
+        return True
 
     def _skip(self, assign: Assign, error: Exception) -> None:
         """Return an unreadable mini-batch to the aggregator, so that a bad example does not kill the

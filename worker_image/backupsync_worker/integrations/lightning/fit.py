@@ -137,6 +137,8 @@ class ChiefFit(Fit):
     def _start_batches(self, start: Callable[[Any], None], fetcher: Any) -> None:
         """While Lightning is restarting, it repeats or skips a validation and a step of the schedulers."""
         start(fetcher)
+        done = self._trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        self._training.start_epoch(self._trainer.current_epoch, done // self._trainer.accumulate_grad_batches)
         if self._continuing:
             self._trainer.fit_loop.epoch_loop.restarting = self._trainer.fit_loop._restarting = False
 

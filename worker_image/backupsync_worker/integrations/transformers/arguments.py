@@ -23,7 +23,6 @@ _UNSUPPORTED: Final = {
     "fsdp": _WHOLE_MODEL,
     "parallelism_config": _WHOLE_MODEL,
     "auto_find_batch_size": "all workers must use the same batch size",
-    "group_by_length": "the job chooses the examples of each mini-batch",
     "sync_ref_model": "a late or new worker would have another reference model than the others",
 }
 """The arguments that must not be set, with the reason. The last one is TRL's."""
@@ -89,8 +88,9 @@ def _checked(post_init: Any) -> Any:
 def check_arguments(args: TrainingArguments) -> None:
     """Raise ProgramError for an argument that cannot work in a job."""
     _refuse_unsupported(args)
-    if getattr(args, "train_sampling_strategy", "random") not in ("random", "sequential"):
-        raise _refusal(args, "train_sampling_strategy", _UNSUPPORTED["group_by_length"])
+    if getattr(args, "train_sampling_strategy", "random") == "batch_rebalance":
+        reason = "it gives each rank its own batches, but any worker may compute any batch"
+        raise _refusal(args, "train_sampling_strategy", reason, "use group_by_length")
     if str(getattr(args.optim, "value", args.optim)).endswith(("lomo", "layerwise")):
         raise _refusal(
             args, "optim", "it updates the parameters during backward", "choose another, such as adamw_torch"

@@ -16,8 +16,9 @@ def share_of_process_zero(loader: Any, device: torch.device) -> Any:
     """Return the loader that process 0 has under torchrun. Scripts compute schedules from its length."""
     if not isinstance(loader, DataLoader):
         return loader
+    even = loader.batch_sampler is None or getattr(loader.batch_sampler, "batch_size", None) is not None
     return prepare_data_loader(
-        loader, device, chief.world_size(), 0, put_on_device=True, dispatch_batches=False
+        loader, device, chief.world_size(), 0, put_on_device=True, dispatch_batches=False, even_batches=even
     )
 
 

@@ -41,6 +41,7 @@ class TrainingLoop(ABC):
         self._trainer, self._original = trainer, original
         self._loader: Any = None
         self._share: Any = None
+        self._epoch_number: int | None = None
         self._training: chief.Training
 
     @abstractmethod
@@ -90,8 +91,16 @@ class TrainingLoop(ABC):
         if event == "on_train_begin":
             self._start()  # only now, because a callback may have changed the model
         elif event == "on_epoch_begin":
-            self._training.start_epoch()
+            self._start_epoch()
         return control
+
+    def _start_epoch(self) -> None:
+        training = self._training
+        assert training.data is not None
+        resumed = self._trainer.state.global_step // (training.steps_per_epoch or 1)
+        self._epoch_number = resumed if self._epoch_number is None else self._epoch_number + 1
+        training.data.set_epoch(self._epoch_number)
+        training.start_epoch(self._epoch_number)
 
     def _start(self) -> None:
         trainer = self._trainer
@@ -210,6 +219,8 @@ class WorkerLoop(TrainingLoop):
             trainer.state.epoch = self._epoch()
         control = super()._on_event(call_event, event, *arguments, **keywords)
         control.should_evaluate = control.should_save = control.should_training_stop = False
+        if event == "on_step_end" and not self._skipped and self._training.chief_ended_epoch():
+            control.should_epoch_stop = True  # an event that only the chief has may have ended it early
         return control
 
     def _start(self) -> None:

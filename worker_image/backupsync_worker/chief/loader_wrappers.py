@@ -1,0 +1,118 @@
+"""Runs the `__iter__` of a DataLoader's subclass or wrapper on the batches that the job has read."""
+
+from collections.abc import Callable, Iterator, Sized
+from contextlib import contextmanager, suppress
+from typing import Any, Final, Self
+
+from torch.utils.data import DataLoader
+
+from backupsync.errors import ProgramError
+from backupsync.runtime.patches import Patch, replaced
+from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
+from backupsync_worker.chief.process import script_line
+
+_SAME_BATCHES: Final = ("torch.", "torchdata.stateful_dataloader", "accelerate.")
+"""The modules whose loaders yield the batches of a plain DataLoader."""
+_MAX_DEPTH: Final = 3
+_END: Final = object()
+
+
+class LoaderWrapper:
+    """Passes one batch at a time through a loader's own code, which must make one batch of each.
+
+    A worker does not know its next batch. So for a wrapper that fetches ahead, the DataLoader ends after
+    every batch.
+    """
+
+    def __init__(self, outer: Any, inner: DataLoader[Any]) -> None:
+        self._outer, self._inner = outer, inner
+        self._iterator: Iterator[Any] = iter(())
+        self._feed = _Feed()
+
+    def apply(self, read: Callable[[], Any]) -> Any:
+        """Return what the wrapper makes of the batch from `read`. Raises ProgramError."""
+        with self._feeding():
+            self._feed.pending.append(read)
+            if (batch := next(self._iterator, _END)) is _END and self._feed.pending:
+                self._feed = _Feed(read)
+                self._iterator = iter(self._outer)
+                batch = next(self._iterator, _END)
+        if batch is _END or self._feed.pending:
+            raise _refusal(self._outer)
+        return batch
+
+    def end_pass(self) -> None:
+        """Run the code after the wrapper's loop."""
+        with self._feeding():
+            next(self._iterator, None)
+        self._iterator = iter(())
+
+    @contextmanager
+    def _feeding(self) -> Iterator[None]:
+        original = DataLoader._get_iterator
+
+        def get_iterator(loader: DataLoader[Any]) -> Any:
+            return self._feed if loader is self._inner else original(loader)
+
+        with (
+            Patch.OWN_LOADER.replace(DataLoader, "_get_iterator", get_iterator),
+            replaced(self._inner, "persistent_workers", False),
+            shared_loader_seed(),
+        ):
+            yield
+
+
+class _Feed:
+    """Stands in for the DataLoader's iterator, and ends as soon as it has no batch."""
+
+    def __init__(self, *pending: Callable[[], Any]) -> None:
+        self.pending, self._ended = list(pending), False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        self._ended = self._ended or not self.pending
+        if self._ended:
+            raise StopIteration
+        return self.pending.pop()()
+
+
+def inner_loader(loader: Any) -> DataLoader[Any]:
+    """Return the DataLoader that `loader` is or wraps. Raises ProgramError unless there is exactly one."""
+    found = {id(one): one for one in _loaders_in(loader, _MAX_DEPTH)}
+    if len(found) != 1:
+        raise ProgramError(
+            f"{script_line()}: the training data is a {type(loader).__name__}, but the job can only divide a "
+            "single torch.utils.data.DataLoader between its workers; use one, or start the script with --ddp"
+        )
+    return next(iter(found.values()))
+
+
+def unwrap(loader: Any) -> tuple[DataLoader[Any], LoaderWrapper | None]:
+    """Return the DataLoader, and the code around it if there is any. Raises ProgramError."""
+    loader = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+    inner = inner_loader(loader)
+    own = (kind for kind in type(inner).__mro__ if not kind.__module__.startswith(_SAME_BATCHES))
+    if inner is loader and not any({"__iter__", "_get_iterator"} & vars(kind).keys() for kind in own):
+        return inner, None
+    with suppress(TypeError):  # a stream
+        if isinstance(loader, Sized) and len(loader) != DataLoader.__len__(inner):
+            raise _refusal(loader)
+    return inner, LoaderWrapper(loader, inner)
+
+
+def _loaders_in(value: Any, depth: int) -> Iterator[DataLoader[Any]]:
+    if isinstance(value, DataLoader) and hasattr(value, "collate_fn"):
+        yield getattr(value, "base_dataloader", value)
+    elif depth and hasattr(value, "__iter__"):
+        for member in getattr(value, "__dict__", {}).values():
+            yield from _loaders_in(member, depth - 1)
+
+
+def _refusal(loader: Any) -> ProgramError:
+    return ProgramError(
+        f"{script_line()}: {type(loader).__name__}.__iter__ does not yield one batch for each batch of its "
+        "DataLoader, so the job cannot divide its batches between the workers; move that code into the "
+        "dataset, the sampler or collate_fn, or start the script with --ddp"
+    )

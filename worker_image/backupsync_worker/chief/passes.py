@@ -1,0 +1,118 @@
+"""The chief's choice of the tickets for each pass over a loader.
+
+With T tickets per pass, ticket t is mini-batch t mod T of the order number t div T. So a pass starts at a
+multiple of T, and the aggregator ends it with a shorter step if N does not divide T.
+"""
+
+from functools import lru_cache
+from itertools import count
+from typing import cast
+
+import msgspec
+from torch.utils.data import IterableDataset
+
+from backupsync.wire.chief_messages import DataPosition
+from backupsync_worker.chief.data import Order, TrainingData
+from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.store import STORE
+
+
+@lru_cache(maxsize=1)
+def fetch_order(pass_number: int) -> Order | None:
+    """Return the batches that the chief's sampler has chosen for a pass; None if that pass is over."""
+    if (stored := STORE.get(f"order/{pass_number}")) is None:
+        return None
+    order = msgspec.msgpack.decode(stored)
+    return cast("Order", decode_exactly(order) if isinstance(order, bytes) else order)
+
+
+class Passes:
+    """Follows the script's passes, and says where the tickets must restart."""
+
+    def __init__(self, workers: int, processes: int, accumulate: int, seed: int) -> None:
+        self._workers, self._processes, self._accumulate, self._seed = workers, processes, accumulate, seed
+        self.number = -1
+        self.examples: int | None = None
+        self.steps: int | None = None
+        self.tickets: int | None = None
+        """None for a stream and without a loader, where the tickets simply continue."""
+        self.first_ticket = 0
+        """Where a job continues whose aggregator does not know better."""
+        self._data: TrainingData | None = None
+        self._epoch = -1
+        self._begins, self._given_epoch, self._continuous = True, -1, True
+        self._skipped: int | None = None
+        self._began_late = False
+        """Whether the pass lacks its first batches, because the script has resumed or skipped them."""
+        self._unused = 0
+        """No ticket from this one on has been used."""
+
+    def begin(self, epoch: int | None = None, *, continuous: bool = False) -> None:
+        """Start a pass with the next step. A `continuous` one is part of an endless series of batches."""
+        self._begins, self._given_epoch, self._continuous = True, -1 if epoch is None else epoch, continuous
+
+    def skip(self, steps: int | None) -> None:
+        """Leave out the batches of this many steps before the next one."""
+        self._skipped = steps
+
+    def next_step(self, data: TrainingData | None, step: int, position: DataPosition | None) -> int | None:
+        """Return the ticket at which the step must start, or None if the tickets continue."""
+        before, tickets_before = self._data, self.tickets
+        begins, skipped, self._begins, self._skipped = self._begins, self._skipped, False, None
+        if begins := begins or (data and data.dataset) is not (before and before.dataset):
+            self._open(data, step)
+        if position is None:
+            self._estimate(step, skipped)
+        if position is None or self.tickets is None:
+            return None
+        used, returned = position.next_ticket - len(position.returned), set(position.returned)
+        self._unused = max(
+            self._unused, next(t for t in count(position.next_ticket, -1) if t - 1 not in returned)
+        )
+        at_end, ahead = not used % self.tickets, (skipped or 0) * self._workers
+        if not begins:
+            if at_end and self._began_late and not self._continuous:
+                return max(0, used - self.tickets)  # a whole pass includes the batches that it began without
+            return used + ahead if ahead else None
+        same = _same_batches(before, data) and self.tickets == tickets_before and not ahead
+        if same and self._continuous and self._began_late:
+            return None
+        self._began_late = bool(ahead)
+        if same and at_end:  # late mini-batches stay for this pass, whose first ones have taken their place
+            return None
+        return -(-self._unused // self.tickets) * self.tickets + ahead
+
+    def _open(self, data: TrainingData | None, step: int) -> None:
+        self.number, self._data, self.steps, self.tickets = self.number + 1, data, None, None
+        if data is None:
+            return
+        self.examples = data.examples
+        self.steps = data.steps_per_epoch(self._workers * self._processes, self._accumulate)
+        counted = self._epoch + 1 if self.number else step // (self.steps or 1)
+        self._epoch = counted if self._given_epoch < 0 else self._given_epoch
+        if data.sampler is not None:
+            self._share(data.sample(self._seed, self._epoch))
+        elif not isinstance(data.dataset, IterableDataset):
+            self.tickets = data.steps_per_epoch(1, self._accumulate * self._processes)
+
+    def _share(self, order: Order) -> None:
+        plain = all(type(index) is int for batch in order for index in batch)  # much faster to decode
+        STORE.set(f"order/{self.number}", msgspec.msgpack.encode(order if plain else encode_exactly(order)))
+        STORE.delete(f"order/{self.number - 1}")
+        self.tickets = -(-len(order) // (self._accumulate * self._processes))
+        self.steps = -(-self.tickets // self._workers)
+
+    def _estimate(self, step: int, skipped: int | None) -> None:
+        """Unless the script says where it is, assume that all its earlier passes were like this one."""
+        if self.tickets is None or not self.steps:
+            self.first_ticket = step * self._workers
+        else:
+            done = step % self.steps if skipped is None else skipped
+            self.first_ticket = self._epoch * self.tickets + done * self._workers
+            self._began_late = bool(step or skipped)
+
+
+def _same_batches(before: TrainingData | None, data: TrainingData | None) -> bool:
+    if before is None or data is None or before.sampler is not None or data.sampler is not None:
+        return False
+    return before.dataset is data.dataset and before.batch_size == data.batch_size
