@@ -254,7 +254,7 @@ class ChiefIntent(Struct, frozen=True, kw_only=True):
     noticed: bool = False
     """The termination notice of its node has been reported."""
     followers: tuple[RestartIntent, ...] = ()
-    """Workers that trained with an earlier chief. They restart themselves if they are ahead of this one."""
+    """Workers that trained with an earlier chief. They restart themselves when they meet this one."""
 
     @property
     def id(self) -> ReplicaId:

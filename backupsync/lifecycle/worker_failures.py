@@ -221,7 +221,7 @@ def _restart_requested(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def _follows_chief(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a restart is expected, because a new chief may have gone back to a checkpoint."""
+    """Whether a restart is expected, because the chief has restarted its script."""
     start = RestartIntent(rank=member.rank, attempt=member.attempt, start=member.starts)
     return draft.status.chief is not None and start in draft.status.chief.followers
 
@@ -243,7 +243,7 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
     draft.replace_member(member, structs.replace(member, starts=replica.starts + 1))
     _count_restart(draft, member.rank)
     if _follows_chief(draft, member):
-        draft.note(f"{name_of(replica.id)} restarts because it is ahead of the new chief")
+        draft.note(f"{name_of(replica.id)} restarts to follow the new chief")
     elif _restart_requested(draft, member):
         draft.emit_event(
             "Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} is restarting as requested"

@@ -119,8 +119,7 @@ AGGREGATOR_REPLACED = groups.EVENTS.declare(
 CHIEF_REPLACED = groups.EVENTS.declare(
     "ChiefReplaced",
     "The chief was killed, evicted, frozen or disconnected. Once it has exited, its next attempt resumes "
-    "from the script's latest checkpoint with a new aggregator, and workers that are ahead of that "
-    "checkpoint restart in place.",
+    "from the script's latest checkpoint with a new aggregator, and the workers restart in place.",
     remedy="Read its log: `backupsync logs NAME --chief -p`.",
 )
 WORKERS_RESTARTED = groups.EVENTS.declare(

@@ -2,6 +2,11 @@
 
 from backupsync.reasons import groups
 
+BROADCAST_NOT_RECEIVED = groups.PROGRAM_WARNINGS.declare(
+    "BroadcastNotReceived",
+    "A worker did not get the chief's value from a broadcast, and computes with its own or an earlier one.",
+    remedy="Broadcast plain data in every process, between optimizer steps.",
+)
 COPY_LACKS_STARTING_WEIGHTS = groups.PROGRAM_WARNINGS.declare(
     "CopyLacksStartingWeights",
     "The program copied its model before `attach()` loaded the starting weights, for example as a frozen "
@@ -136,6 +141,11 @@ WORKER_IN_OTHER_LOOP = groups.PROGRAM_WARNINGS.declare(
     "A worker takes a step in another loop, phase or epoch of the script than the chief, and cannot follow "
     "it there. This is harmless if both places train on the same data with the same loss.",
     remedy="Let every process take the chief's decision with `backupsync.broadcast()`, or use `--ddp`.",
+)
+LARGE_BROADCASTS = groups.PROGRAM_WARNINGS.declare(
+    "LargeBroadcasts",
+    "The chief and the aggregator keep over 256 MiB of broadcast values for later workers.",
+    remedy="Broadcast a seed or a path instead, or give both more memory.",
 )
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
     "LengthBeforePrepare",

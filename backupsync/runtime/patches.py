@@ -32,7 +32,7 @@ class Patch(Enum):
     LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
     WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
         os.unlink"""
-    ACCELERATE = """is_main_process is_local_main_process on_main_process _goes_first prepare
+    ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
         skip_first_batches save_state load_state save_model"""
     TRAINING_ARGUMENTS = """world_size process_index should_log should_save main_process_first _setup_devices
         __post_init__"""
@@ -40,6 +40,8 @@ class Patch(Enum):
         _rotate_checkpoints"""
     LIGHTNING = """prepare_data register_signal_handlers on_advance_start on_run_start _ResultCollection.log
         Metric.update"""
+    COLLECTIVES = """wait_for_everyone _goes_first set_trigger check_trigger broadcast broadcast_object_list
+        Fabric.barrier rank_zero_first"""
     DDP_SKIPPING = "_pre_forward _post_forward autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
         ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource"""

@@ -33,7 +33,8 @@ CPU = torch.device("cpu")
 @pytest.fixture
 def notices(monkeypatch):
     found = {}
-    monkeypatch.setattr(chief, "notice", lambda reason, fact, remedy: found.setdefault(reason, fact))
+    for module in (chief, chief.encoding):
+        monkeypatch.setattr(module, "notice", lambda reason, fact, remedy: found.setdefault(reason, fact))
     return found
 
 

@@ -11,6 +11,7 @@ from backupsync.errors import ProgramError
 
 if TYPE_CHECKING:
     from backupsync_worker.chief import SaveAndExit, is_chief, job_uid, world_size
+    from backupsync_worker.chief.collectives import broadcast
     from backupsync_worker.chief.plain_loop import backward, logged_metrics, prepare
     from backupsync_worker.program import Program
     from backupsync_worker.session import Iteration, Session, finish, join, log
@@ -23,6 +24,7 @@ __all__ = [
     "SaveAndExit",
     "Session",
     "backward",
+    "broadcast",
     "device",
     "finish",
     "is_chief",
@@ -46,6 +48,7 @@ _FOUND_IN: Final = {
     "is_chief": "chief",
     "job_uid": "chief",
     "world_size": "chief",
+    "broadcast": "chief.collectives",
     "backward": "chief.plain_loop",
     "logged_metrics": "chief.plain_loop",
     "prepare": "chief.plain_loop",

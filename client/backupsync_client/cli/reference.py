@@ -295,6 +295,7 @@ def _program() -> Iterator[str]:
     yield "## Scripts with their own optimizer\n"
     loop = _source("backupsync_worker.chief.plain_loop")
     yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))
+    yield function_section(_source("backupsync_worker.chief.collectives"), "broadcast")
     process = _source("backupsync_worker.chief.process")
     yield from (function_section(process, name) for name in ("is_chief", "world_size", "job_uid"))
     yield _class_section(_source("backupsync_worker.chief.training"), "SaveAndExit")

@@ -149,6 +149,7 @@ class ChiefTraining(Training):
             self._model.add_mean(gradient, mean.absent)
             if buffers is not None:
                 self._model.set_buffers(buffers)
+        self.logged_names.update(mean.logged)
         outputs = tuple((msgspec.msgpack.decode(data), weight) for data, weight in mean.outputs)
         return StepResult(mean.loss, mean.examples, outputs, mean.logged)
 

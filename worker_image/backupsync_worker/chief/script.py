@@ -26,6 +26,7 @@ from backupsync_worker.chief.training import SaveAndExit
 from backupsync_worker.chief.worker_files import WORKER_FILES
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.integrations.accelerate import patch_accelerate
+from backupsync_worker.integrations.collectives import route_collectives
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import current
@@ -53,6 +54,7 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
         return Exit.RESTART if launch.chief else Exit.SUCCESS
     HOOKS.install()
     backupsync_lightning_hook.install()
+    route_collectives()
     backupsync_lightning_hook.after_import("accelerate", patch_accelerate)
     for package in ("lightning.fabric", "lightning_fabric"):
         backupsync_lightning_hook.after_import(package, patch_fabric)

@@ -26,6 +26,7 @@ from backupsync.zmq_client import ConnectionLost, Link
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.process import current_job
 from backupsync_worker.connection.membership import RestartRequired
+from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.runtime.signals_and_restart import STOP
 
 _FIRST_PAUSE: Final = 0.01
@@ -33,6 +34,7 @@ _LONGEST_PAUSE: Final = 0.5
 _CONNECT_SECONDS: Final = 2.0
 """How long the chief's start-up code waits for a late aggregator, at most once in `_RETRY_SECONDS`."""
 _RETRY_SECONDS: Final = 30.0
+_LEADER_SECONDS: Final = 30.0
 
 
 class StoreUnavailableError(BackupSyncError):
@@ -105,7 +107,8 @@ class Store:
         """Called while a worker waits, so that it does not count as hung."""
         self.exit_code: Exit | None = None
         """The code with which a worker must exit, because it was stopped while it waited."""
-        self._chief: int | None = None
+        self.chief: int | None = None
+        """The attempt of the chief that this worker follows."""
         self._tried_at = -math.inf
         self._writers: dict[int, ChiefConnection] = {}
         self._readers: dict[int, StoreReader] = {}
@@ -166,9 +169,10 @@ class Store:
 
     def follow(self, chief: int) -> None:
         """Record the chief's attempt. Raises RestartRequired if this process has followed another one."""
-        if self._chief not in (None, chief):
+        if self.chief not in (None, chief):
+            _wait_for_leader()
             raise RestartRequired("the chief has restarted its script, so this worker restarts too")
-        self._chief = chief
+        self.chief = chief
 
     def _protocol(self, seconds: float) -> int:
         """Return the aggregator's version, or the newest if the chief's first connection takes too long."""
@@ -196,8 +200,15 @@ class Store:
             self._exit()
 
     def _exit(self) -> NoReturn:
+        _wait_for_leader()
         self.exit_code = Exit.SUCCESS
         raise SystemExit(self.exit_code)
+
+
+def _wait_for_leader() -> None:
+    """Let process 0 end the worker for the same reason. It would report another's exit as a failure."""
+    if SUPERVISOR.group is not None and SUPERVISOR.group.local_rank.process:
+        time.sleep(_LEADER_SECONDS)
 
 
 STORE: Final = Store()

@@ -62,6 +62,8 @@ class Training(ABC):
         """Whether the script has said which step it begins at, as it must in order to resume."""
         self.script_holds_batch = False
         """Whether the forward pass ignores its argument, because the script has already taken its batch."""
+        self.logged_names: set[str] = set()
+        """On the chief, the names that the workers have passed to `backupsync.log()` in any step."""
         self.published: dict[str, bytes] = {}
         """Small values that the chief sends with every step. A worker has those of its current ticket."""
         self.history = StepHistory()

@@ -17,6 +17,7 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
+from backupsync_worker.chief.broadcast_history import RECEIVED
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
@@ -155,6 +156,8 @@ class WorkerTraining(Training):
                 f"the script begins at step {self.steps_done} on this worker, but the chief is at step "
                 f"{step}; make every process start from step 0 or from one of this job's checkpoints"
             )
+        if self.script_holds_batch and self.steps_done:
+            RECEIVED.check_resumed(self.steps_done)
 
     def _micro_step(self, forward: Forward, *, last: bool) -> StepResult:
         self._session.set_step(self.steps_done)

@@ -4,10 +4,6 @@ The chief is the main process. A worker is the local main process of its own mac
 downloads its data.
 """
 
-import fcntl
-import os
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
 from types import ModuleType
 from typing import Any
 
@@ -17,14 +13,10 @@ from backupsync_worker.chief.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import is_chief, world_size
 from backupsync_worker.chief.start import current_training
 
-_holding: list[bool] = []
-"""Non-empty inside `main_process_first`."""
-
 
 def patch_accelerate(accelerate: ModuleType) -> None:
     """Patch the package, which has just been imported."""
     patch, state, accelerator = Patch.ACCELERATE, accelerate.PartialState, accelerate.Accelerator
-    patch.replace(state, "_goes_first", _one_at_a_time)
     patch.wrap(accelerator, "prepare", around(_prepare))
     for module in (accelerate, accelerate.accelerator, accelerate.data_loader):
         patch.wrap(module, "skip_first_batches", around(_skip_first_batches))
@@ -63,20 +55,6 @@ def _save_and_report(save: Function, *arguments: Any, **keywords: Any) -> Any:
     if (training := current_training()) is not None and training.stepped:
         training.report(checkpoint=training.steps_done)
     return directory
-
-
-def _one_at_a_time(_state: Any, _is_main: bool) -> Iterator[None]:
-    """Replace `main_process_first`: of the processes that share a directory, one fills the caches first."""
-    with ExitStack() as held:
-        if not _holding:
-            with suppress(OSError):  # some network file systems cannot lock a directory
-                directory = os.open(os.curdir, os.O_RDONLY)
-                held.callback(os.close, directory)
-                fcntl.flock(directory, fcntl.LOCK_EX)
-                held.callback(fcntl.flock, directory, fcntl.LOCK_UN)  # a fork may still have the descriptor
-        _holding.append(True)
-        held.callback(_holding.pop)
-        yield
 
 
 def _do_nothing(*_arguments: Any, **_keywords: Any) -> None:

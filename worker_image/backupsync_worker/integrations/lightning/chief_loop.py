@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync_worker import chief
+from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.encoding import decode
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, replay
 from backupsync_worker.integrations.lightning.published_state import (
@@ -49,6 +50,7 @@ class ChiefLoop:
     def before_batch(self) -> None:
         """Write the state for the workers, before `on_train_batch_start`, which they also run."""
         self.unsent.check()
+        CALLS.restart(accumulating=self._gradients is not None)
         if self._gradients is not None:
             return
         trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
@@ -70,6 +72,7 @@ class ChiefLoop:
 
     def training_step(self, training: chief.Training) -> dict[str, Any]:
         """Return the mean loss of this batch and one worker's outputs. Raises SaveAndExit."""
+        CALLS.restart()
         if self._gradients is None:
             self._exchange(training)
         count = 1 if self._trainer.fit_loop._should_accumulate() else len(self._batches)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from backupsync_worker import chief
+from backupsync_worker.chief.collectives import main_process_first
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import run_directory
 
@@ -37,11 +38,11 @@ class ExampleBatches:
 def prepare_once(prepare_data: Callable[[], None]) -> None:
     """Call `prepare_data` unless another process of this run has done so on this machine, or in this pod.
 
-    The others wait meanwhile. If that process dies, the next one takes over.
+    The chief goes first, and the others wait. If a process dies, the next one takes over.
     """
     path = run_directory() / f"backupsync-{chief.job_uid()}-prepared"
     call = f"{next(_PREPARATIONS)}\n"
-    with path.open("a+", encoding="utf-8") as done:
+    with main_process_first(), path.open("a+", encoding="utf-8") as done:
         fcntl.flock(done, fcntl.LOCK_EX)
         done.seek(0)
         if call not in done.readlines():

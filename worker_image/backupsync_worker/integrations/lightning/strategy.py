@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import sys
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
@@ -14,6 +15,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
+from backupsync_worker.chief import collectives
 from backupsync_worker.integrations.lightning.checks import check_trainer
 from backupsync_worker.integrations.lightning.data import prepare_once
 from backupsync_worker.integrations.lightning.fit import ChiefFit, WorkerFit
@@ -157,6 +159,18 @@ class StrategyMixin(_Base):  # type: ignore[misc]
         """Report the results of a validation during training."""
         if isinstance(self._fit, ChiefFit):
             self._fit.on_validation_end()
+
+    def barrier(self, name: str | None = None) -> None:
+        """Make a worker wait until the chief has got here."""
+        collectives.barrier(name)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Return the chief's object. Lightning's own calls decide on logs and saving, which workers skip."""
+        caller = sys._getframe(1)
+        package = caller.f_globals.get("__name__", "").partition(".")[0]
+        if package not in ("lightning", "pytorch_lightning"):
+            return collectives.broadcast_object(obj, src)
+        return collectives.broadcast_if_made(obj) if caller.f_code.co_name == "log_dir" else obj
 
     def all_gather(self, tensor: Tensor, *_: Any, **__: Any) -> Tensor:
         """Return `tensor` in DDP's shape, as the only part, because the chief evaluates on all the data."""

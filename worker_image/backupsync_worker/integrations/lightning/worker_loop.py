@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import torch
 
 from backupsync_worker import chief
+from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.encoding import encode
 from backupsync_worker.integrations.lightning.batch_record import Recorder
 from backupsync_worker.integrations.lightning.published_state import (
@@ -106,6 +107,7 @@ class WorkerLoop:
         return batch_idx
 
     def _run_hook(self, name: str, *arguments: Any) -> None:
+        CALLS.restart()  # a worker repeats hooks within a step
         custom = overridden([self._module, *training_callbacks(self._trainer)], name)
         with ignoring_writes(self._module) if custom else nullcontext():
             self._call._call_callback_hooks(self._trainer, name, *arguments)

@@ -6,7 +6,7 @@ BackupSync.
 
 import functools
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from transformers import TrainingArguments
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
+from backupsync_worker.chief.collectives import main_process_first
 
 _WHOLE_MODEL: Final = "every worker holds the whole model, and the chief holds the optimizer"
 _UNSUPPORTED: Final = {
@@ -50,7 +51,7 @@ def patch_training_arguments() -> None:
         "process_index": property(lambda _: 0 if chief.is_chief() else chief.world_size()),
         "should_log": is_chief,
         "should_save": is_chief,
-        "main_process_first": lambda *_, **__: nullcontext(),
+        "main_process_first": lambda *_, **__: main_process_first(),
         "_setup_devices": _on_one_gpu(vars(TrainingArguments)["_setup_devices"]),
         "__post_init__": _checked(TrainingArguments.__post_init__),
     }

@@ -1,0 +1,255 @@
+"""Barriers and broadcasts. A worker waits for the chief, but the chief never waits for a worker."""
+
+import fcntl
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from torch import Tensor
+
+from backupsync import reasons
+from backupsync.errors import ProgramError
+from backupsync_worker.chief.broadcast_history import RECEIVED, SENT, START, Call, key_of
+from backupsync_worker.chief.call_sites import CallSite, call_site
+from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.process import notice, role, run_directory, script_line
+from backupsync_worker.chief.start import current_training
+from backupsync_worker.chief.store import STORE, StoreUnavailableError
+
+T = TypeVar("T")
+
+_VERSION: Final = "broadcasts"
+"""The entry of `Training.published` that changes with the history, so that workers need not ask for news."""
+_NOT_SENT: Final = b""
+_UNSET_FLAGS: Final = tuple(map(encode_exactly, (None, False, 0)))
+_LARGE_BYTES: Final = 256 << 20
+_SEND_PLAIN_DATA: Final = "broadcast numbers, strings, paths, tensors, arrays, and lists or dicts of them"
+_CALL_EVERYWHERE: Final = (
+    "make the same call in every process, outside the forward pass, and repeat it after loading a checkpoint"
+)
+
+_holding: list[bool] = []
+"""Non-empty while this process has the lock of `main_process_first`."""
+
+
+class CallCounter:
+    """Counts how often the script has reached each call site since the last micro-batch."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[tuple[str, CallSite]] = Counter()
+        self._counted_at = (START, 0)
+        self._accumulating = False
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The script's step and micro-batch."""
+        training = current_training()
+        return (training.steps_done, training.micro_batch) if training and training.stepped else (START, 0)
+
+    @property
+    def within_step(self) -> bool:
+        """Whether the script is between two micro-batches, all of which the workers compute in advance."""
+        return self._accumulating or self.position[1] > 0
+
+    def restart(self, *, accumulating: bool = False) -> None:
+        """Count from 0 again, in a loop whose batches are not calls of `micro_step`."""
+        self._counts.clear()
+        self._accumulating = accumulating
+
+    def count(self, kind: str) -> Call:
+        """Count the current call, and return it."""
+        if self.position != self._counted_at:
+            self._counts.clear()
+            self._counted_at = self.position
+        site = call_site()
+        self._counts[kind, site] += 1
+        return Call(site, self._counts[kind, site] - 1)
+
+
+CALLS: Final = CallCounter()
+
+
+def barrier(name: str | None = None) -> None:
+    """Make a worker wait until the chief has made the same call, or has begun to train."""
+    _pass(_barrier_key(name))
+
+
+@contextmanager
+def main_process_first() -> Iterator[None]:
+    """Run a block in the chief first. A machine's workers then take turns, as they may lack its files."""
+    key = _barrier_key("first")
+    if role() == "worker":
+        with _locked(run_directory() if _pass(key) else Path()):
+            yield
+    else:
+        with ExitStack() as stack:
+            if STORE.writable and not _pass(key and f"{key}/entered"):  # without a store, it takes turns too
+                stack.enter_context(_locked(Path()))
+            yield
+        _pass(key)
+
+
+def broadcast(value: T) -> T:
+    """Return the chief's value in every process. Call it at the same place in all of them.
+
+    A late or new worker gets the same values at the same calls, because the job keeps them in memory.
+
+    Args:
+        value: Plain data, which may contain paths, tensors, arrays and `argparse.Namespace`.
+
+    Returns:
+        A copy of the chief's value in a worker, and otherwise `value`.
+
+    Raises:
+        ProgramError: The value has another type, or only workers make the call, as in a forward pass.
+    """
+    try:
+        return _broadcast(value, strict=True)
+    except StoreUnavailableError as error:
+        raise ProgramError(f"{script_line()}: {error}") from None
+
+
+def broadcast_object(value: T, source: int = 0) -> T:
+    """Broadcast for a framework. A worker that gets no value only warns, because its own may be the same."""
+    if source:
+        _warn(f"only the chief can broadcast, not process {source}", "broadcast from process 0, or use --ddp")
+        return value
+    try:
+        return _broadcast(value, strict=False)
+    except StoreUnavailableError:
+        _warn("the aggregator or the chief is too old for a broadcast", "use the same version in all images")
+        return value
+
+
+def broadcast_if_made(value: T) -> T:
+    """Broadcast a library's own value, which a worker keeps unless the chief has made the same call."""
+    with suppress(StoreUnavailableError, TypeError):
+        if STORE.writable:
+            _store(CALLS.count("broadcast"), encode_exactly(value))
+        elif role() == "worker" and (data := _read()):
+            value = decode_exactly(data)
+    return value
+
+
+def broadcast_tensor(tensor: Tensor, source: int = 0) -> Tensor:
+    """Overwrite a worker's tensor with the chief's, and return it."""
+    if (received := broadcast_object(tensor, source)) is not tensor:
+        tensor.data.copy_(received.reshape(tensor.shape))
+    return tensor
+
+
+def broadcast_object_list(objects: list[Any], source: int = 0) -> list[Any]:
+    """Overwrite the items of a worker's list with the chief's, and return it."""
+    objects[:] = broadcast_object(objects, source)
+    return objects
+
+
+def _broadcast(value: T, *, strict: bool) -> T:
+    if role() == "worker":
+        return _receive(value, strict=strict)
+    if STORE.writable:
+        try:
+            data = encode_exactly(value)
+        except TypeError as error:
+            if strict:
+                raise ProgramError(f"{script_line()}: {error} to the workers; {_SEND_PLAIN_DATA}") from None
+            data = _NOT_SENT
+        _send(data)
+    return value
+
+
+def _store(call: Call, data: bytes) -> bool:
+    """Store a value for the next step that the workers compute, and return whether it has changed."""
+    step, micro_batch = CALLS.position
+    changed = SENT.write(call, step + bool(micro_batch), data)
+    if changed and (training := current_training()) is not None:
+        training.published[_VERSION] = str(SENT.size).encode()
+    return changed
+
+
+def _read() -> bytes | None:
+    version = training.published.get(_VERSION) if (training := current_training()) else None
+    return RECEIVED.read(CALLS.count("broadcast"), CALLS.position[0], version)
+
+
+def _send(data: bytes) -> None:
+    call = CALLS.count("broadcast")
+    matters = SENT.has(call) or data not in _UNSET_FLAGS
+    if _store(call, data) and CALLS.within_step and matters:
+        _warn(
+            "the chief has broadcast a new value between two micro-batches, but the workers had already "
+            "computed that step",
+            "broadcast only between optimizer steps",
+        )
+    if SENT.size > _LARGE_BYTES:
+        notice(
+            reasons.LARGE_BROADCASTS,
+            f"{script_line()}: the chief and the aggregator keep {SENT.size >> 20} MiB of broadcast values",
+            "broadcast a seed or a path instead; the model's parameters need no broadcast",
+        )
+
+
+def _receive(own: T, *, strict: bool) -> T:
+    training, step = current_training(), CALLS.position[0]
+    if data := _read():
+        received: T = decode_exactly(data)
+        return received
+    is_placeholder = all(item is None for item in (own if isinstance(own, list) else [own]))
+    in_forward = training is not None and training.in_forward
+    if data == _NOT_SENT:
+        fact, remedy, fails = (
+            "the chief's value has a type that cannot be sent",
+            _SEND_PLAIN_DATA,
+            is_placeholder,
+        )
+    elif step != START and not in_forward and (CALLS.within_step or own is False):
+        return own  # such as a flag to stop, which the chief evidently has not set
+    else:
+        fact, remedy = "a worker has reached a broadcast that the chief has not made", _CALL_EVERYWHERE
+        # An earlier chief may have made the call, in steps that this worker only catches up on.
+        fails = STORE.chief == 1 and ((strict and in_forward) or (is_placeholder and step == START))
+    if fails:
+        raise ProgramError(f"{script_line()}: {fact}; {remedy}")
+    _warn(f"{fact}, so the worker keeps its own value", remedy)
+    return own
+
+
+def _warn(fact: str, remedy: str) -> None:
+    if role() is not None:
+        notice(reasons.BROADCAST_NOT_RECEIVED, f"{script_line()}: {fact}", remedy)
+
+
+def _barrier_key(name: str | None) -> str | None:
+    """Return the key of the current barrier. After its first step a worker is always behind the chief."""
+    if role() is None or CALLS.position[0] != START:
+        return None
+    return f"barrier/{name}/{key_of(CALLS.count(f'barrier/{name}'))}"
+
+
+def _pass(key: str | None) -> bool:
+    """Set the key on the chief, or wait for it on a worker. Return False if the job has no store."""
+    try:
+        if key is not None and STORE.writable:
+            STORE.set(key, b"")
+        elif key is not None and role() == "worker":
+            STORE.get(key)
+    except StoreUnavailableError:
+        return False
+    return True
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    with ExitStack() as held:
+        if not _holding:
+            with suppress(OSError):  # some network file systems cannot lock a directory
+                directory = os.open(path, os.O_RDONLY)
+                held.callback(os.close, directory)
+                fcntl.flock(directory, fcntl.LOCK_EX)
+                held.callback(fcntl.flock, directory, fcntl.LOCK_UN)  # a fork may still have the descriptor
+        _holding.append(True)
+        held.callback(_holding.pop)
+        yield

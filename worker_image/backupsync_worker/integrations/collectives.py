@@ -1,0 +1,71 @@
+"""Routes the barriers and broadcasts of Accelerate and Fabric, which see a single process, to the job's."""
+
+from collections.abc import Iterator
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Final
+
+import backupsync_lightning_hook
+
+from backupsync.runtime.patches import Function, Patch, around
+from backupsync_worker.chief import collectives
+from backupsync_worker.chief.start import current_training
+from backupsync_worker.session import log
+
+_TRIGGER: Final = "accelerate_trigger"
+"""The metric with which a worker's forward pass sets the chief's trigger."""
+
+
+def route_collectives() -> None:
+    """Patch each library when the script imports it."""
+    backupsync_lightning_hook.after_import("accelerate.accelerator", _patch_accelerate)
+    for name in ("lightning.fabric.fabric", "lightning_fabric.fabric"):
+        backupsync_lightning_hook.after_import(name, _patch_fabric)
+
+
+def _patch_accelerate(module: ModuleType) -> None:
+    patch, utils = Patch.COLLECTIVES, import_module("accelerate.utils")
+
+    def broadcast(tensor: Any, from_process: int = 0) -> Any:
+        return utils.recursively_apply(collectives.broadcast_tensor, tensor, from_process)
+
+    def broadcast_object_list(object_list: list[Any], from_process: int = 0) -> list[Any]:
+        return collectives.broadcast_object_list(object_list, from_process)
+
+    patch.replace(module.PartialState, "wait_for_everyone", lambda _: collectives.barrier())
+    patch.replace(module.PartialState, "_goes_first", _goes_first)
+    patch.wrap(module.Accelerator, "set_trigger", around(_set_trigger))
+    patch.wrap(module.Accelerator, "check_trigger", around(_check_trigger))
+    for owner in (utils, utils.operations):  # its loaders have imported the originals, and keep them
+        patch.replace(owner, "broadcast", broadcast)
+        patch.replace(owner, "broadcast_object_list", broadcast_object_list)
+
+
+def _goes_first(_state: Any, _is_main: bool) -> Iterator[None]:
+    with collectives.main_process_first():
+        yield
+
+
+def _set_trigger(set_trigger: Function, accelerator: Any) -> None:
+    if (training := current_training()) is not None and training.in_forward:
+        log(**{_TRIGGER: 1.0})
+    else:
+        set_trigger(accelerator)
+
+
+def _check_trigger(check_trigger: Function, accelerator: Any) -> bool:
+    """Return the chief's answer. Within a step it would come too late, so each process gives its own."""
+    is_set, training = bool(check_trigger(accelerator)), current_training()
+    if collectives.CALLS.within_step:
+        return is_set
+    if training is not None and _TRIGGER in training.logged_names:
+        training.logged_names.remove(_TRIGGER)
+        is_set = True
+    return collectives.broadcast_object(is_set)
+
+
+def _patch_fabric(module: ModuleType) -> None:
+    patch, fabric = Patch.COLLECTIVES, module.Fabric
+    patch.replace(fabric, "barrier", lambda _, name=None: collectives.barrier(name))
+    patch.replace(fabric, "broadcast", lambda _, obj, src=0: collectives.broadcast_object(obj, src))
+    patch.replace(fabric, "rank_zero_first", lambda *_, **__: collectives.main_process_first())
