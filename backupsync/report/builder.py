@@ -136,7 +136,7 @@ def _report(summing: Accumulator, name: str | None) -> Report:
         final=_final(sums, succeeded=ended is not None and ended.outcome == "Succeeded"),
         workers=[_worker(rank, known) for rank, known in sorted(sums.ranks.items())],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
-        coverage=sums.accepted / handed_out if handed_out else 0.0,
+        coverage=min(1.0, sums.accepted / handed_out) if handed_out else 0.0,
         passes=sums.accepted / length if length else None,
         coverage_by_pass=[applied / length for applied in sums.passes] if length else [],
         gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),

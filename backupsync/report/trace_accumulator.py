@@ -10,7 +10,7 @@ from msgspec import UNSET
 from backupsync.report.stats import Histogram, Point, averaged, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
-from backupsync.run_warnings import RunCounters
+from backupsync.run_warnings import RunContext, RunCounters
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.trace import (
     Ended,
@@ -78,7 +78,9 @@ def _difference(gradients: list[Gradient]) -> float | None:
 class DecidedTickets:
     """Tracks which mini-batches have an outcome. Those in progress when the job ended do not count."""
 
-    def __init__(self, length: int | None) -> None:
+    def __init__(self, length: int | None, *, has_gaps: bool = False) -> None:
+        """With `has_gaps`, some ticket numbers are never assigned, as when a chief leaves a pass early."""
+        self._has_gaps = has_gaps
         self._length = length
         """Mini-batches per epoch."""
         self._decided: set[int] = set()
@@ -87,7 +89,11 @@ class DecidedTickets:
     def add(self, gradients: list[Gradient], sums: Totals) -> None:
         """Record the outcomes of these gradients."""
         decided = [g.ticket for g in gradients if g.reason != "ended"]
-        if len(decided) < len(gradients):
+        if self._has_gaps:
+            sums.unfinished += (
+                max(sums.highest, *decided, -1) - sums.highest - len({*decided} - self._decided)
+            )
+        elif len(decided) < len(gradients):
             self._unfinished.update(g.ticket for g in gradients if g.reason == "ended")
         self._decided.update(decided)
         sums.highest = max(sums.highest, *decided, -1)
@@ -118,7 +124,9 @@ class Accumulator:
         self._gradients: list[Gradient] = []
         self._updates: list[Iteration] = []
         self._arrivals = Arrivals()
-        self._tickets = DecidedTickets(header.batches_per_epoch)
+        self._tickets = DecidedTickets(
+            header.batches_per_epoch, has_gaps=RunContext.of(header.manifest).chief
+        )
 
     @classmethod
     def of(cls, lines: Iterable[Line]) -> "Accumulator":

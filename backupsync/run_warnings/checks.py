@@ -73,6 +73,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
     """Iterations between checkpoints; 0 if unknown."""
     synchronous: bool = True
     ddp: bool = False
+    chief: bool = False
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **known: Any) -> Self:
@@ -81,8 +82,10 @@ class RunContext(Struct, frozen=True, kw_only=True):
         training, aggregation = spec.get("training", {}), spec.get("aggregation", {})
         reported = aggregation.get("droppedBatches")
         dropping = AggregationSpec(workers=1, dropped_batches=DroppedBatches(reported) if reported else None)
-        every_example = training.get("epochs") is not None or bool(spec.get("program", {}).get("chief"))
+        chief = bool(spec.get("program", {}).get("chief"))
+        every_example = training.get("epochs") is not None or chief
         return cls(
+            chief=chief,
             workers=aggregation.get("workers", 1),
             epochs=training.get("epochs"),
             evaluates_every=training.get("evaluation", {}).get("everyIterations", 0),
@@ -189,6 +192,8 @@ def never_applied(counters: RunCounters, context: RunContext) -> Iterator[Remark
         return
     if context.epochs is not None and context.handed_out < context.epochs * context.length:
         return  # the program finished early
+    if context.chief and context.requeues:
+        return  # the script has left the other tickets behind
     if counters.updates < context.iteration:
         return  # the counts are incomplete
     missing, passes = 1 - applied / handed_out, handed_out / context.length

@@ -197,7 +197,6 @@ def test_a_job_starts_from_an_earlier_runs_checkpoint_but_never_goes_back_to_it(
     [
         ("deepspeed", "TrainingArguments.deepspeed = 'zero3.json' cannot be used"),
         ("fsdp", "TrainingArguments.fsdp = "),
-        ("sampler", "WeightedRandomSampler"),
         ("lbfgs", "LBFGS"),
     ],
 )
@@ -212,7 +211,6 @@ def test_a_refusal_names_the_argument(job):
         {"deepspeed": "zero3.json"},
         {"fsdp": ["full_shard"]},
         {"auto_find_batch_size": True},
-        {"group_by_length": True},
         {"train_sampling_strategy": "batch_rebalance"},
         {"optim": "adalomo"},
         {"optim": "galore_adamw_layerwise"},

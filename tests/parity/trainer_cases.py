@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import transformers
 from torch import nn
-from torch.utils.data import IterableDataset, WeightedRandomSampler
+from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
 from backupsync.transformers import Seq2SeqTrainer, Trainer, TrainerMixin
@@ -240,20 +240,6 @@ def deepspeed(extend: Extend) -> Any:
 
 def fsdp(extend: Extend) -> Any:
     return causal(extend(transformers.Trainer), fsdp="full_shard")
-
-
-def sampler(extend: Extend) -> Any:
-    class Weighted(transformers.Trainer):
-        def _get_train_sampler(self, *_):
-            return WeightedRandomSampler(range(1, EXAMPLES + 1), EXAMPLES)
-
-    return causal(extend(Weighted))
-
-
-def compiled(extend: Extend) -> Any:
-    """All batches have one shape, because compiling for dynamic shapes takes minutes."""
-    rows = [{"input_ids": (row["input_ids"] + [0] * 8)[:8]} for row in sentences()]
-    return causal(extend(transformers.Trainer), data=rows, torch_compile_backend="eager")
 
 
 def lbfgs(extend: Extend) -> Any:

@@ -82,3 +82,43 @@ def test_a_suspension_does_not_wait_for_a_chief_that_is_evaluating():
     job = training()
     job.push(0, 1)
     assert job.on(job.desire(range(3), 2, 1, suspend=True)).finish == ("Suspended", "Suspended")
+
+
+def offered(job, tickets_per_pass, restart_at=None):
+    assigned = job.on(events.ParametersPublished(tickets_per_pass, True, restart_at)).assigned
+    return {job.assignments[one].ticket: one.rank for one in assigned}
+
+
+def test_the_last_step_of_a_pass_waits_only_for_its_remaining_tickets():
+    job = training(workers=3, backups=0)
+    job.push(0, 1, 2)
+    last = offered(job, 4)
+    assert list(last) == [3]
+    assert len(job.push(last[3]).updates) == 1
+    assert sorted(offered(job, 4)) == [4, 5, 6]
+
+
+def test_the_last_step_of_a_pass_offers_the_tickets_of_a_frozen_worker():
+    job = training()
+    applied = [line.ticket for line in job.push(0, 1).lines(Gradient)]
+    for _ in range(3):
+        applied += offered(job, 8)
+        job.push(0, 1)
+    assert sorted(applied) == list(range(8))
+
+
+def test_a_short_last_step_has_backup_workers_too():
+    job = training(workers=3, backups=1)
+    job.push(0, 1, 2, 3)
+    last = offered(job, 4)
+    assert len(last) == 2
+    assert len(job.push(last[max(last)]).updates) == 1
+    assert min(last) in offered(job, 4)
+
+
+def test_no_earlier_ticket_returns_after_a_restart():
+    job = training()
+    job.push(0, 1)
+    assert sorted(offered(job, 10, restart_at=10)) == [10, 11]
+    job.push(2)
+    assert min(job.round.returned) == 10

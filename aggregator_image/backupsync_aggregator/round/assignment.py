@@ -39,9 +39,7 @@ def offer(state: State, worker: WorkerState) -> None:
         return
     state.roster.waiting.pop(worker.member, None)
     if not worker.exhausted and state.quorum.left_in_pass is None:
-        worker.reserved = state.tickets.reserve(
-            worker.member.rank, _count_without_ticket(state, worker) if first else 0
-        )
+        worker.reserved = state.tickets.reserve(worker.member.rank, _count_ahead(state, worker, first=first))
     to_the_end = runs_to_the_end(state.spec.training.seed, ticket)
     worker.assignment = Assignment(state.iteration, ticket, state.now, state.iteration_began, to_the_end)
     send = worker.holds != state.iteration
@@ -60,8 +58,15 @@ def offer(state: State, worker: WorkerState) -> None:
     )
 
 
+def _count_ahead(state: State, worker: WorkerState, *, first: bool) -> int:
+    """Count the tickets to leave for others. With a chief and b = 0, a lost worker changes no step's data."""
+    if state.whole_passes and not state.quorum.backups and (first or state.tickets.returned):
+        return _count_without_ticket(state, worker) + max(0, state.quorum.goal - state.reachable())
+    return _count_without_ticket(state, worker) if first else 0
+
+
 def _count_without_ticket(state: State, worker: WorkerState) -> int:
-    """Count the other workers without a ticket; their tickets come before the one reserved for `seat`."""
+    """Count the other workers without a ticket; their tickets come before the one reserved for `worker`."""
     return sum(
         other is not worker
         and other.assignment is None

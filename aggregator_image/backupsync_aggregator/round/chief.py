@@ -44,7 +44,7 @@ def on_published(state: State, event: events.ParametersPublished) -> None:
         state.quorum = Quorum(state.spec.aggregation, desire.workers, desire.backup_workers, state.now)
         state.quorum.set_excused(desire.waiting, state.now)
         state.needs_check = True
-    state.batches_per_epoch, state.data_may_change = event.batches_per_epoch, event.whole_passes
+    state.batches_per_epoch, state.whole_passes = event.batches_per_epoch, event.whole_passes
     state.awaits_chief, state.needs_assignment = False, True
     if event.restart_at is not None:
         _restart_tickets(state, event.restart_at)

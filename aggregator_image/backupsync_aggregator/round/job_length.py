@@ -38,7 +38,7 @@ def on_data_length(state: State, event: events.DataLength) -> None:
 def check_data_length(state: State, worker: WorkerState, length: int | None) -> None:
     """Compare a worker's dataset length with the known one; a change alters what tickets refer to."""
     before = state.batches_per_epoch
-    if length is None or before is None or state.data_may_change or state.conclusion is not None:
+    if length is None or before is None or state.whole_passes or state.conclusion is not None:
         return
     resumed, state.data_seen = state.origin.next_ticket > 0 and not state.data_seen, True
     if length == before:

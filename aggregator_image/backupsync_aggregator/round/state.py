@@ -198,8 +198,8 @@ class State:
         self.batches_per_epoch: int | None = None
         self.ticket_size = spec.ticket_size
         """The examples of one ticket; 0 if only the script knows them."""
-        self.data_may_change = False
-        """Whether a chief may switch between datasets. Its workers then compare their lengths themselves."""
+        self.whole_passes = False
+        """Whether a chief starts each pass, perhaps on another dataset, whose length its workers check."""
         self.data_seen = False
         """Whether a worker has reported its dataset length to this aggregator."""
         self.warned: set[str] = set()

@@ -71,7 +71,8 @@ class ChiefTracker:
 
     def has_next(self, current: Pass) -> bool:
         """Return whether the pass has another batch."""
-        self._read.add(current.site)
+        if current.number is None:
+            self._read.add(current.site)
         if current.taken == 1:
             self._second_site = call_site()
         if current.number == self._training.passes.number:  # a sampler's length may have been an estimate
