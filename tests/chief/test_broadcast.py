@@ -63,6 +63,42 @@ def test_a_job_with_broadcasts_trains_as_the_script_does_alone(scripts, dies, vi
     assert "BroadcastNotReceived" not in scripts.warnings
 
 
+def test_phases_that_the_chief_ends_early_get_their_own_values(scripts):
+    lines = """
+        model, loader = prepare(model, DataLoader(data, batch_size=4), accumulate=2)
+        for phase in range(3):
+            for epoch in range(3):
+                shift = backupsync.broadcast(phase - epoch if is_chief() else None)
+                for index, (x, y) in enumerate(loader):
+                    backward(lambda: mse_loss(model(x), y + shift))
+                    if index % 2:
+                        optimizer.step()
+                        optimizer.zero_grad()
+                    if backupsync.broadcast(is_chief() and index == 5):
+                        break
+                if is_chief() and epoch == phase:
+                    break
+        torch.save(model.state_dict(), "result.pt")
+    """
+    torch.testing.assert_close(scripts.train(lines), scripts.alone(lines))
+    assert "BroadcastNotReceived" not in scripts.warnings
+
+
+def test_a_job_stops_while_a_worker_waits_for_the_chief(scripts):
+    job = scripts.job
+    (job.directory / "train.py").write_text(
+        "import os, signal, backupsync\n"
+        "backupsync.broadcast(1)\n"
+        "signal.pause() if backupsync.is_chief() else os.system('touch waiting')\n"
+        "backupsync.broadcast(2)\n"
+    )
+    job.write_with_chief("train.py", aggregation={"workers": 1}, processes=2).start()
+    job.wait((job.directory / "waiting").exists)
+    job.stop()
+    assert job.status.phase == "Suspended"
+    assert [rank.attempts for rank in job.status.ranks] == [1]
+
+
 def test_a_worker_restarts_with_its_chief_and_forgets_the_earlier_values(scripts):
     lines = """
         chief = backupsync.broadcast(os.getpid())

@@ -48,6 +48,18 @@ def are_alternatives(first: CallSite, second: CallSite) -> bool:
     return False
 
 
+@cache
+def decides_exit(site: CallSite) -> bool:
+    """Return whether a call is in, or just before, the condition of an `if` that leaves a loop."""
+    return any(
+        isinstance(node, ast.If)
+        and isinstance(node.body[-1], ast.Break | ast.Return)
+        and node.lineno - 1 <= line.number <= (node.test.end_lineno or 0)
+        for line in site[:1]
+        for node in _statements(line.file)
+    )
+
+
 def _separates(node: ast.If, earlier: int, later: int) -> bool:
     if not _contain(node.body, earlier) or _contain(node.body, later):
         return False

@@ -13,8 +13,9 @@ from torch import Tensor
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.broadcast_history import RECEIVED, SENT, START, Call, key_of
-from backupsync_worker.chief.call_sites import CallSite, call_site
+from backupsync_worker.chief.call_sites import CallSite, call_site, decides_exit
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.process import notice, role, run_directory, script_line
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
@@ -148,6 +149,8 @@ def broadcast_object_list(objects: list[Any], source: int = 0) -> list[Any]:
 
 
 def _broadcast(value: T, *, strict: bool) -> T:
+    if CALLS.within_step and value is False and decides_exit(call_site()):
+        return value  # the chief's last value may be the one that ended the previous phase
     if role() == "worker":
         return _receive(value, strict=strict)
     if STORE.writable:
@@ -205,7 +208,7 @@ def _receive(own: T, *, strict: bool) -> T:
             _SEND_PLAIN_DATA,
             is_placeholder,
         )
-    elif step != START and not in_forward and (CALLS.within_step or own is False):
+    elif step != START and not in_forward and (CALLS.within_step or own is False or _in_left_out_loop()):
         return own  # such as a flag to stop, which the chief evidently has not set
     else:
         fact, remedy = "a worker has reached a broadcast that the chief has not made", _CALL_EVERYWHERE
@@ -215,6 +218,10 @@ def _receive(own: T, *, strict: bool) -> T:
         raise ProgramError(f"{script_line()}: {fact}; {remedy}")
     _warn(f"{fact}, so the worker keeps its own value", remedy)
     return own
+
+
+def _in_left_out_loop() -> bool:
+    return LOOP.tracker is not None and LOOP.tracker.leaves_out
 
 
 def _warn(fact: str, remedy: str) -> None:
