@@ -120,9 +120,11 @@ class TrainingData(NamedTuple):
         return [list(batch) for batch in islice(sampler, batches)]
 
     def _read(self, number: int, order: Order | None) -> Any:
-        size, settings = self.batch_size, {"num_workers": 1, "collate_fn": self.collate}
+        size = self.batch_size
         initialize = self.worker_init_fn if self.workers else None  # it may open the dataset's files
-        loader: Callable[..., Any] = partial(DataLoader, self.dataset, worker_init_fn=initialize, **settings)
+        loader: Callable[..., Any] = partial(
+            DataLoader, self.dataset, num_workers=1, collate_fn=self.collate, worker_init_fn=initialize
+        )
         if isinstance(self.dataset, IterableDataset):
             return next(iter(loader(size))) if initialize else self.collate(list(islice(self.dataset, size)))
         if not order:
