@@ -4,6 +4,8 @@ import textwrap
 
 import pytest
 
+from backupsync.trace import Noticed
+
 pytestmark = pytest.mark.integration
 
 PRELOADED = ["accelerate"]
@@ -129,3 +131,16 @@ def test_lightning_and_fabric_wait_and_broadcast(scripts):
         torch.save(model.weight.item(), "result.pt")
     """
     assert train(scripts, lines) == pytest.approx(337)
+
+
+def test_a_worker_with_other_data_is_compared_with_the_chief(scripts):
+    scripts.train("""
+        model, loader = prepare(model, DataLoader(Subset(data, range(8 if is_chief() else 32)), batch_size=2))
+        for x, y in loader:
+            backward(lambda: mse_loss(model(x), y))
+            optimizer.step()
+        torch.save(None, "result.pt")
+    """)
+    (fact,) = (line.fact for line in scripts.job.lines(Noticed) if line.reason == "DataDiffers")
+    assert "chief" in fact
+    assert "other workers" not in fact

@@ -117,8 +117,7 @@ def test_a_worker_restarts_with_its_chief_and_forgets_the_earlier_values(scripts
     """
     seen, sent = scripts.train(lines, processes=2)
     assert seen == sent
-    assert [(rank.restarts_total, rank.attempts) for rank in scripts.job.status.ranks] == [(1, 1)]
-    assert "crash" not in "".join(line for line in scripts.job.output.splitlines() if "worker 0" in line)
+    assert [(rank.restarts_total, rank.crashes_total) for rank in scripts.job.status.ranks] == [(1, 0)]
 
 
 def test_a_broadcast_that_comes_too_late_warns_and_one_in_the_forward_pass_fails(scripts):

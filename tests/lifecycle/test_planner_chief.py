@@ -123,7 +123,7 @@ def test_a_lost_chief_resumes_and_the_workers_follow_without_a_crash(pods, fault
     )
     assert world.status.chief.history.crashes_total == (fault in ("oom", "freeze"))
     assert [(h.attempts, h.crashes_total) for h in world.status.ranks] == [(1, 0)] * 3
-    assert world.history().restarts_total == (fault != "delete"), "a deleted chief saves its current step"
+    assert world.history().restarts_total == 1
     assert world.status.aggregator.history.losses_total == 0
     assert world.announced() == ["Running", "ChiefReplaced"]
 

@@ -50,7 +50,9 @@ class ChiefWorld(World):
         """The chief's script has not reached its first step."""
         self.finished_scripts = 0
         self.steps: dict[ReplicaId, int] = {}
-        """The step at which the script of each chief and worker is."""
+        """The step at which the script of each chief is."""
+        self.followed: dict[ReplicaId, int] = {}
+        """The attempt of the chief with which each worker has trained."""
         self.resumes: dict[ReplicaId, bool] = {}
 
     @property
@@ -85,8 +87,8 @@ class ChiefWorld(World):
             self.exit(ReplicaId("aggregator", 0, agg.epoch), 75)
             return
         for worker, replica in self.running("worker"):
-            if self.steps.get(worker, 0) > agg.iteration and worker not in self.frozen:
-                del self.steps[worker]
+            if self.followed.get(worker, id_.attempt) != id_.attempt and worker not in self.frozen:
+                del self.followed[worker]
                 if self.pods:
                     self.replicas[worker] = structs.replace(replica, starts=replica.starts + 1)
                     agg.lose(worker.rank, worker.attempt)
@@ -98,8 +100,8 @@ class ChiefWorld(World):
         agg = self.aggregator
         if agg is not None and agg.has_chief:
             live = (pair for pair, member in agg.members.items() if member.state == "Live")
-            for id_ in (ReplicaId("chief", 0, agg.chief.attempt), *(ReplicaId("worker", *p) for p in live)):
-                self.steps[id_] = agg.iteration
+            self.steps[ReplicaId("chief", 0, agg.chief.attempt)] = agg.iteration
+            self.followed |= {ReplicaId("worker", *pair): agg.chief.attempt for pair in live}
 
     def save(self, id_: ReplicaId) -> None:
         if self.script_saves:
