@@ -20,6 +20,7 @@ NOT_PATCHES = {
     *("sys.argv", "setattr(sys, name", "tempfile.tempdir", "torch.backends.cudnn.benchmark"),
     *("multiprocessing.process._parent_process", "torch_worker._worker_info", 'vars(main)["__builtins__"]'),
     # The data of the script's objects.
+    *("setattr(self.original, name", 'replaced(self._inner, "persistent_workers"'),
     *("setattr(metric, name", "setattr(callback, attribute", 'replaced(self, "_job_loop"'),
     *('replaced(trainer, "current_gradient_accumulation_steps"', 'replaced(trainer.args, "save_only_model"'),
 }

@@ -62,7 +62,7 @@ class PreparedLoader:
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "original" or name.startswith("_"):
-            vars(self)[name] = value
+            super().__setattr__(name, value)
         else:
             setattr(self.original, name, value)
 
