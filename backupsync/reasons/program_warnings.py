@@ -153,6 +153,21 @@ LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
     "computed from it is N times too large.",
     remedy="Call `prepare()` earlier. Do nothing if the length is only printed.",
 )
+WORLD_SIZE_IS_ONE = groups.PROGRAM_WARNINGS.declare(
+    "WorldSizeIsOne",
+    "A script with a chief sees one process, so a rate or a schedule may differ from torchrun's.",
+    remedy="Compute it from `backupsync.world_size()`, or use `--ddp`.",
+)
+RANK_ZERO_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
+    "RankZeroOnWorkers",
+    "The script reads its rank in a way that gives workers the chief's value.",
+    remedy="Test `backupsync.is_chief()` instead.",
+)
+SCHEDULE_IS_LONGER = groups.PROGRAM_WARNINGS.declare(
+    "ScheduleIsLonger",
+    "Accelerate advances a scheduler N times per step under torchrun, but once in a job with a chief.",
+    remedy="Divide its fixed numbers of steps by `backupsync.world_size()`.",
+)
 LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     "LightningTrainerMissing",
     "A `LightningModule` reads `global_step` or `current_epoch`, or overrides a training hook. There is no "

@@ -42,6 +42,12 @@ class Patch(Enum):
         Metric.update"""
     COLLECTIVES = """wait_for_everyone _goes_first set_trigger check_trigger broadcast broadcast_object_list
         Fabric.barrier rank_zero_first"""
+    DISTRIBUTED = """environ.__getitem__ environ.get environ.__contains__ DistributedSampler.__init__
+        init_process_group destroy_process_group is_initialized get_rank get_world_size barrier broadcast
+        broadcast_object_list"""
+    RANKS = """process_index local_process_index num_processes is_local_main_process on_process
+        on_local_main_process print global_rank local_rank world_size is_global_zero prepare_scheduler
+        AcceleratedScheduler.step"""
     DDP_SKIPPING = "_pre_forward _post_forward autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
         ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource"""

@@ -16,6 +16,7 @@ from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
+from backupsync_worker.chief.distributed import explaining_ddp_errors, patch_distributed
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER
 from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
@@ -27,6 +28,7 @@ from backupsync_worker.chief.worker_files import WORKER_FILES
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.integrations.accelerate import patch_accelerate
 from backupsync_worker.integrations.collectives import route_collectives
+from backupsync_worker.integrations.ranks import patch_framework_ranks
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import current
@@ -53,6 +55,8 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     if STOP.requested:
         return Exit.RESTART if launch.chief else Exit.SUCCESS
     HOOKS.install()
+    patch_distributed()
+    patch_framework_ranks()
     backupsync_lightning_hook.install()
     route_collectives()
     backupsync_lightning_hook.after_import("accelerate", patch_accelerate)
@@ -121,7 +125,8 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
 def _run_until_dismissed(script: Callable[[], None]) -> Exit | None:
     """Run the script. If the job has told this process to exit, return that code however the script ends."""
     try:
-        script()
+        with explaining_ddp_errors():
+            script()
         LOOP.join_if_prepared()  # it may have taken no step, because its checkpoint was the last
     except BaseException as error:
         if _dismissal() is None:

@@ -1,0 +1,124 @@
+"""Reads from the script's source what it does with a rank or a number of processes.
+
+The analysis goes by names and ignores scopes and branches, so it is only an estimate.
+"""
+
+import ast
+import linecache
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache
+from types import FrameType
+
+from backupsync_worker.chief.process import script_frames
+
+
+def name_of(node: ast.AST) -> str:
+    """Return the last name of a variable, an attribute or a called function; otherwise an empty string."""
+    node = node.func if isinstance(node, ast.Call) else node
+    return getattr(node, "id", None) or getattr(node, "attr", "")
+
+
+class Source:
+    """One file of the script. It is empty if the file cannot be read."""
+
+    def __init__(self, text: str) -> None:
+        try:
+            tree = ast.parse(text)
+        except SyntaxError:  # it has been edited since the script started
+            tree = ast.parse("")
+        self.nodes = list(ast.walk(tree))
+        self.values: defaultdict[str, list[ast.AST]] = defaultdict(list)
+        """What is assigned to each name."""
+        for node in self.nodes:
+            if isinstance(node, ast.FunctionDef):
+                self.values[node.name].append(node)
+            elif isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign) and node.value:
+                self._assign(node.targets[0] if isinstance(node, ast.Assign) else node.target, node.value)
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and " " in node.value:
+                node.value = ""
+        self.code = ast.unparse(tree)
+        """The text in a standard format, without comments, docstrings and messages."""
+
+    def around(self, line: int) -> list[ast.AST]:
+        """Return the module and the statements that contain a line, the innermost first."""
+        statements = (node for node in self.nodes[::-1] if isinstance(node, ast.stmt))
+        return [*(one for one in statements if one.lineno <= line <= (one.end_lineno or 0)), self.nodes[0]]
+
+    def inputs(self, expression: ast.AST) -> Iterator[ast.AST]:
+        """Yield the parts of an expression, and of the values of all variables that it depends on."""
+        pending, seen = [expression], set()
+        while pending:
+            if (node := pending.pop()) not in seen:
+                seen.add(node)
+                yield node
+                pending += self.values.get(name_of(node), ())
+                if not isinstance(node, ast.Attribute) and name_of(node) != "len":
+                    pending += ast.iter_child_nodes(node)
+
+    def _assign(self, target: ast.AST, value: ast.AST) -> None:
+        if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+            for pair in zip(target.elts, value.elts, strict=False):
+                self._assign(*pair)
+        elif name := name_of(target):
+            self.values[name].append(value)
+
+
+@cache
+def source_of(filename: str) -> Source:
+    """Parse a file, once."""
+    return Source("".join(linecache.getlines(filename)))
+
+
+def running_sources() -> set[Source]:
+    """Return the script's files that have led to this call."""
+    return {source_of(frame.f_code.co_filename) for frame in script_frames()}
+
+
+def script_contains(pattern: str) -> bool:
+    """Return whether one of the running files matches a regular expression, ignoring case."""
+    return any(_contains(source, pattern) for source in running_sources())
+
+
+@cache
+def _contains(source: Source, pattern: str) -> bool:
+    return re.search(pattern, source.code, re.IGNORECASE) is not None
+
+
+def catches_errors(frame: FrameType) -> bool:
+    """Return whether a frame's current statement is directly inside a `try` with an `except`."""
+    return _catches_errors(frame.f_code.co_filename, frame.f_lineno)
+
+
+@cache
+def _catches_errors(filename: str, line: int) -> bool:
+    return any(isinstance(node, ast.Try) and node.handlers for node in source_of(filename).around(line)[:2])
+
+
+def guarded_calls(frame: FrameType, conditions: frozenset[str]) -> frozenset[str]:
+    """Name the functions that the script calls depending on one of the `conditions`, which it is calling."""
+    caller: FrameType | None = frame
+    while caller is not None:
+        if calls := _nearest_calls(caller.f_code.co_filename, caller.f_lineno, conditions):
+            return calls
+        # This function only returns the condition.
+        caller, conditions = caller.f_back, conditions | {caller.f_code.co_name}
+    return frozenset()
+
+
+@cache
+def _nearest_calls(filename: str, line: int, conditions: frozenset[str]) -> frozenset[str]:
+    statements = source_of(filename).around(line)
+    while statements[1:] and getattr(statements[1], "lineno", 0) == line:  # the body is on its header's line
+        del statements[0]
+    expressions = [
+        node
+        for node in ast.walk(statements[0])
+        if isinstance(node, ast.IfExp | ast.BoolOp) and node.lineno <= line <= (node.end_lineno or 0)
+    ]
+    for scope in [expressions, *([statement] for statement in statements)]:
+        calls = {name_of(part) for node in scope for part in ast.walk(node) if isinstance(part, ast.Call)}
+        if calls - conditions or any(isinstance(node, ast.FunctionDef) for node in scope):
+            return frozenset(calls - conditions)
+    return frozenset()

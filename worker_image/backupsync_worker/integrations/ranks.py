@@ -1,0 +1,190 @@
+"""Gives the script its rank through Accelerate, Lightning, Fabric and Transformers, from its first line.
+
+Accelerate and Fabric must go on seeing one process, so the job warns of rates and schedules that differ
+from torchrun's for that reason.
+"""
+
+import ast
+import re
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from types import ModuleType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from backupsync_lightning_hook import after_import
+from torch.compiler import is_compiling
+
+from backupsync import reasons
+from backupsync.runtime.patches import Function, Patch, around
+from backupsync_worker.chief import ranks
+from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
+from backupsync_worker.chief.script_source import Source, name_of, running_sources
+
+_PROCESSES: Final = frozenset({"num_processes", "world_size"})
+_RATE: Final = re.compile(r"(.*_)?(lr|rate|decay|momentum)|.*accum.*", re.IGNORECASE)
+_COUNT: Final = re.compile(r"steps|iters|batch_size", re.IGNORECASE)
+_SCHEDULER: Final = re.compile(r"LR$|WarmRestarts$|[sS]chedule")
+_DATASET: Final = re.compile(r"data\b|set|(\b|_)ds\b")
+
+_fixed: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
+"""The schedulers with a fixed number of steps: the line that prepared each, and the part that is fixed."""
+
+
+def patch_framework_ranks() -> None:
+    """Patch each framework when it is imported."""
+    after_import("accelerate.accelerator", _patch_accelerate)
+    after_import("lightning_utilities.core.rank_zero", _patch_rank_zero_only)
+    after_import("transformers.training_args", _patch_transformers)
+    for package in ("lightning.fabric", "lightning_fabric"):
+        after_import(f"{package}.fabric", _patch_fabric)
+
+
+def _patch_accelerate(module: ModuleType) -> None:
+    for owner in (module.Accelerator, module.AcceleratorState, module.PartialState):
+        _show_ranks(owner, "process_index", "local_process_index")
+        _show(owner, "num_processes", partial(_one_process, "num_processes"))
+    if is_chief():
+        Patch.RANKS.wrap(module.Accelerator, "prepare_scheduler", around(_prepare_scheduler))
+        Patch.RANKS.wrap(module.AcceleratedScheduler, "step", around(_step_scheduler))
+        return
+    state = module.PartialState
+    Patch.RANKS.replace(state, "print", _do_nothing)
+    Patch.RANKS.wrap(state, "on_process", around(_on_process))
+    if ranks.shares_machine_with_chief():
+        Patch.RANKS.replace(state, "on_local_main_process", lambda *_, **__: _do_nothing)
+        for owner in (module.Accelerator, module.AcceleratorState, state):
+            _show(owner, "is_local_main_process", is_chief)
+
+
+def _patch_rank_zero_only(module: ModuleType) -> None:
+    module.rank_zero_only.rank = int(not is_chief())
+
+
+def _patch_transformers(module: ModuleType) -> None:
+    _show(
+        module.TrainingArguments,
+        "local_process_index",
+        partial(ranks.rank, "local_process_index", local=True),
+    )
+
+
+def _patch_fabric(module: ModuleType) -> None:
+    _show_ranks(module.Fabric, "global_rank", "local_rank")
+    _show(module.Fabric, "world_size", partial(_one_process, "Fabric's world_size"))
+    if not is_chief():
+        Patch.RANKS.replace(module.SingleDeviceStrategy, "is_global_zero", False)
+        Patch.RANKS.replace(module.Fabric, "print", _do_nothing)
+
+
+def _show_ranks(owner: type, rank: str, local_rank: str) -> None:
+    _show(owner, rank, partial(ranks.rank, rank))
+    _show(owner, local_rank, partial(ranks.rank, local_rank, local=True))
+
+
+def _show(owner: type, name: str, value: Callable[[], int]) -> None:
+    """Change what the script reads from a property or an attribute, but not what the framework reads."""
+    original = vars(owner).get(name)
+
+    def read(instance: Any) -> Any:
+        if not is_compiling() and ranks.calling_script():
+            return value()
+        if original is not None:
+            return original.fget(instance)
+        if name not in instance.__dict__:
+            raise AttributeError(name)
+        return instance.__dict__[name]
+
+    Patch.RANKS.replace(owner, name, property(read, lambda one, new: vars(one).update({name: new})))
+
+
+def _on_process(original: Function, state: Any, function: Any = None, process_index: Any = None) -> Any:
+    return _do_nothing if function and process_index == 0 else original(state, function, process_index)
+
+
+def _do_nothing(*_arguments: Any, **_keywords: Any) -> None:
+    """Stand in for what only the chief does."""
+
+
+def _one_process(expression: str) -> int:
+    if any(map(_scales_with_processes, running_sources())):
+        ranks.warn_of_world_size(expression)
+    return 1
+
+
+@cache
+def _scales_with_processes(source: Source) -> bool:
+    """Return whether the number of processes matters. As a factor of a scheduler's steps, it cancels out."""
+    settings = [(name, value) for name, values in source.values.items() for value in values]
+    settings += [
+        (node.arg, node.value) for node in source.nodes if isinstance(node, ast.keyword) and node.arg
+    ]
+    optimizers = (
+        one for one in source.nodes if isinstance(one, ast.Call) and "optim." in ast.unparse(one.func)
+    )
+    settings += [
+        ("lr", one.args[1]) for one in optimizers if one.args[1:] and not _SCHEDULER.search(name_of(one))
+    ]
+    for name, value in settings:
+        if isinstance(value, ast.FunctionDef) or not (_RATE.fullmatch(name) or _COUNT.search(name)):
+            continue
+        inputs = {name_of(node).lower() for node in source.inputs(value)}
+        divides = any(isinstance(node, ast.Div | ast.FloorDiv) for node in ast.walk(value))
+        if inputs & _PROCESSES and (_RATE.fullmatch(name) or (divides and "batch_size" in " ".join(inputs))):
+            return True
+    return False
+
+
+def _prepare_scheduler(prepare: Function, accelerator: Any, scheduler: Any) -> Any:
+    prepared = prepare(accelerator, scheduler)
+    if prepared is not scheduler and prepared.step_with_optimizer and world_size() > 1:
+        arguments = [one for source in running_sources() for one in _scheduler_arguments(source)]
+        warm_ups = [adapts for is_warm_up, adapts in arguments if is_warm_up]
+        if not any(adapts for _, adapts in arguments):
+            _fixed[prepared] = script_line(), "schedule"
+        elif warm_ups and not any(warm_ups):
+            _fixed[prepared] = script_line(), "warm-up"
+    return prepared
+
+
+def _scheduler_arguments(source: Source) -> Iterator[tuple[bool, bool]]:
+    """Yield for each setting of the file's schedulers whether it is a warm-up, and whether it adapts to N."""
+    calls = (node for node in source.nodes if isinstance(node, ast.Call) and _SCHEDULER.search(name_of(node)))
+    for call in calls:
+        for index, argument in enumerate([*call.args, *call.keywords]):
+            text, inputs = ast.unparse(argument).lower(), list(source.inputs(argument))
+            if re.match(r"optimizer=|[\w.]*opt\w*$", text):
+                continue
+            is_warm_up = "warm" in text or (index == 1 and "with_warmup" in name_of(call))
+            yield is_warm_up and "lambda" not in text, any(map(_adapts, inputs))
+            if name_of(call) == "LambdaLR" and _PROCESSES.isdisjoint(map(name_of, inputs)):
+                variables = (one for one in inputs if isinstance(one, ast.Attribute) or name_of(one) in source.values)
+                warm_ups = (one for one in variables if "warm" in name_of(one).lower())
+                yield from ((True, any(map(_adapts, source.inputs(one)))) for one in warm_ups)
+
+
+def _adapts(node: ast.AST) -> bool:
+    if isinstance(node, ast.Call) and name_of(node) == "len":  # `prepare` has divided a loader's length
+        return not _DATASET.search(ast.unparse(node))
+    return name_of(node) in _PROCESSES or name_of(node).endswith("loader")
+
+
+def _step_scheduler(step: Function, prepared: Any, *arguments: Any, **keywords: Any) -> None:
+    """Warn only once the rate changes, because the schedule may be constant, or its warm-up empty."""
+    if prepared not in _fixed:
+        step(prepared, *arguments, **keywords)
+        return
+    group = prepared.scheduler.optimizer.param_groups[0]
+    before = float(group["lr"])
+    step(prepared, *arguments, **keywords)
+    if (after := float(group["lr"])) == before:
+        return
+    line, part = _fixed.pop(prepared)
+    if part == "schedule" or after > before:
+        notice(
+            reasons.SCHEDULE_IS_LONGER,
+            f"{line}: the scheduler's {part} takes {world_size()} times as many steps as under torchrun, "
+            "where Accelerate advances it once for each process",
+            f"for torchrun's rates, divide the {part}'s fixed numbers of steps by backupsync.world_size(); "
+            "to keep these rates, multiply them by accelerator.num_processes",
+        )
