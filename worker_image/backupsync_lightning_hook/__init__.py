@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 _REGISTRIES = ("lightning.pytorch.strategies", "pytorch_lightning.strategies")
-_callbacks: "dict[str, Callable[[ModuleType], None]]" = {}
+_callbacks: "dict[str, list[Callable[[ModuleType], None]]]" = {}
 
 
 class _CallingFinder:
-    """Lets the other finders find a module, and calls its callback after it is imported."""
+    """Lets the other finders find a module, and calls its callbacks after it is imported."""
 
     def find_spec(
         self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None
@@ -34,7 +34,8 @@ class _CallingFinder:
         def execute_and_call(module: "ModuleType") -> None:
             execute(module)
             if module.__name__ == name:  # one loader may serve several modules
-                _callbacks[name](module)
+                for callback in _callbacks[name]:
+                    callback(module)
 
         setattr(spec.loader, "exec_module", execute_and_call)  # noqa: B010
         return spec
@@ -57,7 +58,8 @@ def after_import(name: str, callback: "Callable[[ModuleType], None]") -> None:
         sys.meta_path.append(_CallingFinder())
     # A finder that was put first since the last call might not ask the others.
     sys.meta_path.sort(key=lambda finder: not isinstance(finder, _CallingFinder))
-    _callbacks[name] = callback
+    if callback not in _callbacks.setdefault(name, []):
+        _callbacks[name].append(callback)
     if name in sys.modules:
         callback(sys.modules[name])
 

@@ -158,7 +158,9 @@ def _scheduler_arguments(source: Source) -> Iterator[tuple[bool, bool]]:
             is_warm_up = "warm" in text or (index == 1 and "with_warmup" in name_of(call))
             yield is_warm_up and "lambda" not in text, any(map(_adapts, inputs))
             if name_of(call) == "LambdaLR" and _PROCESSES.isdisjoint(map(name_of, inputs)):
-                variables = (one for one in inputs if isinstance(one, ast.Attribute) or name_of(one) in source.values)
+                variables = (
+                    one for one in inputs if isinstance(one, ast.Attribute) or name_of(one) in source.values
+                )
                 warm_ups = (one for one in variables if "warm" in name_of(one).lower())
                 yield from ((True, any(map(_adapts, source.inputs(one)))) for one in warm_ups)
 
