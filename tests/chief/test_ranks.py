@@ -109,10 +109,11 @@ result = rank == 0
 @pytest.mark.slow
 def test_lightning_and_fabric_know_the_rank_before_a_trainer_exists(scripts):
     lines = """
-from lightning import Fabric
+from lightning import Fabric, Trainer
 from lightning.pytorch.utilities import rank_zero_only
 zeros, fabric = [bool(rank_zero_only(lambda: True)())], Fabric(accelerator="cpu")
-result = zeros = [*zeros, fabric.is_global_zero, fabric.global_rank == 0, rank_zero_only.rank == 0]
+zeros += [fabric.is_global_zero, fabric.global_rank == 0]
+result = zeros = [*zeros, Trainer(strategy="backupsync").local_rank == 0]
 """
     assert scripts.train(lines + TRAIN) == [True] * 4
 
@@ -143,8 +144,11 @@ ONE_PROCESS = {
     "try: sys.exit(os.environ['WORLD_SIZE'])\nexcept KeyError: pass": {SIZE},
     "lr = dist.get_world_size() if dist.is_initialized() else 1": {SIZE},
     "if dist.is_initialized(): dist.all_reduce(x); x /= dist.get_world_size()": set(),
+    "on = False\nif dist.is_initialized(): on = True; dist.get_rank()\nassert not on": set(),
+    "rank = dist.get_rank(); torch.manual_seed(rank); random_split(data, [16, 16]); rank == 0": {RANK},
     "ddp = os.getenv('WORLD_SIZE'); lr = 0.1 * backupsync.world_size()": set(),
     "total = 2 * Accelerator().num_processes; lr = total / 256": {SIZE},
+    "steps = 8 * Accelerator().num_processes\nif not steps: lr = Accelerator().num_processes": set(),
     "batch_size = 2; total_batch_size = batch_size * Accelerator().num_processes": set(),
 }
 

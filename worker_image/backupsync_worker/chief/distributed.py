@@ -97,7 +97,7 @@ def _optional_variable(_frame: FrameType, name: str, default: Any = None) -> int
         return ranks.rank(name, local=local) or None
     if name == "WORLD_SIZE" or script_contains("'WORLD_SIZE'|get_world_size"):
         ranks.warn_of_world_size(f"the unset variable {name}")
-    if name != "WORLD_SIZE" or not script_contains(r"'RANK'(, '?0)|get_rank|process_index|global_rank"):
+    if name != "WORLD_SIZE" or not script_contains(r"RANK', '?0|get_rank|process_index|global_rank"):
         ranks.warn_of_rank("the rank", f"{name} is not set", local=local)
     return None
 

@@ -31,6 +31,7 @@ from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 _RANK: Final = r"(\b|_)(rank|process_index)\b"
 _IS_ZERO: Final = r"(\(\)|'\]\)?|', [-'\d]+\)+)? (([=!]=|<=?|>) '?[01]\b|(not )?in [(\[{](-1|0))"
 _SELECTS_GPU: Final = r"(cuda:|device\w*(\(| ?=)|\.cuda\(|\.to\()[^=\n]*(?<!local_)(rank|process_index)\b"
+_SPLITS_AT_RANDOM: Final = r"(random_split|train_test_split|randperm|permutation|shuffle)\("
 _SELECTS_DATA: Final = "|".join(
     (
         rf"[\w)\]]\[[^\]\n'=]*{_RANK}[^\]\n]*:",  # data[rank::world_size]
@@ -70,7 +71,8 @@ def rank(expression: str, *, local: bool = False) -> int:
     if (local or script_contains(_SELECTS_GPU)) and torch.cuda.device_count():
         warn_of_rank(expression, "it selects the GPU", local=local)
         return process
-    if script_contains(_SELECTS_DATA):
+    splits_by_seed = script_contains(rf"seed.*{_RANK}") and script_contains(_SPLITS_AT_RANDOM)
+    if splits_by_seed or script_contains(_SELECTS_DATA):
         warn_of_rank(expression, "the script selects data by rank", local=local)
         return 0
     if script_contains(r"is_initialized|(get|getenv)\('WORLD_SIZE|num_processes > 1"):

@@ -17,7 +17,7 @@ from backupsync_worker.chief.process import script_frames
 def name_of(node: ast.AST) -> str:
     """Return the last name of a variable, an attribute or a called function; otherwise an empty string."""
     node = node.func if isinstance(node, ast.Call) else node
-    return getattr(node, "id", None) or getattr(node, "attr", "")
+    return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
 class Source:
@@ -97,13 +97,14 @@ def _catches_errors(filename: str, line: int) -> bool:
 
 
 def guarded_calls(frame: FrameType, conditions: frozenset[str]) -> frozenset[str]:
-    """Name the functions that the script calls depending on one of the `conditions`, which it is calling."""
+    """Name the calls and assignments that depend on one of the `conditions`, which the frame is calling."""
     caller: FrameType | None = frame
     while caller is not None:
         if calls := _nearest_calls(caller.f_code.co_filename, caller.f_lineno, conditions):
             return calls
         # This function only returns the condition.
-        caller, conditions = caller.f_back, conditions | {caller.f_code.co_name}
+        conditions |= {caller.f_code.co_name}
+        caller = caller.f_back
     return frozenset()
 
 
@@ -112,7 +113,7 @@ def _nearest_calls(filename: str, line: int, conditions: frozenset[str]) -> froz
     statements = source_of(filename).around(line)
     while statements[1:] and getattr(statements[1], "lineno", 0) == line:  # the body is on its header's line
         del statements[0]
-    expressions = [
+    expressions: list[ast.AST] = [
         node
         for node in ast.walk(statements[0])
         if isinstance(node, ast.IfExp | ast.BoolOp) and node.lineno <= line <= (node.end_lineno or 0)
@@ -120,5 +121,13 @@ def _nearest_calls(filename: str, line: int, conditions: frozenset[str]) -> froz
     for scope in [expressions, *([statement] for statement in statements)]:
         calls = {name_of(part) for node in scope for part in ast.walk(node) if isinstance(part, ast.Call)}
         if calls - conditions or any(isinstance(node, ast.FunctionDef) for node in scope):
-            return frozenset(calls - conditions)
+            flags = (part for node in scope for part in ast.walk(node) if _sets_flag(part, conditions))
+            return frozenset(calls - conditions) | frozenset(map(ast.unparse, flags))
     return frozenset()
+
+
+def _sets_flag(node: ast.AST, conditions: frozenset[str]) -> bool:
+    if not isinstance(node, ast.Assign):
+        return False
+    calls = {name_of(part) for part in ast.walk(node) if isinstance(part, ast.Call)}
+    return calls <= conditions and ast.unparse(node.value) != "0"

@@ -18,8 +18,8 @@ from torch.compiler import is_compiling
 from backupsync import reasons
 from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief import ranks
-from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
-from backupsync_worker.chief.script_source import Source, name_of, running_sources
+from backupsync_worker.chief.process import is_chief, notice, script_frames, script_line, world_size
+from backupsync_worker.chief.script_source import Source, name_of, running_sources, source_of
 
 _PROCESSES: Final = frozenset({"num_processes", "world_size"})
 _RATE: Final = re.compile(r"(.*_)?(lr|rate|decay|momentum)|.*accum.*", re.IGNORECASE)
@@ -38,6 +38,8 @@ def patch_framework_ranks() -> None:
     after_import("transformers.training_args", _patch_transformers)
     for package in ("lightning.fabric", "lightning_fabric"):
         after_import(f"{package}.fabric", _patch_fabric)
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        after_import(package, _patch_lightning)
 
 
 def _patch_accelerate(module: ModuleType) -> None:
@@ -59,6 +61,11 @@ def _patch_accelerate(module: ModuleType) -> None:
 
 def _patch_rank_zero_only(module: ModuleType) -> None:
     module.rank_zero_only.rank = int(not is_chief())
+
+
+def _patch_lightning(module: ModuleType) -> None:
+    for owner in (module.Trainer, module.LightningModule):
+        _show(owner, "local_rank", partial(ranks.rank, "local_rank", local=True))
 
 
 def _patch_transformers(module: ModuleType) -> None:
@@ -107,32 +114,37 @@ def _do_nothing(*_arguments: Any, **_keywords: Any) -> None:
 
 
 def _one_process(expression: str) -> int:
-    if any(map(_scales_with_processes, running_sources())):
+    frame = next(script_frames())
+    if frame.f_lineno in _scaling_lines(source_of(frame.f_code.co_filename)):
         ranks.warn_of_world_size(expression)
     return 1
 
 
 @cache
-def _scales_with_processes(source: Source) -> bool:
-    """Return whether the number of processes matters. As a factor of a scheduler's steps, it cancels out."""
-    settings = [(name, value) for name, values in source.values.items() for value in values]
-    settings += [
-        (node.arg, node.value) for node in source.nodes if isinstance(node, ast.keyword) and node.arg
-    ]
-    optimizers = (
-        one for one in source.nodes if isinstance(one, ast.Call) and "optim." in ast.unparse(one.func)
-    )
-    settings += [
-        ("lr", one.args[1]) for one in optimizers if one.args[1:] and not _SCHEDULER.search(name_of(one))
-    ]
-    for name, value in settings:
-        if isinstance(value, ast.FunctionDef) or not (_RATE.fullmatch(name) or _COUNT.search(name)):
-            continue
-        inputs = {name_of(node).lower() for node in source.inputs(value)}
-        divides = any(isinstance(node, ast.Div | ast.FloorDiv) for node in ast.walk(value))
-        if inputs & _PROCESSES and (_RATE.fullmatch(name) or (divides and "batch_size" in " ".join(inputs))):
-            return True
-    return False
+def _scaling_lines(source: Source) -> set[int | None]:
+    """Return the lines where the number of processes matters. In a scheduler's steps, it cancels out."""
+    lines: set[int | None] = set()
+    for name, value in _settings(source):
+        divides = _COUNT.search(name) and any(
+            isinstance(one, ast.Div | ast.FloorDiv) for one in ast.walk(value)
+        )
+        inputs = list(source.inputs(value)) if divides or _RATE.fullmatch(name) else []
+        if not divides or any("batch_size" in name_of(one).lower() for one in inputs):
+            lines |= {
+                one.end_lineno for one in inputs if isinstance(one, ast.Attribute) and one.attr in _PROCESSES
+            }
+    return lines
+
+
+def _settings(source: Source) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the names and values of the file's variables and keyword arguments, and its optimizers' rates."""
+    for name, values in source.values.items():
+        yield from ((name, value) for value in values if not isinstance(value, ast.FunctionDef))
+    for node in source.nodes:
+        if isinstance(node, ast.keyword) and node.arg:
+            yield node.arg, node.value
+        elif isinstance(node, ast.Call) and re.search(r"(optim\.\w+|SGD|AdamW?)$", ast.unparse(node.func)):
+            yield from (("lr", rate) for rate in node.args[1:2])
 
 
 def _prepare_scheduler(prepare: Function, accelerator: Any, scheduler: Any) -> Any:
@@ -185,7 +197,7 @@ def _step_scheduler(step: Function, prepared: Any, *arguments: Any, **keywords: 
     if part == "schedule" or after > before:
         notice(
             reasons.SCHEDULE_IS_LONGER,
-            f"{line}: the scheduler's {part} takes {world_size()} times as many steps as under torchrun, "
+            f"{line}: the learning rate's {part} takes {world_size()} times as many steps as under torchrun, "
             "where Accelerate advances it once for each process",
             f"for torchrun's rates, divide the {part}'s fixed numbers of steps by backupsync.world_size(); "
             "to keep these rates, multiply them by accelerator.num_processes",

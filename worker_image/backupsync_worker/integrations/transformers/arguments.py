@@ -17,6 +17,8 @@ from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
 from backupsync_worker.chief.collectives import main_process_first
+from backupsync_worker.chief.ranks import warn_of_rank
+from backupsync_worker.chief.script_source import script_contains
 
 _WHOLE_MODEL: Final = "every worker holds the whole model, and the chief holds the optimizer"
 _UNSUPPORTED: Final = {
@@ -89,6 +91,8 @@ def _checked(post_init: Any) -> Any:
 def check_arguments(args: TrainingArguments) -> None:
     """Raise ProgramError for an argument that cannot work in a job."""
     _refuse_unsupported(args)
+    if script_contains(r"args\.local_rank (==|<=?|in) "):
+        warn_of_rank("args.local_rank", "the job has no process group", local=True)
     if getattr(args, "train_sampling_strategy", "random") == "batch_rebalance":
         reason = "it gives each rank its own batches, but any worker may compute any batch"
         raise _refusal(args, "train_sampling_strategy", reason, "use group_by_length")
