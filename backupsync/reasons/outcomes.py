@@ -107,7 +107,8 @@ NO_CHECKPOINT = groups.FAILED.declare(
 )
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",
-    "The data ended before the first update: every mini-batch was lost with its worker, or skipped.",
+    "The data ended before the first update: every mini-batch was lost with its worker, or skipped. "
+    "Or a script with a chief skipped 100 whole steps in a row.",
     remedy="Find out why the workers exited: `backupsync logs NAME --rank R`.",
 )
 UNKNOWN_METRIC = groups.FAILED.declare(

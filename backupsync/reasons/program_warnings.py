@@ -147,6 +147,12 @@ LARGE_BROADCASTS = groups.PROGRAM_WARNINGS.declare(
     "The chief and the aggregator keep over 256 MiB of broadcast values for later workers.",
     remedy="Broadcast a seed or a path instead, or give both more memory.",
 )
+MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
+    "MiniBatchesSkipped",
+    "A script with a chief skipped a mini-batch, or its loss or gradient was not finite. The step used the "
+    "mean of the others.",
+    remedy="Do nothing if that is intended and rare. Otherwise fix the data or the error.",
+)
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(
     "LengthBeforePrepare",
     "The script called `len(loader)` before `prepare()`, which divides the length by N. A number of steps "

@@ -49,6 +49,8 @@ DEVICES: Final = 7
 """First version in which a worker names its device."""
 CHIEF_STATE: Final = 8
 """First version in which a chief can publish state with each step, and has a key-value store."""
+SKIPPING: Final = 8
+"""First version in which the worker of a chief can skip a mini-batch."""
 
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
@@ -295,6 +297,8 @@ class Commit(Message, tag="commit", frozen=True):
     this gradient's weight. Since version 5."""
     outputs: tuple[tuple[bytes, float], ...] | UnsetType = UNSET
     """For a chief, the encoded output and the weight of each micro-batch. Since version 6."""
+    skipped: Short | UnsetType = UNSET
+    """With a chief, why the script skipped the mini-batch. There is no gradient. Since version 8."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):

@@ -217,21 +217,6 @@ def test_a_change_to_the_dataset_takes_effect_in_the_same_epoch(scripts, loader_
     assert scripts.train(script) == pytest.approx(expected, rel=1e-6)
 
 
-@pytest.mark.parametrize("accumulate", [pytest.param(1, marks=pytest.mark.slow), 2])
-def test_a_gradient_that_is_not_finite_is_replaced_by_that_of_the_next_mini_batch(scripts, accumulate):
-    """The mean loss says which examples a step has seen."""
-    found = scripts.train(f"""
-        values, losses = [1.0, 2.0, float("nan"), 4.0, 5.0, 6.0, 7.0, 8.0], []
-        batches = DataLoader(values, batch_size=2 // {accumulate})
-        model, loader = prepare(model, batches, accumulate={accumulate})
-        for index, x in zip(range(3 * {accumulate}), loader):
-            loss = backward(lambda: (x + 0 * model[0].bias.sum() * x).mean())
-            losses += [loss.item()] * ((index + 1) % {accumulate} == 0)
-        torch.save(losses, "result.pt")
-    """)
-    assert found == [1.5, 5.5, 7.5]
-
-
 @pytest.mark.parametrize("only_the_chief", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_local_frozen_parameters_of_the_chief_are_compared_with_the_workers(scripts, only_the_chief):
     script = f"""

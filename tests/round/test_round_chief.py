@@ -122,3 +122,18 @@ def test_no_earlier_ticket_returns_after_a_restart():
     assert sorted(offered(job, 10, restart_at=10)) == [10, 11]
     job.push(2)
     assert min(job.round.returned) == 10
+
+
+def test_skipped_and_non_finite_mini_batches_complete_a_step():
+    job = training()
+    job.commit(0, whole=False, skipped="it was empty")
+    (update,) = job.commit(1, finite=False).updates
+    assert [(part.skipped, part.weight) for part in update.contributions] == [(True, 0.0)] * 2
+
+
+def test_a_job_fails_once_it_has_skipped_100_steps_in_a_row():
+    job = training(workers=1, backups=0)
+    for step in range(160):
+        assert job.push(0, **({} if step == 59 else {"skipped": "it was empty"})).updates
+        job.publish()
+    assert "NothingTrained" in repr(job.push(0, skipped="it was empty").effects)

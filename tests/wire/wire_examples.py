@@ -106,6 +106,10 @@ FROM_WORKER: dict[str, FromWorker] = {
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         outputs=((b"\x01", 32.0),),
     ),
+    "commit/skipped": Commit(
+        epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.0, loss=0.0,
+        skipped="out of memory",
+    ),
     "buffers": Buffers(iteration=7, ticket=42, offset=2097152),
     "roles": Roles(iteration=7, ticket=42, schema=GROWN),
     "finished": Finished(iteration=7, why="the loss is below 0.1"),

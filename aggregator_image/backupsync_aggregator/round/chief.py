@@ -6,6 +6,7 @@ from backupsync import reasons
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.assignment import release_reserved
+from backupsync_aggregator.round.gradient_outcomes import end_untrained
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.state import Origin, State
 from backupsync_aggregator.round.termination import end
@@ -84,5 +85,8 @@ def on_total_steps(state: ChiefState, event: events.TotalSteps) -> None:
 
 def on_finished(state: State, _: events.ChiefFinished) -> None:
     """End the job, because the chief's script has. Without a DataLoader, its examples are not known."""
+    if state.skipping is not None and not (state.has_trained or state.origin.iteration):
+        end_untrained(state, *state.skipping)
+        return
     examples = "" if state.batches_per_epoch is None else f", {state.examples} examples"
     end(state, "Succeeded", reasons.COMPLETED, f"{state.iteration} iterations{examples}")

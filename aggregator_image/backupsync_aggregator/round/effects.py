@@ -65,6 +65,8 @@ class Contribution:
     """The iteration of the parameters it was computed on; differs from the update's only in Async."""
     weight: float | None = None
     """Its weight in the mean, if the program set one; otherwise `examples` is used."""
+    skipped: bool = False
+    """With a chief: it counts as one of the N, but has no usable gradient."""
 
 
 @dataclass(frozen=True, slots=True)

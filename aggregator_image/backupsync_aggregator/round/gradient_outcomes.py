@@ -1,20 +1,23 @@
 """Decides whether a gradient is accepted, dropped or refused."""
 
 import math
+from typing import Final
 
-from msgspec import UnsetType
+from msgspec import UnsetType, structs
 
 from backupsync import reasons
 from backupsync.wire.messages import Commit, Outcome, Reason
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.assignment import offer, release_reserved
 from backupsync_aggregator.round.effects import Contribution, SendOutcome
-from backupsync_aggregator.round.job_length import check_batch_size
+from backupsync_aggregator.round.job_length import check_batch_size, warn_once
 from backupsync_aggregator.round.membership import promote
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.termination import end
 from backupsync_aggregator.round.trace_lines import gradient_line, skipped_batch_line, unrequested_line
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
+
+_MAX_SKIPPED_STEPS: Final = 100
 
 
 def on_committed(state: State, event: events.Committed) -> None:
@@ -31,7 +34,9 @@ def on_committed(state: State, event: events.Committed) -> None:
     if state.conclusion is not None:
         _drop(state, worker, assignment, event.commit, Reason.ENDED)
         return
-    reason, fault = _too_old(state, assignment), _find_fault(event)
+    reason, fault = _too_old(state, assignment), _find_fault(state, event)
+    if (cause := _skip_cause(state, event.commit, fault)) is not None:
+        fault = None
     if worker.candidate and fault is None:
         # A late gradient counts too. Otherwise a replacement that is as slow as its predecessor would never
         # take over, and the detector could not see that the slowness follows the rank.
@@ -42,7 +47,10 @@ def on_committed(state: State, event: events.Committed) -> None:
         _refuse(state, worker, assignment, event.commit, fault)
     elif state.has_contributed(worker.member.rank):
         _drop(state, worker, assignment, event.commit, Reason.DUPLICATE_RANK)
+    elif cause is not None:
+        _skip(state, worker, assignment, event, cause)
     else:
+        state.non_finite_streak, state.skipping, state.has_trained = 0, None, True
         _accept(state, worker, assignment, event.commit)
 
 
@@ -105,16 +113,47 @@ def _too_old(state: State, assignment: Assignment) -> Reason | None:
     return Reason.STALE if limit is not None and staleness > limit else None
 
 
-def _find_fault(event: events.Committed) -> Reason | None:
+def _find_fault(state: State, event: events.Committed) -> Reason | None:
     """Return why the gradient itself is unusable, or None."""
     commit = event.commit
     if commit.examples < 1 or not 0.0 <= commit.scale <= 1.0:  # NaN fails the comparison too
         return Reason.MALFORMED
     if (weight := weight_of(commit)) is not None and not 0.0 <= weight < math.inf:
         return Reason.MALFORMED
-    if not event.whole:
+    if commit.skipped and not state.spec.has_chief:
+        return Reason.MALFORMED
+    if not (event.whole or commit.skipped):
         return Reason.INCOMPLETE
     return None if event.finite and commit.finite else Reason.NOT_FINITE
+
+
+def _skip_cause(state: State, commit: Commit, fault: Reason | None) -> str | None:
+    """Return why the mini-batch counts with weight 0. The script of a chief's worker cannot take another."""
+    if fault is None:
+        return commit.skipped or None
+    tolerated = state.spec.has_chief and state.non_finite_streak + 1 < state.spec.aggregation.non_finite_limit
+    return "its loss or gradient was not finite" if fault is Reason.NOT_FINITE and tolerated else None
+
+
+def _skip(
+    state: State, worker: WorkerState, assignment: Assignment, event: events.Committed, cause: str
+) -> None:
+    since = state.iteration if state.skipping is None else state.skipping[0]
+    state.skipping = since, cause
+    state.non_finite_streak += not (event.finite and event.commit.finite)
+    if state.iteration - since >= _MAX_SKIPPED_STEPS:
+        _drop(state, worker, assignment, event.commit, Reason.ENDED)
+        end_untrained(state, since, cause)
+        return
+    fact = f"a mini-batch of step {state.iteration} was skipped, because {cause}"
+    warn_once(state, reasons.MINI_BATCHES_SKIPPED, fact, "no action is needed if that is intended and rare")
+    _accept(state, worker, assignment, structs.replace(event.commit, weight=0.0, loss=math.nan), skipped=True)
+
+
+def end_untrained(state: State, since: int, cause: str) -> None:
+    """Fail a job that skips all its mini-batches."""
+    fact = f"every mini-batch since step {since} was skipped, the last one because {cause}"
+    end(state, "Failed", reasons.NOTHING_TRAINED, f"{fact}; check the data, the batch size and the loss")
 
 
 def weight_of(commit: Commit) -> float | None:
@@ -122,15 +161,18 @@ def weight_of(commit: Commit) -> float | None:
     return None if isinstance(commit.weight, UnsetType) else commit.weight
 
 
-def _accept(state: State, worker: WorkerState, assignment: Assignment, commit: Commit) -> None:
+def _accept(
+    state: State, worker: WorkerState, assignment: Assignment, commit: Commit, *, skipped: bool = False
+) -> None:
     member, place, weight = worker.member, len(state.contributions), weight_of(commit)
     state.contributions.append(
-        Contribution(member, commit.ticket, place, commit.examples, commit.scale, commit.iteration, weight)
+        Contribution(
+            member, commit.ticket, place, commit.examples, commit.scale, commit.iteration, weight, skipped
+        )
     )
     state.accepted_ranks[worker.member.rank] = worker.member
     if math.isfinite(commit.loss):
         state.losses.append((commit.loss, commit.examples if weight is None else weight))
-    state.non_finite_streak = 0
     check_batch_size(state, commit)
     state.tickets.done(assignment.ticket)
     worker.accepted += 1

@@ -47,12 +47,12 @@ def check_data_length(state: State, worker: WorkerState, length: int | None) -> 
     found = f"{length} mini-batches" if steps == 1 else f"{length} groups of {steps} mini-batches"
     if not resumed:
         fact = f"the dataset of worker {worker.member.rank} has {found}, but other workers have {before}"
-        _warn_once(state, reasons.DATA_DIFFERS, fact, "give every worker the same data, in the same order")
+        warn_once(state, reasons.DATA_DIFFERS, fact, "give every worker the same data, in the same order")
         return
     fact = f"the dataset now has {found}, but had {before} when the job was stopped"
     if state.spec.training.epochs is None:
         state.batches_per_epoch = length
-        _warn_once(
+        warn_once(
             state,
             reasons.DATA_CHANGED,
             fact,
@@ -74,19 +74,20 @@ def check_batch_size(state: State, commit: Commit) -> None:
             f"batchSize is {size}, but the dataset has only {commit.examples} examples, so every mini-batch "
             "is the whole dataset"
         )
-        _warn_once(state, reasons.BATCH_OF_ALL_DATA, fact, "lower training.batchSize")
+        warn_once(state, reasons.BATCH_OF_ALL_DATA, fact, "lower training.batchSize")
     elif state.batches_per_epoch == 1 and commit.examples <= state.spec.ticket_size - size:
         fact = (
             f"localSteps is {state.spec.aggregation.steps}, but the dataset has only "
             f"{-(-commit.examples // size)} mini-batches, so workers synchronize after that many steps "
             "instead"
         )
-        _warn_once(
+        warn_once(
             state, reasons.STEPS_BEYOND_DATA, fact, "lower aggregation.localSteps or training.batchSize"
         )
 
 
-def _warn_once(state: State, reason: reasons.Reason, fact: str, remedy: str) -> None:
+def warn_once(state: State, reason: reasons.Reason, fact: str, remedy: str) -> None:
+    """Record a warning, unless there has been one with this reason."""
     if reason not in state.warned:
         state.warned.add(reason)
         state.record(warning_line(state, reason, fact, remedy))

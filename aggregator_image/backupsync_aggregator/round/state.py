@@ -195,6 +195,10 @@ class State:
         """The worker that contributed for each rank in the current iteration."""
         self.non_finite_streak = 0
         """The number of consecutive non-finite gradients."""
+        self.skipping: tuple[int, str] | None = None
+        """With a chief, the iteration since which every mini-batch was skipped, and the latest cause."""
+        self.has_trained = False
+        """Whether this aggregator has accepted a gradient that was not skipped."""
         self.batches_per_epoch: int | None = None
         self.ticket_size = spec.ticket_size
         """The examples of one ticket; 0 if only the script knows them."""

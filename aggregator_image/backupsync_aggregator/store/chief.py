@@ -4,10 +4,12 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import NamedTuple, Self
 
 import numpy as np
 import torch
+from msgspec import structs
 
 from backupsync.best_and_mean_metrics import mean_of
 from backupsync.spec import JobSpec
@@ -67,6 +69,8 @@ class ChiefStore(StoreBase, ABC):
         self._dtype = sum_dtype(DTYPES[spec.aggregation.wire.gradient_dtype])
         self._learning_rate: float | None = None
         self._needs_model = self._is_new = False
+        self._last_values: tuple[float, dict[str, float]] = 1.0, {}
+        """The loss and the logged values of the last mean, which a step without gradients repeats."""
 
     @property
     def parameters(self) -> Self:
@@ -139,14 +143,35 @@ class ChiefStore(StoreBase, ABC):
         normalized = self._send_buffers(gradients)
         self.updates += 1
         self._after_update()
-        self._link.send_mean(self._describe(update, gradients))
+        self._link.send_mean(mean := self._describe(update, gradients))
+        self._last_values = mean.loss, mean.logged
         noise = record_noise(self.rate, gradients, math.sqrt(math.fsum(squares)) if measure else None)
         return UpdateStats(self._learning_rate, noise=noise, normalized=normalized)
 
     def apply(self, update: Apply) -> UpdateStats:
         """Send the chief the mean of the update's gradients. Workers must then wait for `on_publish`."""
-        stats, own, self.logged = super().apply(update), self.logged, {}
+        skipped = [(part.member, part.ticket) for part in update.contributions if part.skipped]
+        losses = [self.gradients.held(*key).loss for key in skipped]
+        for key in skipped:
+            self.gradients.release(*key)
+        rest = replace(update, contributions=tuple(part for part in update.contributions if not part.skipped))
+        stats = super().apply(rest) if rest.contributions else self._send_no_gradient(rest, sum(losses))
+        own, self.logged = self.logged, {}
         return stats._replace(logged=[*stats.logged, (own, dict.fromkeys(own, 1.0))])
+
+    def _send_no_gradient(self, update: Apply, skipped_loss: float) -> UpdateStats:
+        """Complete a step whose mini-batches were all skipped."""
+        self._link.send_mean(chief.MeanChunk("gradient", ((0, 1),)), b"\0")  # a mean has at least one chunk
+        self.updates += 1
+        self._after_update()
+        loss, logged = self._last_values
+        mean = structs.replace(
+            self._describe(update, []),
+            loss=loss if math.isfinite(skipped_loss) else skipped_loss,
+            logged=logged,
+        )
+        self._link.send_mean(mean)
+        return UpdateStats(self._learning_rate)
 
     def _after_update(self) -> None:
         """Called when no accepted gradient is needed any more."""
@@ -176,7 +201,9 @@ class ChiefStore(StoreBase, ABC):
             sum(one.loss * share for one, share in zip(held, shares, strict=True)) / (sum(shares) or 1),
             sum(part.examples for part in parts),
             self._position(),
-            tuple(sorted(absent_in_all(gradients))),
+            tuple(
+                sorted(absent_in_all(gradients)) if gradients else range(len(self._gradient_schema.trainable))
+            ),
             mean_of([one.metrics for one in held], shares),
             tuple(output for one in held for output in one.outputs),
             self._gradient_schema.entries if changed else None,

@@ -231,7 +231,7 @@ class ShardedGradients(IncomingGradients):
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
             return True
-        return gradient.iteration < self._model.updates or self._has_arrived(gradient)
+        return bool(commit.skipped) or gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
     def take_term(self, part: Contribution) -> shard.MeanTerm:
         """Describe an accepted gradient to the shards, which will free it after the step."""

@@ -35,6 +35,7 @@ from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Forward, SaveAndExit, StepResult, Training
 from backupsync_worker.runtime.signals_and_restart import STOP
+from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.model_layout import local_parameter_names, warn_of_rounding
 from backupsync_worker.training.evaluation import MAX_METRICS
@@ -137,7 +138,7 @@ class ChiefTraining(Training):
             )
         STOP.fatal = False  # from now on there is something to save
 
-    def _micro_step(self, forward: Forward, *, last: bool) -> StepResult:  # noqa: ARG002
+    def _micro_step(self, forward: Forward | Skip, *, last: bool) -> StepResult:  # noqa: ARG002
         if self._received is None:
             HOOKS.on_step()
             self._record_step()
@@ -147,6 +148,7 @@ class ChiefTraining(Training):
         if last:
             self._received = None
             self._model.add_mean(gradient, mean.absent)
+            HOOKS.on_mean(skipped=not mean.examples)
             if buffers is not None:
                 self._model.set_buffers(buffers)
         self.logged_names.update(mean.logged)

@@ -47,7 +47,8 @@ class CallCounter:
     @property
     def position(self) -> tuple[int, int]:
         """The script's step and micro-batch."""
-        training = current_training()
+        if (training := current_training()) is not None:
+            training.skip_if_failed()
         return (training.steps_done, training.micro_batch) if training and training.stepped else (START, 0)
 
     @property
@@ -174,8 +175,9 @@ def _store(call: Call, data: bytes) -> bool:
 
 
 def _read() -> bytes | None:
+    call = CALLS.count("broadcast")  # first, because it may complete a step
     version = training.published.get(_VERSION) if (training := current_training()) else None
-    return RECEIVED.read(CALLS.count("broadcast"), CALLS.position[0], version)
+    return RECEIVED.read(call, CALLS.position[0], version)
 
 
 def _send(data: bytes) -> None:

@@ -108,7 +108,8 @@ def backward(
         scaler: The script's GradScaler, which scales the loss when the script runs without BackupSync.
 
     Returns:
-        The mean loss of the step, detached.
+        The mean loss of the step, detached. It leaves out the mini-batches that were skipped, whose error was
+        caught, or that were not finite. If none remains, it is their non-finite loss, or the previous step's.
 
     Raises:
         SaveAndExit: The job is being suspended or stopped, so the chief should save a checkpoint.
@@ -131,6 +132,7 @@ def backward(
         assert checks is not None, "the chief ran a forward pass"
         return checks.run(forward, training)
 
+    training.skip_if_failed()
     takes_part = tracker.enter_step(current)
     if current is not None:
         current.taken = 0
@@ -146,7 +148,7 @@ def _use_batch(current: Pass | None) -> None:
     LOOP.backward_calls += 1
     if current is not None and current.unused > 0:
         current.unused -= 1
-    elif LOOP.loader is not None:
+    elif LOOP.loader is not None and not (LOOP.training and LOOP.training.retry_if_failed()):
         raise ProgramError(
             f"{script_line()}: backward() was called without a new batch from the loader that prepare() "
             "returned; iterate over that loader in every epoch, without keeping its batches in a list or in "

@@ -106,7 +106,7 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
             error.add_note(f"{error!r} was raised after {_EMPTY_EPOCH}; {DECIDE_TOGETHER}")
             raise ProgramError("the script failed on a worker") from error
         needs_chief = isinstance(error, AttributeError | TypeError | KeyError | FileNotFoundError)
-        if not needs_chief or training is None or not training.stepped or training.in_forward:
+        if not needs_chief or training is None or not training.stepped or training.failure:
             raise
         error.add_note(f"{error!r} was raised between two steps; {_ON_WORKER}")  # the status shows this line
         raise ProgramError("the script failed on a worker") from error
@@ -127,6 +127,8 @@ def _run_until_dismissed(script: Callable[[], None]) -> Exit | None:
     try:
         with explaining_ddp_errors():
             script()
+        if (training := current_training()) is not None:
+            training.skip_if_failed()
         LOOP.join_if_prepared()  # it may have taken no step, because its checkpoint was the last
     except BaseException as error:
         if _dismissal() is None:

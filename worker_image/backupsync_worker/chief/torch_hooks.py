@@ -81,6 +81,19 @@ class TorchHooks:
                 raise ProgramError(f"the optimizer {type(optimizer).__name__} {_REEVALUATES}")
             self._stepping = optimizer, steps + 1
 
+    def on_mean(self, *, skipped: bool) -> None:
+        """Called when the chief has received a step's gradients, or none because all were `skipped`."""
+        if skipped:
+            self._prevent_update()
+
+    def _prevent_update(self) -> None:
+        """An optimizer applies momentum and decay unless `.grad` is None; a manual update needs a tensor."""
+        assert self._training is not None
+        has_optimizer = any(reference() for reference in self._optimizers)
+        for parameter in self._training.model.parameters():
+            if parameter.requires_grad and (parameter.grad is None or not parameter.grad.any()):
+                parameter.grad = None if has_optimizer else torch.zeros_like(parameter)
+
     def learning_rate(self) -> float | None:
         """Return the rate of the first parameter group of the model's newest optimizer, if it has one."""
         rates = (one.param_groups[0].get("lr") for one in reversed(self._own_optimizers()))

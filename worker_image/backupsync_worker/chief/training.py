@@ -9,8 +9,9 @@ from torch import Tensor, nn
 from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.chief.data import TrainingData
-from backupsync_worker.chief.process import world_size
+from backupsync_worker.chief.process import script_line, world_size
 from backupsync_worker.chief.step_history import StepHistory
+from backupsync_worker.tensors.accumulation import Skip
 
 
 class Loss(NamedTuple):
@@ -24,7 +25,8 @@ class Loss(NamedTuple):
     """Anything for the chief that msgpack can encode."""
 
 
-Forward = Callable[[Any], Tensor | Loss]
+Forward = Callable[[Any], Tensor | Loss | None]
+"""Returns None to skip the micro-batch."""
 
 
 class StepResult(NamedTuple):
@@ -33,6 +35,7 @@ class StepResult(NamedTuple):
     loss: float
     """The weighted mean over all accepted micro-batches."""
     examples: int = 0
+    """0 if all were skipped. The loss is then theirs if it was not finite, or else the previous step's."""
     outputs: tuple[tuple[Any, float], ...] = ()
     """The `Loss.output` and the weight of each accepted micro-batch that has one."""
     logged: Mapping[str, float] = {}
@@ -69,6 +72,8 @@ class Training(ABC):
         self.history = StepHistory()
         self.in_forward = False
         """Whether a worker is reading data, or is in its forward or backward pass."""
+        self.failure: Skip | BaseException | None = None
+        """The error from a worker's last forward or backward pass; a Skip if the script may go on."""
 
     @property
     @abstractmethod
@@ -127,8 +132,9 @@ class Training(ABC):
             self.micro_step(forward, step)
         return self.micro_step(forward, step)
 
-    def micro_step(self, forward: Forward, step: int | None = None) -> StepResult:
+    def micro_step(self, forward: Forward | Skip, step: int | None = None) -> StepResult:
         """Like `step`, for a loop that makes `accumulate` calls per step. The last one fills `.grad`."""
+        self.skip_if_failed()
         if self.in_forward:
             raise ProgramError("a training step was started inside the forward pass of another")
         if not self.stepped:
@@ -141,6 +147,24 @@ class Training(ABC):
         self.micro_batch = 0 if last else self.micro_batch + 1
         self.steps_done += last
         return result
+
+    def skip_micro_step(self, step: int | None = None) -> StepResult:
+        """Like `micro_step`, but a worker leaves its micro-batch out of the step's mean."""
+        return self.micro_step(Skip(f"the loop went on without calling backward() ({script_line()})"), step)
+
+    def skip_if_failed(self) -> None:
+        """Skip the micro-batch whose error the script has caught. Raises an error that it must not catch."""
+        if isinstance(failure := self.failure, BaseException):
+            raise failure
+        if failure is not None:
+            self.failure = None
+            self.micro_step(failure)
+
+    def retry_if_failed(self) -> bool:
+        """Let the next `micro_step` repeat the micro-batch whose error was caught; return whether it will."""
+        if retries := isinstance(self.failure, Skip):
+            self.failure = None
+        return retries
 
     def report(  # noqa: B027 -- a worker has nothing to report
         self,
@@ -179,5 +203,5 @@ class Training(ABC):
         """Called once `steps_done` is known."""
 
     @abstractmethod
-    def _micro_step(self, forward: Forward, *, last: bool) -> StepResult:
+    def _micro_step(self, forward: Forward | Skip, *, last: bool) -> StepResult:
         """Do this process's part of one micro-batch."""

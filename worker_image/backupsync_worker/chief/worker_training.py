@@ -19,22 +19,24 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
 from backupsync_worker.chief.broadcast_history import RECEIVED
 from backupsync_worker.chief.data import TrainingData
-from backupsync_worker.chief.process import notice
+from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.ticket_batches import TicketReader, reads_same
 from backupsync_worker.chief.training import Forward, Loss, StepResult, Training
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.session import Session, register
+from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.seeding import stream_seed
-from backupsync_worker.training.gradient_task import GradientTask
+from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask
 from backupsync_worker.training.ticket_setup import DeferredSetup
 from backupsync_worker.training.worker_loop import WorkerLoop
 
 _MAX_OUTPUT_BYTES: Final = 1 << 16
 """Per micro-batch. The outputs of a whole step must fit into one message header."""
+_LONGEST_CAUSE: Final = 400
 
 
 class _ScriptSession(Session):
@@ -93,7 +95,7 @@ class WorkerTraining(Training):
         self._checked_pass = -1
         self._task: GradientTask | None = None
         self._not_finite_at: int | None = None
-        """The last step whose gradient was not finite."""
+        """The last step whose gradient was not finite, which an older aggregator refuses."""
         self._loss = UNKNOWN_LOSS
         with self._own_code():
             self._reader = TicketReader(session.connect(model, settings), session.steps, accumulate)
@@ -109,8 +111,17 @@ class WorkerTraining(Training):
 
     def script_record(self) -> Step | None:
         """Return the chief's record of the script's step; None if there is none, or that step is unknown."""
+        self.skip_if_failed()
         self._session.set_step(self.steps_done)
         return self.history.step(self.steps_done) if self._knows_step() else None
+
+    def skip_micro_step(self, step: int | None = None) -> StepResult:
+        """Do nothing while a script that may resume has yet to pass its step to `micro_step`."""
+        return (
+            super().skip_micro_step(step)
+            if step is not None or self._knows_step()
+            else StepResult(self._loss)
+        )
 
     def read_ticket(self) -> bool:
         """Wait for a ticket, and read its mini-batch if it may be for the script's step; return if it is."""
@@ -159,9 +170,9 @@ class WorkerTraining(Training):
         if self.script_holds_batch and self.steps_done:
             RECEIVED.check_resumed(self.steps_done)
 
-    def _micro_step(self, forward: Forward, *, last: bool) -> StepResult:
+    def _micro_step(self, forward: Forward | Skip, *, last: bool) -> StepResult:
         self._session.set_step(self.steps_done)
-        if not self.micro_batch:
+        if not (self.micro_batch or self._computing):  # after an error, its ticket has already begun
             self._computing = self._begin()
         if self._computing:
             self._computing = self._compute(forward)
@@ -216,26 +227,59 @@ class WorkerTraining(Training):
                     "give every process the same data, in the same order",
                 )
 
-    def _compute(self, forward: Forward) -> bool:
+    def _compute(self, forward: Forward | Skip) -> bool:
         """Compute one micro-batch; return whether its ticket has more."""
         steps, task = self._session.steps, self._ticket()
-        with self._own_code():
-            result = forward(None if self.data is None else self._wrapped(steps.batch()))
-            loss = result if isinstance(result, Loss) else Loss(result)
-            self._eval_mode.check(loss.value)
-            with torch.autocast(self._device.type, enabled=False):
-                steps.backward(loss.value, loss.weight, _encode(loss.output))
+        with self._allowing_skip(task), self._own_code():
+            loss = forward if isinstance(forward, Skip) else self._forward(forward, task)
+            if isinstance(loss, Loss):
+                self._eval_mode.check(loss.value)
+                with torch.autocast(self._device.type, enabled=False):
+                    steps.backward(loss.value, loss.weight, _encode(loss.output))
+            elif task.can_skip:
+                steps.backward(loss)
+            else:
+                raise ProgramError(
+                    f"a mini-batch was skipped because {loss.cause}, which this job's older aggregator does "
+                    "not support; use the same version for aggregator and workers"
+                )
             steps.end_step()
-        if not task.finite:
+        if not (task.finite or task.can_skip):
             self._not_finite_at = self.steps_done
         return not task.over
+
+    def _forward(self, forward: Forward, task: GradientTask) -> Loss | Skip:
+        if task.backward_failed:  # part of its gradient may have been sent
+            return Skip(f"its backward pass failed, and cannot be repeated ({script_line()})")
+        result = forward(None if self.data is None else self._wrapped(self._session.steps.batch()))
+        if result is None:
+            task.undo_forward()
+            return Skip("the training step returned None")
+        return result if isinstance(result, Loss) else Loss(result)
+
+    @contextmanager
+    def _allowing_skip(self, task: GradientTask) -> Iterator[None]:
+        """Keep the ticket after an error that a plain loop may catch, but not the error and its tensors."""
+        try:
+            yield
+        except Exception as error:
+            if self.script_holds_batch and not task.over and not isinstance(error, JOB_ERRORS):
+                task.undo_forward()
+                cause = f"the script caught an error from {script_line()}: {error!r}"
+                self.failure, self._computing = Skip(cause[:_LONGEST_CAUSE]), True
+            raise
 
     @contextmanager
     def _own_code(self) -> Iterator[None]:
         """Let the dataset and the forward pass use torch as usual, for example to cache a file."""
         before, self.in_forward = self.in_forward, True
-        yield  # after an exception the flag stays, so that it is not blamed on the rest of the script
-        self.in_forward = before
+        try:
+            yield
+        except BaseException as error:
+            self.failure = None if before else error
+            raise
+        finally:
+            self.in_forward = before
 
 
 def script_seed(job_seed: int, torch_seed: int) -> int:

@@ -16,6 +16,7 @@ from backupsync.run_warnings.checks import Notice
 from backupsync.wire.schema import FLOATING, Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
+from backupsync_worker.tensors.accumulation import Skip, most_serious
 from backupsync_worker.tensors.flat_model import FlatModel
 
 _BUCKET: Final = 1 << 23
@@ -122,6 +123,9 @@ class PartialLoss(NamedTuple):
     examples: int
     weight: float | None
     """The number of items that the loss averages over; None if it is a share of the mean over examples."""
+    left_out: int = 0
+    """Those of the examples that are not part of the mean."""
+    why_left_out: Skip | None = None
 
 
 class GradientCombiner:
@@ -154,7 +158,7 @@ class GradientCombiner:
                 "writing",
             )
         weights = [part.weight for part in parts if part.weight is not None]
-        if 0 < len(weights) < len(parts):
+        if weights and any(part.weight is None and part.left_out < part.examples for part in parts):
             raise mismatch_error(
                 self.group.local_rank,
                 "disagree: some pass a weight with their loss and others do not",
@@ -165,13 +169,17 @@ class GradientCombiner:
         )
         if self._equal_losses == _EQUAL_LOSSES:
             self._notice(*_SAME_DATA)
-        factors = [weight / (sum(weights) or 1) for weight in weights] or [1.0] * len(parts)
+        examples, left_out = sum(part.examples for part in parts), sum(part.left_out for part in parts)
+        unweighted = 1 + left_out / (examples - left_out or 1)
+        factors = [(part.weight or 0) / (sum(weights) or 1) if weights else unweighted for part in parts]
         self._roles()
         self.gradients(factors[self.group.local_rank.process])
         return PartialLoss(
             sum(part.loss * factor for part, factor in zip(parts, factors, strict=True)),
-            sum(part.examples for part in parts),
+            examples,
             math.fsum(weights) if weights else None,
+            left_out,
+            most_serious(part.why_left_out for part in parts),
         )
 
     def gradients(self, factor: float) -> None:

@@ -10,10 +10,11 @@ from torch import Tensor
 from backupsync.wire.messages import Abandoned, Exhausted
 from backupsync_worker.multiprocess.all_reduce import GradientCombiner, PartialLoss
 from backupsync_worker.telemetry.logged_values import ProcessLog
-from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient
+from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient, Skip, skip_unless_finite
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerState
 from backupsync_worker.training.gradient_task import GradientTask, LocalStepsTask
+from backupsync_worker.training.loss_weights import WeightedMean
 
 
 class MultiProcessAccumulation(Accumulation):
@@ -29,12 +30,17 @@ class MultiProcessAccumulation(Accumulation):
         """All-reduce the mini-batch's gradient. Takes this process's weight and returns the total."""
         self._check()
         loss = 0.0 if self._loss is None else float(self._loss)
-        own = PartialLoss(loss, self._examples - self._stepped, weight)
+        own = PartialLoss(loss, self._examples - self._stepped, weight, self._left_out, self.why_left_out)
         whole = self._combiner.mini_batch(own, handed_out=handed_out)
-        self.own_examples += own.examples
+        self.own_examples += own.examples - own.left_out
+        self._left_out, self.why_left_out = whole.left_out, whole.why_left_out
         self._examples = self._stepped + whole.examples
         self._loss = None if whole.weight == 0 else torch.tensor(whole.loss, dtype=torch.float64)
         return whole.weight
+
+    def renormalize(self, remaining: int) -> float:  # noqa: ARG002
+        """Leave that to `all_reduce`, which knows what all processes have left out."""
+        return 1.0
 
     def finish_steps(self) -> ComputedGradient:
         """Send the mean parameter difference. The steps were equal, but a program may write parameters."""
@@ -70,17 +76,21 @@ class MultiProcessTask(GradientTask):
         )
         return self._shared
 
-    def _backward(self, loss: Tensor, weight: float | None, *, last: bool) -> None:
+    def _backward(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
         if self.batches is None or self.batches[self._pushed - 1].examples:
             super()._backward(loss, weight, last=last)
-        elif weight is not None:  # padding, but the last pass normalizes the weighted mean
+            if self.can_skip and last and weight != 0 and (skip := skip_unless_finite(loss)):
+                self._leave_out_all()  # before it spoils the gradients of the other processes
+                self._shared.why_left_out = skip
+        elif weight is not None or self._weights:  # padding, but the last pass normalizes the weighted mean
             super()._backward(loss, 0.0, last=last)
         if not last:
             self._group.all_gather("micro-batch", None)
-        elif self._weights is None:
-            self._shared.all_reduce(None, handed_out=self.taken)
-        else:
-            self._weights.total = self._shared.all_reduce(self._weights.total, handed_out=self.taken) or 0.0
+            return
+        own = None if self._weights is None else self._weights.total
+        if (total := self._shared.all_reduce(own, handed_out=self.taken)) is not None:
+            self._weights = self._weights or WeightedMean()
+            self._weights.total = total
 
     def _merge(self) -> None:
         self._all_logs = self._combiner.written(self._shared.own_examples, self._logged.take())

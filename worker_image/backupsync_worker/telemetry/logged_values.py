@@ -76,8 +76,12 @@ class LoggedValues:
         """Start a pass of the training loop, which may be the `first` of its ticket."""
         self.end_pass()
         if first:
-            self._before, self._after, self._outputs = [], [], []
+            self.discard()
         self._target = self._unpushed
+
+    def discard(self) -> None:
+        """Drop the values and outputs of the ticket's micro-batches so far."""
+        self._before, self._after, self._outputs = [], [], []
 
     def end_pass(self) -> None:
         """End the pass. If it pushed nothing, its values belong to no micro-batch."""
@@ -85,7 +89,7 @@ class LoggedValues:
         self._unpushed, self._target = {}, self._outside
 
     def pushed(self, weight: float | None) -> None:
-        """Close the micro-batch. `weight` is None for padding that repeats another process's data."""
+        """Close the micro-batch. `weight` is None if it is skipped, or repeats another process's data."""
         before, self._unpushed, self._target = self._unpushed, {}, {}
         if weight is not None:
             self._before.append(WeightedValues(before, weight))

@@ -4,10 +4,11 @@ Each micro-batch's loss is weighted by its share of the examples, so that the gr
 mini-batch (Chen et al., algorithm 3, line 4). The model's train or eval mode is left to the program.
 """
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,6 +25,28 @@ class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
     """Raised by `check` to abandon a stale mini-batch."""
 
 
+class Skip(NamedTuple):
+    """Stands in for the loss of a micro-batch that is left out of the mean, in a job with a chief."""
+
+    cause: str
+    loss: float = 0.0
+
+
+def skip_unless_finite(loss: object) -> Skip | None:
+    """Return a Skip for a loss that is NaN or infinite."""
+    value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else None
+    return (
+        Skip(f"its loss was {value}", value)
+        if isinstance(value, float) and not math.isfinite(value)
+        else None
+    )
+
+
+def most_serious(skips: Iterable[Skip | None]) -> Skip | None:
+    """Return the first whose loss is not finite, or else the first."""
+    return min(filter(None, skips), key=lambda skip: math.isfinite(skip.loss), default=None)
+
+
 @dataclass(frozen=True)
 class ComputedGradient(GradientSummary):
     """A complete gradient."""
@@ -31,6 +54,8 @@ class ComputedGradient(GradientSummary):
     loss: float
     """Mean over the mini-batch."""
     examples: int
+    skipped: str | None = None
+    """Why there is no gradient, if every micro-batch was left out."""
 
 
 class Accumulation:
@@ -65,6 +90,9 @@ class Accumulation:
         self._half, self._local = half, local
         self._stepped = 0
         """Examples of the local steps so far."""
+        self._left_out = 0
+        """Those of the examples that are not part of the mean."""
+        self.why_left_out: Skip | None = None
         self._flat.prepare()
         seed_everything(seed, "compute", ticket, *stream)
 
@@ -82,7 +110,6 @@ class Accumulation:
         wide = loss.float() if loss.itemsize < 4 else loss
         weighted = loss if weight == 1.0 else wide * weight
         self._loss = weighted.detach() if self._loss is None else self._loss + weighted.detach()
-        self._examples += examples
         if self._half:
             self._flat.loss_scaler.backward(weighted, list(self._flat.model.parameters()), _backward)
             free_graph(loss)
@@ -90,6 +117,35 @@ class Accumulation:
             self._flat.gradient.begin(self._deliver)
         if not self._half:
             _backward(weighted)
+        self._examples += examples
+
+    @property
+    def kept(self) -> int:
+        """The examples that are part of the mean."""
+        return self._examples - self._left_out
+
+    def leave_out(self, skip: Skip, examples: int) -> None:
+        """Record that the examples of the next call of `skip` are not part of the mean."""
+        self._left_out += examples
+        self.why_left_out = most_serious([self.why_left_out, skip])
+
+    def leave_out_all(self) -> None:
+        """Discard the micro-batches so far."""
+        self.abandon()
+        self._loss, self._left_out = None, self._examples
+
+    def renormalize(self, remaining: int) -> float:
+        """Make up for the left-out examples' share, and return the factor for the `remaining` examples."""
+        factor = 1 + self._left_out / (self.kept + remaining or 1)
+        self.rescale(factor)
+        return factor
+
+    def finish_if_empty(self) -> ComputedGradient | None:
+        """Return the summary of a mini-batch that was left out entirely; None for any other."""
+        if (skip := self.why_left_out) is None or self.kept:
+            return None
+        self.abandon()
+        return ComputedGradient(0.0, True, (), skip.loss, self._examples, skip.cause)
 
     def rescale(self, factor: float) -> None:
         """Rescale the gradient so far; the total weight is known only at the last micro-batch."""

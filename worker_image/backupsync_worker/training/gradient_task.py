@@ -10,13 +10,15 @@ import torch
 from msgspec import UNSET, UnsetType
 from torch import Tensor, nn
 
-from backupsync.errors import ProgramError
+from backupsync import reasons
+from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.inject import InjectedStep
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import (
     BUFFERS_APART,
     METRIC_WEIGHTS,
     ROLES,
+    SKIPPING,
     WEIGHTS,
     Abandoned,
     Assign,
@@ -25,12 +27,19 @@ from backupsync.wire.messages import (
 )
 from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
-from backupsync_worker.connection.membership import Membership
+from backupsync_worker.connection.membership import Membership, RestartRequired
 from backupsync_worker.data.batches import Batches, MicroBatch
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.telemetry.logged_values import LoggedValues, ProcessLog
 from backupsync_worker.telemetry.step_timing import Stopwatch
-from backupsync_worker.tensors.accumulation import Abandon, Accumulation, ComputedGradient, clip_scale
+from backupsync_worker.tensors.accumulation import (
+    Abandon,
+    Accumulation,
+    ComputedGradient,
+    Skip,
+    clip_scale,
+    skip_unless_finite,
+)
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -38,6 +47,9 @@ from backupsync_worker.tensors.local_optimizer import InnerOptimizer, InnerState
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.loss_weights import WeightedMean
 from backupsync_worker.training.slowness_injection import delay_after_backward, delay_before_backward
+
+JOB_ERRORS = (BackupSyncError, RestartRequired, Abandon, Stopped, ConnectionLost)
+"""The exceptions that do not come from the program's own forward or backward pass."""
 
 
 class GradientTask:
@@ -64,6 +76,9 @@ class GradientTask:
         """False once a gradient or loss with NaN or infinity has been sent."""
         self.failed: BaseException | None = None
         """The exception from `push`. It ends training even if the program catches it."""
+        self.can_skip = spec.has_chief and member.protocol >= SKIPPING
+        self.backward_failed = False
+        """The current micro-batch must be skipped, because its backward pass has raised an error."""
         self.watch = Stopwatch()
         self.batches: list[MicroBatch] | None = None
         """The mini-batch, or None until it is read."""
@@ -143,6 +158,11 @@ class GradientTask:
             self._restore_random_state = None
         self._member.enter("compute")
 
+    def undo_forward(self) -> None:
+        """Restore the buffers after a forward pass that is not used, and offer its micro-batch again."""
+        self._taken = min(self._taken, self._pushed)
+        self._flat.reset_buffers()
+
     def check(self) -> None:
         """Process incoming messages. Raises Abandon, Stopped, ConnectionLost or errors.Refused."""
         self._member.check_stop()
@@ -150,12 +170,19 @@ class GradientTask:
         if self._member.inbox.leave is not None or self._member.inbox.is_stale(self.assign):
             raise Abandon
 
-    def push(self, loss: Tensor, weight: float | None, logged: LoggedValues, *, returns: bool) -> bool:
+    def push(self, loss: Tensor | Skip, weight: float | None, logged: LoggedValues, *, returns: bool) -> bool:
         """Run backward and send. Returns whether the gradient is complete and was sent with `logged`.
 
         `weight` is None to weight by examples. `returns` means that the parameters are not read afterwards.
         """
         self._logged, (examples, _) = logged, self._micro_batch(self._pushed)
+        # With one micro-batch, the aggregator's check is enough, and a GPU need not be waited for.
+        if self.can_skip and self.count > 1 and weight != 0 and (skip := skip_unless_finite(loss)):
+            self.undo_forward()
+            loss = skip
+        if isinstance(loss, Skip):
+            examples, self.backward_failed = 0, False
+            self._taken = 0 if self.batches is None else self._pushed + 1
         logged.pushed((examples if weight is None else weight) if examples else None)
         return self._guarded(lambda: self._push(loss, weight, returns))
 
@@ -180,12 +207,13 @@ class GradientTask:
             self._discard()
             self._member.lose(error)
         except BaseException as error:
-            self._discard()
-            self.failed = error
+            if not self.backward_failed:
+                self._discard()
+                self.failed = error
             raise
         return False
 
-    def _push(self, loss: Tensor, weight: float | None, returns: bool) -> bool:
+    def _push(self, loss: Tensor | Skip, weight: float | None, returns: bool) -> bool:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1
@@ -197,7 +225,7 @@ class GradientTask:
             self._stash_gradients()
             return False
         self._delay(before_backward=False)
-        computed = self._accumulation.finish()
+        computed = self._accumulation.finish_if_empty() or self._accumulation.finish()
         self._member.enter("push")
         self._commit(computed, returns)
         return True
@@ -208,15 +236,37 @@ class GradientTask:
             return self._training.batch_size // self._parts, 1 / self._parts
         return self.batches[index].examples, self.batches[index].weight
 
-    def _backward(self, loss: Tensor, weight: float | None, *, last: bool) -> None:
+    def _backward(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
         """Accumulate the gradient of the current micro-batch, which may be the `last` of its mini-batch."""
-        assert self._accumulation is not None
-        examples, share = self._micro_batch(self._pushed - 1)
-        if weight is None:
-            self._accumulation.add(loss, examples, share, last)
-        else:
+        try:
+            self._accumulate(loss, weight, last=last)
+        except Exception as error:
+            if self.can_skip and not isinstance(error, JOB_ERRORS):
+                self._leave_out_all()  # part of this gradient has been added to the earlier ones
+                self._pushed, self.backward_failed = self._pushed - 1, True
+            raise
+
+    def _accumulate(self, loss: Tensor | Skip, weight: float | None, *, last: bool) -> None:
+        accumulation, (examples, share) = self._accumulation, self._micro_batch(self._pushed - 1)
+        assert accumulation is not None
+        if isinstance(loss, Skip):
+            accumulation.leave_out(loss, examples)
+        value, weight = (None, None) if isinstance(loss, Skip) else (loss, weight)
+        if weight is not None or self._weights is not None:
             self._weights = self._weights or WeightedMean()
-            self._weights.add(self._accumulation, loss, examples, weight, last)
+            self._weights.add(accumulation, value, examples, weight or 0.0, last)
+            return
+        share *= accumulation.renormalize(examples) if last else 1.0
+        if value is None:
+            accumulation.skip(examples, last)
+        else:
+            accumulation.add(value, examples, share, last)
+
+    def _leave_out_all(self) -> None:
+        assert self._accumulation is not None
+        self._accumulation.leave_out_all()
+        self._logged.discard()
+        self._weights = None
 
     def _delay(self, *, before_backward: bool) -> None:
         if self._injected is not None and not before_backward:
@@ -263,7 +313,9 @@ class GradientTask:
 
     def _commit(self, computed: ComputedGradient, returns: bool) -> None:
         inbox = self._member.inbox
-        buffers = self._flat.buffers(whole=self._member.protocol < BUFFERS_APART)
+        buffers = (
+            None if computed.skipped else self._flat.buffers(whole=self._member.protocol < BUFFERS_APART)
+        )
         self.finite = computed.finite and math.isfinite(computed.loss)
         timing, logs = self.watch.timing(), self._logs()
         commit = Commit(
@@ -285,11 +337,17 @@ class GradientTask:
             weight=self._weight(),
             metric_weights=(self._member.protocol >= METRIC_WEIGHTS and self._logged.late_weights) or UNSET,
             outputs=tuple(output for log in logs for output in log.outputs) or UNSET,
+            skipped=computed.skipped or UNSET,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)
         self.over = self.whole = True
         self._member.computed(timing)
+        if not computed.skipped and self._accumulation and (skip := self._accumulation.why_left_out):
+            fact = f"part of a mini-batch of step {self.assign.iteration} was skipped, because {skip.cause}"
+            self._member.notice(
+                reasons.MINI_BATCHES_SKIPPED, fact, "no action is needed if that is intended and rare"
+            )
 
     def _stash_gradients(self) -> None:
         parameters = self._flat.model.parameters()
@@ -307,6 +365,8 @@ class GradientTask:
         self._stashed = []
 
     def _weight(self) -> float | UnsetType:
+        if self._weights is None and self._accumulation and self._accumulation.why_left_out:
+            return float(self._accumulation.kept)
         if self._weights is None or self._member.protocol < WEIGHTS:
             return UNSET
         return self._weights.total
@@ -356,7 +416,7 @@ class LocalStepsTask(GradientTask):
         """Move the next micro-batch to the device and return it; all of them at once may not fit."""
         return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
 
-    def _push(self, loss: Tensor, weight: float | None, returns: bool) -> bool:
+    def _push(self, loss: Tensor | Skip, weight: float | None, returns: bool) -> bool:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1

@@ -26,13 +26,15 @@ class WeightedMean:
         self._first = 0.0
         self.total = 0.0
 
-    def add(self, accumulation: Accumulation, loss: Tensor, examples: int, weight: float, last: bool) -> None:
+    def add(
+        self, accumulation: Accumulation, loss: Tensor | None, examples: int, weight: float, last: bool
+    ) -> None:
         """Run backward on a loss that is the mean over `weight` items."""
         self._first = self._first or weight
         self.total += weight
         if last and self.total:
             accumulation.rescale(self._first / self.total)
-        if weight:
+        if weight and loss is not None:
             accumulation.add(loss, examples, weight / (self.total if last else self._first), last)
         else:
             accumulation.skip(examples, last)

@@ -20,6 +20,7 @@ from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.data.batches import EndOfData, MicroBatch
 from backupsync_worker.telemetry.logged_values import LoggedValues
+from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.training.gradient_task import GradientTask
 from backupsync_worker.training.loss_weights import WeightValidator
@@ -95,7 +96,7 @@ class StepRunner:
         return task.batches
 
     def backward(
-        self, loss: Tensor, weight: float | Tensor | None = None, output: bytes | None = None
+        self, loss: Tensor | Skip, weight: float | Tensor | None = None, output: bytes | None = None
     ) -> None:
         """Run backward. A ticket's last step also sends the gradient; a late gradient is abandoned.
 
@@ -111,7 +112,8 @@ class StepRunner:
         if task.over:
             return
         self.exit_autocast()
-        if task.push(loss, self._check_weight(weight), self._logged, returns=not self._changes.custom_loop):
+        checked = None if isinstance(loss, Skip) else self._check_weight(weight)
+        if task.push(loss, checked, self._logged, returns=not self._changes.custom_loop):
             self.computed = True
         elif task.over:
             self._send_ready(custom_loop=self._changes.custom_loop)

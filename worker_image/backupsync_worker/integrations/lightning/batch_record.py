@@ -53,19 +53,22 @@ class Recorder:
         self._collecting: set[str] = set()
         Patch.LIGHTNING.replace(trainer.fit_loop.epoch_loop._results, "log", self._record_log)
 
-    def run(self, training_step: Callable[[], Any], batch: Any, index: int) -> tuple[Tensor, BatchRecord]:
-        """Return the loss and the record. Raises ProgramError if there is no loss."""
+    def run(
+        self, training_step: Callable[[], Any], batch: Any, index: int
+    ) -> tuple[Tensor, BatchRecord] | None:
+        """Return the loss and the record, or None for a skipped batch. Raises ProgramError."""
         members = vars(self._module)
         lengths = {name: len(value) for name, value in members.items() if isinstance(value, list)}
         numbers = {name: comparable(value) for name, value in members.items() if is_number(value)}
         self._metrics.take()  # The chief's own hooks make the updates that hooks have made here.
         self._logged, self._batch = [], batch
-        result = training_step()
+        if (result := training_step()) is None:
+            return None
         outputs = dict(result) if isinstance(result, Mapping) else {"loss": result}
         if not isinstance(loss := outputs.pop("loss", None), Tensor):
             raise ProgramError(
-                f"{type(self._module).__name__}.training_step() returned {loss!r} as its loss, but every "
-                "batch needs one, as under DDP; to ignore a batch, return its loss multiplied by 0"
+                f"{type(self._module).__name__}.training_step() returned {loss!r} as its loss, but it must "
+                "be a tensor; to skip a batch, return None"
             )
         appended = {
             name: members[name][length:]

@@ -46,6 +46,8 @@ class ChiefLoop:
         self._gradients: list[Tensor | None] | None = None
         """The mean gradient, from a step's first batch until its last."""
         self._loss = math.nan
+        self._skipped = False
+        """Whether the workers have skipped all batches of the step."""
 
     def before_batch(self) -> None:
         """Write the state for the workers, before `on_train_batch_start`, which they also run."""
@@ -70,8 +72,8 @@ class ChiefLoop:
         )
         self._model.write(state)
 
-    def training_step(self, training: chief.Training) -> dict[str, Any]:
-        """Return the mean loss of this batch and one worker's outputs. Raises SaveAndExit."""
+    def training_step(self, training: chief.Training) -> dict[str, Any] | None:
+        """Return the mean loss of this batch and one worker's outputs, or None. Raises SaveAndExit."""
         CALLS.restart()
         if self._gradients is None:
             self._exchange(training)
@@ -85,6 +87,9 @@ class ChiefLoop:
             self.unsent.ignore(name for record in records for name in record.appended)
             loss, outputs = sum(record.loss for record in records) / len(records), records[0].outputs
         self.unsent.remember()
+        if self._skipped and math.isfinite(loss):
+            self.backward()  # Lightning calls it only for a loss
+            return None
         return {**outputs, "loss": torch.tensor(loss, device=self._model.state.device)}
 
     def backward(self) -> None:
@@ -109,7 +114,7 @@ class ChiefLoop:
             result = training.step(_never_called, step=trainer.global_step)
         finally:
             means = self._swap_gradients(previous)
-        self._gradients, self._loss = means, float(result.loss)
+        self._gradients, self._loss, self._skipped = means, float(result.loss), not result.examples
         records = [decode(output, self._model.state.device, BatchRecord) for output, _ in result.outputs]
         indices = sorted({record.index for record in records})
         self._batches = deque([record for record in records if record.index == index] for index in indices)

@@ -154,7 +154,7 @@ class ChiefFit(Fit):
         """Allow writes to the model again."""
         self._repeated_hooks.close()
 
-    def training_step(self) -> dict[str, Any]:
+    def training_step(self) -> dict[str, Any] | None:
         """Return the workers' results for this batch. On suspension, save and raise SaveAndExit."""
         assert self.loop is not None
         try:

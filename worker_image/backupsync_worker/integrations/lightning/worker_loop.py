@@ -48,7 +48,7 @@ class WorkerLoop:
         while True:
             training.step(partial(self._forward, training), step=first)
 
-    def _forward(self, training: chief.Training, batch: Any) -> chief.Loss:
+    def _forward(self, training: chief.Training, batch: Any) -> chief.Loss | None:
         trainer, state = self._trainer, self._model.read()
         if state.global_step != self._step:
             self._step, self._batches = state.global_step, 0
@@ -64,7 +64,9 @@ class WorkerLoop:
         batch = self._module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
         batch = trainer.strategy.batch_to_device(batch)
         self._run_hook("on_train_batch_start", batch, batch_idx)
-        loss, record = self._recorder.run(self._training_step(batch, batch_idx), batch, index)
+        if (result := self._recorder.run(self._training_step(batch, batch_idx), batch, index)) is None:
+            return None
+        loss, record = result
         if not state.wants_outputs:
             record.outputs = {}
         return chief.Loss(loss, output=encode(record))
