@@ -147,6 +147,11 @@ LARGE_BROADCASTS = groups.PROGRAM_WARNINGS.declare(
     "The chief and the aggregator keep over 256 MiB of broadcast values for later workers.",
     remedy="Broadcast a seed or a path instead, or give both more memory.",
 )
+GRADIENTS_UNUSED = groups.PROGRAM_WARNINGS.declare(
+    "GradientsUnused",
+    "A script with a chief clears gradients before its optimizer has used them.",
+    remedy="Call `zero_grad()`, `backupsync.backward()` and `step()` in that order.",
+)
 MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "MiniBatchesSkipped",
     "A script with a chief skipped a mini-batch, or its loss or gradient was not finite. The step used the "

@@ -114,7 +114,7 @@ torch.save((found, expected), "result.pt")
 @pytest.mark.parametrize(
     ("loss", "reason", "facts"),
     [
-        ("forward(0, 'f')", "NothingTrained", ["OutOfMemoryError", "train.py"]),
+        ("forward(0, 'f')", "NothingTrained", ["train.py", "OutOfMemoryError"]),
         pytest.param("forward(0, 'n')", "Diverged", ["NaN"], marks=pytest.mark.slow),
         pytest.param("1.0", "ProgramRefused", ["must be a tensor"], marks=pytest.mark.slow),
     ],
@@ -155,3 +155,22 @@ torch.save((model.state_dict(), trainer.callback_metrics["loss"]), "result.pt")
 """
     expected = scripts.alone(lines.replace('"backupsync"', '"auto"'))
     torch.testing.assert_close(scripts.train(lines), expected)
+
+
+@pytest.mark.slow
+def test_the_trainer_leaves_out_a_batch_with_nan(scripts):
+    lines = """
+from backupsync.transformers import Trainer
+from transformers import TrainingArguments
+
+class Regression(Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return mse_loss(model(inputs["input"]), inputs["labels"])
+
+data.tensors[0][5] = torch.nan
+arguments = TrainingArguments("out", num_train_epochs=2, save_strategy="no", remove_unused_columns=False)
+output = Regression(model, arguments, train_dataset=[{"input": x, "labels": y} for x, y in data]).train()
+torch.save(model[0].weight * output.training_loss, "result.pt")
+"""
+    assert scripts.train(lines).isfinite().all()
+    assert sorted(line.weight for line in scripts.job.lines(Gradient)) == [0.0] * 2 + [1.0] * 6

@@ -119,6 +119,7 @@ class ChiefTraining(Training):
 
     def finish(self) -> None:
         """Tell the aggregator that the script has ended."""
+        HOOKS.on_end()
         position = self._position_now() if self.stepped else None
         report_end(
             self._connection, self._spec, self.steps_done if self.stepped else None, position, self._unsent

@@ -7,6 +7,7 @@ float16 losses themselves, so no process uses a GradScaler.
 import functools
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from types import MethodType
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker.chief.training import Training
+from backupsync_worker.chief.unused_gradients import UnusedGradientCheck
 
 _REEVALUATES: Final = (
     "evaluates the loss several times per step, but a job computes one mean gradient per step; use another "
@@ -34,6 +36,7 @@ class TorchHooks:
         """Joins the job, for a plain loop whose first training step is inside an optimizer's closure."""
         self._training: Training | None = None
         self._on_worker = False
+        self._unused: UnusedGradientCheck | None = None
         self._parameters: set[int] = set()
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._stepping: tuple[Optimizer, int] | None = None
@@ -69,12 +72,15 @@ class TorchHooks:
     def attach(self, training: Training, *, on_worker: bool) -> None:
         """Apply the hooks to the optimizers of this model. Raises ProgramError for one that cannot work."""
         self._training, self._on_worker = training, on_worker
+        self._unused = None if on_worker else UnusedGradientCheck(training.model)
         self._parameters = {id(parameter) for parameter in training.model.parameters()}
         for optimizer in self._own_optimizers():
             _refuse_line_search(optimizer)
 
     def on_step(self) -> None:
-        """Raise ProgramError if an optimizer asks for a second gradient within its step."""
+        """Raise ProgramError if an optimizer asks for a second gradient within its step, or none steps."""
+        if self._unused is not None:
+            self._unused.before_step(has_optimizer=self._has_optimizer())
         if self._stepping is not None:
             optimizer, steps = self._stepping
             if steps:
@@ -85,11 +91,21 @@ class TorchHooks:
         """Called when the chief has received a step's gradients, or none because all were `skipped`."""
         if skipped:
             self._prevent_update()
+        if self._unused is not None:
+            self._unused.after_step(skipped=skipped)
+
+    def on_end(self) -> None:
+        """Raise ProgramError if the chief's optimizer has only stepped without gradients."""
+        if self._unused is not None:
+            self._unused.at_end()
+
+    def _has_optimizer(self) -> bool:
+        return any(reference() for reference in self._optimizers)
 
     def _prevent_update(self) -> None:
         """An optimizer applies momentum and decay unless `.grad` is None; a manual update needs a tensor."""
         assert self._training is not None
-        has_optimizer = any(reference() for reference in self._optimizers)
+        has_optimizer = self._has_optimizer()
         for parameter in self._training.model.parameters():
             if parameter.requires_grad and (parameter.grad is None or not parameter.grad.any()):
                 parameter.grad = None if has_optimizer else torch.zeros_like(parameter)
@@ -123,7 +139,8 @@ class TorchHooks:
         if callable(closure) and self.join is not None:
             self.join()
         if self._training is None or self._stepping is not None or not self._trains_model(optimizer):
-            return type(optimizer).step(optimizer, *arguments, **keywords)
+            with self._checking(optimizer, closure):
+                return type(optimizer).step(optimizer, *arguments, **keywords)
         if self._training.in_forward:
             raise ProgramError(
                 f"{type(optimizer).__name__}.step() is called during the forward or backward pass, which "
@@ -134,7 +151,8 @@ class TorchHooks:
                 return closure() if callable(closure) else None
         self._stepping = optimizer, 0
         try:
-            result = type(optimizer).step(optimizer, *arguments, **keywords)
+            with self._checking(optimizer, closure):
+                result = type(optimizer).step(optimizer, *arguments, **keywords)
         finally:
             self._stepping = None
         if batches := self._training.micro_batch:  # only now, because a closure may have completed the step
@@ -144,6 +162,12 @@ class TorchHooks:
                 "after the last one, as in `if (i + 1) % accumulate == 0`, or use accelerator.accumulate()"
             )
         return result
+
+    def _checking(self, optimizer: Optimizer, closure: Any) -> AbstractContextManager[None]:
+        """Check a step, unless it asks for its gradients itself, or the check would break its graph."""
+        if callable(closure) or torch.compiler.is_compiling():
+            self._unused = None
+        return nullcontext() if self._unused is None else self._unused.stepping(optimizer)
 
     def _on_scaler(self, scaler: torch.amp.GradScaler) -> None:
         self.scales_loss = self.scales_loss or scaler.is_enabled()

@@ -1,0 +1,137 @@
+"""Notices in the chief that the script's optimizer does not get the gradients.
+
+A script may use its gradients in many ways, so they count as unused only while no parameter changes. The
+tensors are read only until each call of `step()` has had a gradient once.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NoReturn
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from backupsync import reasons
+from backupsync.errors import ProgramError
+from backupsync_worker.chief.process import notice, script_frames, script_line
+from backupsync_worker.chief.script_source import running_sources, source_of
+from backupsync_worker.runtime.program_digests import imported_user_files
+from backupsync_worker.tensors.tensor_memory import fingerprints
+
+_FEW_STEPS: Final = 5
+_MANY_STEPS: Final = 100
+_USES_GRADIENTS: Final = re.compile(r"\bgrad\b|(?<!scheduler)(?<!sched)\.(step\b|\w+step\()")
+_CLEARED: Final = "after the gradients have been cleared", "move zero_grad() above backupsync.backward()"
+_OTHER_PARAMETERS: Final = (
+    "on parameters that have no gradient",
+    "create the optimizer from the parameters of the prepared model, after copying it or replacing layers",
+)
+_CALL_STEP: Final = "call optimizer.step() after backupsync.backward(), inside the loop"
+
+
+class UnusedGradientCheck:
+    """Follows each mean gradient to the optimizer. Its methods raise ProgramError."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._parameters = dict(model.named_parameters())
+        self._enabled = True
+        self._received: list[Tensor] = []
+        """While a call is unchecked, the parameters that had a nonzero gradient after the last step."""
+        self._checksums: dict[str, int] | None = None
+        self._steps = self._discarded = 0
+        """The steps with a gradient that it has watched, and those of them whose gradients were cleared."""
+        self._empty: Counter[str] = Counter()
+        """How often each unchecked call of `step()` has had no gradient."""
+        self._checked: set[str] = set()
+        self._suspicion: str | None = None
+        self._trained = False
+
+    def before_step(self, *, has_optimizer: bool) -> None:
+        """Check that a script that has never stepped an optimizer can use its gradients."""
+        if not (self._enabled and self._received) or self._trained or self._empty.total():
+            return
+        self._discarded += not any(map(_has_gradient, self._received))
+        due = self._discarded == _FEW_STEPS or self._steps == _MANY_STEPS
+        self._checksums = self._checksums or fingerprints(self._parameters)
+        if not due or self._has_changed():
+            return
+        fact = f"{script_line()}: nothing has updated the model in {self._steps} steps"
+        if has_optimizer and not _script_mentions(_USES_GRADIENTS):
+            self._fail(f"{fact}; {_CALL_STEP}")
+        if self._steps == _MANY_STEPS:
+            self._enabled = False
+            if self._discarded and not _script_mentions(re.compile(r"\.grad\b")):
+                notice(reasons.GRADIENTS_UNUSED, fact, _CALL_STEP)
+
+    def after_step(self, *, skipped: bool) -> None:
+        """Record which parameters have received a gradient."""
+        watches = self._enabled and not skipped and (self._empty or not self._trained)
+        self._received = list(filter(_has_gradient, self._parameters.values())) if watches else []
+        self._steps += bool(self._received)
+        if self._trained and self._received and not self._steps % _MANY_STEPS:
+            self._empty.clear()  # the script may never make these calls again
+
+    @contextmanager
+    def stepping(self, optimizer: Optimizer) -> Iterator[None]:
+        """Surround an optimizer's step."""
+        call = f"{script_line()}: {type(optimizer).__name__}.step()"
+        if self._enabled:
+            self._check(call, optimizer)
+        yield
+        # Weight decay is no training. A custom optimizer, however, may keep its gradients elsewhere.
+        if self._enabled and self._checksums and type(optimizer).__module__.startswith("torch.optim."):
+            self._checksums = fingerprints(self._parameters)
+
+    def at_end(self) -> None:
+        """Fail a script that was too short for the check, or has caught its error."""
+        if self._enabled and self._suspicion and not (self._trained or self._has_changed()):
+            self._fail(self._suspicion)
+
+    def _check(self, call: str, optimizer: Optimizer) -> None:
+        own = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        if call in self._checked or any(map(_has_gradient, own)):
+            self._checked.add(call)
+            del self._empty[call]
+            self._trained, self._checksums = True, None
+            return
+        self._empty.setdefault(call, 0)
+        if not self._received or self._has_changed():
+            return
+        ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        cleared = not ids.isdisjoint(map(id, self._received))
+        when, remedy = _CLEARED if cleared else _OTHER_PARAMETERS
+        fact = f"{call} is called {when}, so it trains nothing"
+        self._suspicion = f"{fact}; {remedy}"
+        self._empty[call] += 1
+        if self._empty[call] < _FEW_STEPS:
+            return
+        if self._steps >= _FEW_STEPS and not self._trained:
+            self._fail(self._suspicion)
+        if self._trained:  # the script may mean to discard some gradients
+            self._checked.add(call)
+            if cleared and not _script_mentions(re.compile(r"\.grad\b|clip_grad|isnan|isfinite")):
+                notice(reasons.GRADIENTS_UNUSED, fact, remedy)
+
+    def _has_changed(self) -> bool:
+        """Return whether the script has updated a parameter in another way, and if so, stop checking."""
+        before, self._checksums = self._checksums, fingerprints(self._parameters)
+        self._enabled = before in (None, self._checksums)
+        return not self._enabled
+
+    def _fail(self, message: str) -> NoReturn:
+        self._suspicion = message
+        raise ProgramError(message)
+
+
+def _has_gradient(parameter: Tensor) -> bool:
+    return parameter.grad is not None and (parameter.grad.is_sparse or bool(parameter.grad.any()))
+
+
+def _script_mentions(pattern: re.Pattern[str]) -> bool:
+    folders = {Path(frame.f_code.co_filename).absolute().parent for frame in script_frames()}
+    imported = (path for folder in folders | {Path.cwd()} for path in imported_user_files(folder))
+    sources = running_sources() | {source_of(str(path)) for path in imported}
+    return any(pattern.search(source.code) for source in sources)
