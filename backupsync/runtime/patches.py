@@ -31,7 +31,9 @@ class Patch(Enum):
     OWN_LOADER = "DataLoader._get_iterator itertools.cycle Fabric.setup_dataloaders"
     LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
     WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
-        os.unlink"""
+        os.unlink os.open os.truncate os.mkdir os.link os.symlink os.stat os.lstat os.chmod os.utime
+        os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file"""
+    HYDRA = "hydra.core.utils.datetime"
     ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
         skip_first_batches save_state load_state save_model"""
     TRAINING_ARGUMENTS = """world_size process_index should_log should_save main_process_first _setup_devices
@@ -39,7 +41,7 @@ class Patch(Enum):
     TRAINER = """Accelerator.backward prepare_data_loader Trainer.log call_event rotate_checkpoints
         _rotate_checkpoints"""
     LIGHTNING = """prepare_data register_signal_handlers on_advance_start on_run_start _ResultCollection.log
-        Metric.update"""
+        Metric.update _get_train_description"""
     COLLECTIVES = """wait_for_everyone _goes_first set_trigger check_trigger broadcast broadcast_object_list
         Fabric.barrier rank_zero_first"""
     DISTRIBUTED = """environ.__getitem__ environ.get environ.__contains__ DistributedSampler.__init__

@@ -30,6 +30,7 @@ from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.passes import Passes
 from backupsync_worker.chief.process import notice, starts_over_error
+from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
@@ -129,7 +130,7 @@ class ChiefTraining(Training):
         if self._launch.resume and not self.step_given:
             raise starts_over_error(_HOW_TO_RESUME, "does not pass step= to backupsync.backward()")
         if self._launch.resume and not self.steps_done:
-            raise starts_over_error(_HOW_TO_RESUME)
+            raise starts_over_error(SAVED_FILES.where_saved() + _HOW_TO_RESUME)
         if not self._launch.resume and self.steps_done:
             notice(
                 reasons.STARTED_FROM_CHECKPOINT,

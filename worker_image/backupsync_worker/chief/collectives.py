@@ -15,6 +15,7 @@ from backupsync.errors import ProgramError
 from backupsync_worker.chief.broadcast_history import RECEIVED, SENT, START, Call, key_of
 from backupsync_worker.chief.call_sites import CallSite, call_site, decides_exit
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.file_overlay import OVERLAY
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.process import notice, role, run_directory, script_line
 from backupsync_worker.chief.start import current_training
@@ -245,6 +246,7 @@ def _pass(key: str | None) -> bool:
             STORE.set(key, b"")
         elif key is not None and role() == "worker":
             STORE.get(key)
+            OVERLAY.barriers += 1
     except StoreUnavailableError:
         return False
     return True

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
 from typing import Final
 
 import backupsync_lightning_hook
@@ -14,20 +15,25 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
+from backupsync_worker.chief.chief_files import ChiefFiles
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
+from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.distributed import explaining_ddp_errors, patch_distributed
+from backupsync_worker.chief.file_overlay import OVERLAY
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER
 from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
+from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import SaveAndExit
-from backupsync_worker.chief.worker_files import WORKER_FILES
+from backupsync_worker.chief.worker_files import WORKER_FILES, missing_file_advice
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.integrations.accelerate import patch_accelerate
 from backupsync_worker.integrations.collectives import route_collectives
+from backupsync_worker.integrations.hydra import patch_hydra
 from backupsync_worker.integrations.ranks import patch_framework_ranks
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.runtime.signals_and_restart import STOP
@@ -62,12 +68,16 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     backupsync_lightning_hook.after_import("accelerate", patch_accelerate)
     for package in ("lightning.fabric", "lightning_fabric"):
         backupsync_lightning_hook.after_import(package, patch_fabric)
+    backupsync_lightning_hook.after_import("hydra.core.utils", patch_hydra)
     patch_cycle()
+    SAVED_FILES.root = Path.cwd()
     seed_everything(spec.training.seed, "init")  # so that all processes split their data in the same way
     if launch.chief:
         STOP.watch()
+        ChiefFiles().install()
         report_thread_errors(lambda: True)
         return _run_chief(launch, spec, script)
+    OVERLAY.install(launch, lambda: CALLS.position)
     WORKER_FILES.install()
     os.environ.setdefault("TQDM_DISABLE", "1")
     try:
@@ -89,6 +99,7 @@ def _run_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], None]) 
             training.finish()
         else:  # the checkpoint that it resumed from was the last
             report_end(connection, spec)
+        SAVED_FILES.remove()
         return Exit.SUCCESS
 
 
@@ -106,9 +117,13 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
             error.add_note(f"{error!r} was raised after {_EMPTY_EPOCH}; {DECIDE_TOGETHER}")
             raise ProgramError("the script failed on a worker") from error
         needs_chief = isinstance(error, AttributeError | TypeError | KeyError | FileNotFoundError)
+        advice = missing_file_advice(error)
         if not needs_chief or training is None or not training.stepped or training.failure:
+            if advice:
+                error.add_note(advice)
             raise
-        error.add_note(f"{error!r} was raised between two steps; {_ON_WORKER}")  # the status shows this line
+        fact = advice or f"{error!r} was raised between two steps"
+        error.add_note(f"{fact}; {_ON_WORKER}")  # the status shows this line
         raise ProgramError("the script failed on a worker") from error
     if (session := current()) is None or (training := current_training()) is None:
         raise _never_trained(spec)

@@ -1,8 +1,9 @@
-"""Keeps a worker from overwriting the chief's files, with which it shares a directory in a local job."""
+"""Skips what a worker saves during training, and explains a file that it misses."""
 
 import builtins
 import io
 import os
+import shutil
 import sys
 import tempfile
 from functools import partial
@@ -15,6 +16,8 @@ import torch
 
 from backupsync import reasons
 from backupsync.runtime.patches import Function, Patch
+from backupsync_worker.chief.file_hooks import is_path, save_target
+from backupsync_worker.chief.file_overlay import OVERLAY
 from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.runtime.program_digests import is_user_file
@@ -50,17 +53,34 @@ class WorkerFiles:
             Patch.WORKER_FILES.replace(io, "open", builtins.open)
             for name in ("remove", "rename", "replace", "rmdir", "unlink"):
                 Patch.WORKER_FILES.wrap(os, name, _guard_change)
+            Patch.WORKER_FILES.wrap(shutil, "rmtree", _guard_change)
 
     def _guard_save(self, save: Function, name: str) -> Function:
         def guarded(*arguments: Any, **keywords: Any) -> None:
-            target = arguments[1] if len(arguments) > 1 else keywords.get("f", keywords.get("filename"))
+            target = save_target(arguments, keywords)
             to_file = not hasattr(target, "write") or hasattr(target, "name")
             if self._skips_saving and to_file and not HOOKS.in_forward:
                 _warn(f"calls {name}()")
+                return
+            path = OVERLAY.path_to_write(target) if is_path(target) else target
+            if len(arguments) > 1:
+                save(arguments[0], path, *arguments[2:], **keywords)
             else:
-                save(*arguments, **keywords)
+                save(*arguments, **keywords | {"f" if "f" in keywords else "filename": path})
 
         return guarded
+
+
+def missing_file_advice(error: BaseException | None) -> str:
+    """Name the missing file that has caused a worker's error, with the remedy. Empty for other errors."""
+    while error is not None and not isinstance(error, FileNotFoundError):
+        error = error.__cause__
+    if error is None:
+        return ""
+    return (
+        f"a worker cannot find a file ({type(error).__name__}: {error}); if the chief prepares it, read it "
+        "after a barrier, and on a cluster put it on shared storage, because each pod has its own directory"
+    )
 
 
 def _guard_open(original: Function) -> Function:
@@ -77,7 +97,7 @@ def _guard_open(original: Function) -> Function:
 def _guard_change(original: Function) -> Function:
     def guarded(*arguments: Any, **keywords: Any) -> None:
         if _is_script_between_steps():
-            _warn(f"calls os.{original.__name__}()")
+            _warn(f"calls {original.__module__}.{original.__name__}()")
         else:
             original(*arguments, **keywords)
 

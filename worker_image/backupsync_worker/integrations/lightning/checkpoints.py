@@ -5,17 +5,14 @@ directory therefore names the files, and each file is marked with the job's UID.
 """
 
 import inspect
-import json
 import logging
-import os
 import warnings
-from pathlib import Path
 from typing import Any, Final
 
 from backupsync_worker import chief
+from backupsync_worker.chief.saved_files import CheckpointList
 
 _MARK: Final = "backupsync"
-_LISTS: Final = ".backupsync-checkpoints"
 
 _log = logging.getLogger(__name__)
 
@@ -25,8 +22,7 @@ class Checkpoints:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._list = Path(_LISTS, f"{chief.job_uid()}.json").absolute()
-        self._paths: list[str] = json.loads(self._list.read_bytes()) if self._list.exists() else []
+        self._list = CheckpointList()
         self._suspended = False
         self.resumed_path: str | None = None
         self.resumed: dict[str, Any] = {}
@@ -37,7 +33,7 @@ class Checkpoints:
         """Load this job's newest checkpoint that is intact, if there is one."""
         load = self._trainer.strategy.checkpoint_io.load_checkpoint
         trusted = {"weights_only": False} if "weights_only" in inspect.signature(load).parameters else {}
-        for path in reversed(self._paths):
+        for path in reversed(self._list.paths):
             try:
                 checkpoint = load(path, **trusted)
             except Exception as error:  # A truncated file raises any of a dozen errors.
@@ -83,12 +79,12 @@ class Checkpoints:
             }
         trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, path, storage_options=storage_options)
         if resumable:
-            self._write_list([*self._without(path), _absolute(path)])
+            self._list.add(path)
         return resumable
 
     def forget(self, path: str) -> None:
         """Take a deleted checkpoint off the list."""
-        self._write_list(self._without(path))
+        self._list.forget(path)
 
     def save_for_suspension(self) -> None:
         """Save the state before the current batch, which has begun but has changed nothing."""
@@ -102,26 +98,9 @@ class Checkpoints:
 
     def remove_outdated(self) -> None:
         """Delete the checkpoint of a suspension if there is a newer one."""
-        if (path := _absolute(self._suspension_path())) in self._paths[:-1]:
+        if self._list.is_outdated(path := self._suspension_path()):
             self._trainer.strategy.remove_checkpoint(path)
 
     def _suspension_path(self) -> str:
         directory = getattr(self._trainer.checkpoint_callback, "dirpath", None)
         return f"{directory or self._trainer.default_root_dir}/suspended-{chief.job_uid()[:8]}.ckpt"
-
-    def _without(self, path: str) -> list[str]:
-        return [known for known in self._paths if known != _absolute(path)]
-
-    def _write_list(self, paths: list[str]) -> None:
-        self._paths = paths
-        self._list.parent.mkdir(exist_ok=True)
-        partial = self._list.with_suffix(".partial")
-        with partial.open("w", encoding="utf-8") as file:
-            json.dump(paths, file)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(self._list)
-
-
-def _absolute(path: str) -> str:
-    return path if "://" in path else str(Path(path).absolute())

@@ -109,6 +109,7 @@ class ChiefFit(Fit):
             replace(loop, "on_advance_start", partial(self._start_epoch, loop.on_advance_start)),
             replace(batches, "on_run_start", partial(self._start_batches, batches.on_run_start)),
             self._repeated_hooks,
+            _without_negative_total(self._trainer),
         ):
             fit(self.checkpoints.resumed_path or ckpt_path)
         self.checkpoints.remove_outdated()
@@ -186,3 +187,11 @@ class ChiefFit(Fit):
         return trainer.lightning_module.transfer_batch_to_device(
             example, trainer.strategy.root_device, 0
         ), False
+
+
+def _without_negative_total(trainer: Any) -> ExitStack:
+    """Keep RichProgressBar from showing `Epoch 0/-2` when the number of epochs has no limit."""
+    bar, name = trainer.progress_bar_callback, "_get_train_description"
+    if (describe := getattr(bar, name, None)) is None:
+        return ExitStack()
+    return Patch.LIGHTNING.replace(bar, name, lambda epoch: describe(epoch).replace("/-2", "   "))

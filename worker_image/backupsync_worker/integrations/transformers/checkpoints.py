@@ -7,7 +7,7 @@ incomplete.
 import functools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +16,7 @@ import transformers.trainer
 
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
+from backupsync_worker.chief.saved_files import CheckpointList
 
 MARKER: Final = "backupsync.json"
 
@@ -42,20 +43,22 @@ class Checkpoints:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self._list = CheckpointList()
         self._unmarked: Checkpoint | None = None
         self._rotations: list[Callable[[], None]] = []
 
     def newest(self) -> Checkpoint | None:
-        """Return this job's newest complete checkpoint."""
+        """Return this job's newest complete checkpoint, which may be in an earlier `output_dir`."""
         found = []
-        for path in Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{MARKER}"):
+        listed = filter(Path.exists, (Path(directory, MARKER) for directory in self._list.paths))
+        for path in (*Path(self._trainer.args.output_dir).glob(f"checkpoint-*/{MARKER}"), *listed):
             try:
                 marker = msgspec.json.decode(path.read_bytes(), type=_Marker)
             except msgspec.DecodeError:
                 continue  # the chief was killed while it wrote the marker
             if marker.job == chief.job_uid():
                 found.append(Checkpoint(marker.step, path.parent, marker.finished))
-        return max(found, default=None)
+        return max(found, key=lambda checkpoint: checkpoint.step, default=None)
 
     @contextmanager
     def saving(self) -> Iterator[None]:
@@ -85,6 +88,8 @@ class Checkpoints:
         if saved is not None and saved.path.is_dir():
             for file in filter(Path.is_file, saved.path.rglob("*")):
                 _sync(file)
+            with suppress(OSError):  # in a read-only directory, the marker must do
+                self._list.add(str(saved.path))
             marker = _Marker(chief.job_uid(), saved.step, saved.finished)
             (saved.path / MARKER).write_bytes(msgspec.json.encode(marker))
             _sync(saved.path / MARKER)

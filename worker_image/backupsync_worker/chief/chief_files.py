@@ -1,0 +1,132 @@
+"""Records what the chief writes, and keeps a restarted chief from deleting the job's checkpoints."""
+
+import logging
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+
+from backupsync.runtime.patches import Function, Patch, around
+from backupsync_worker.chief import file_hooks as hooks
+from backupsync_worker.chief.process import must_resume, script_line
+from backupsync_worker.chief.saved_files import SAVED_FILES
+from backupsync_worker.chief.start import current_training
+
+_log = logging.getLogger(__name__)
+
+
+class ChiefFiles:
+    """The chief's file hooks."""
+
+    def __init__(self) -> None:
+        self._cleared: set[Path] = set()
+        """Directories that the start-up code takes for deleted, although they may exist."""
+        self._seen: set[tuple[Any, bool]] = set()
+
+    def install(self) -> None:
+        """Patch the functions. Call this before the script imports them by name."""
+        hooks.intercept_open(self._open)
+        hooks.intercept(os, "mkdir", self._mkdir)
+        hooks.intercept(os, "chmod", _chmod)
+        hooks.intercept(shutil, "rmtree", self._rmtree)
+        for name in ("rename", "replace"):
+            hooks.intercept(os, name, _rename)
+        Patch.WORKER_FILES.wrap(torch, "save", around(_save))
+        Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", around(_save))
+
+    def _open(self, original: Function, path: Any, flags: int, *mode: int, **keywords: Any) -> int:
+        descriptor: int = original(path, flags, *mode, **keywords)
+        if not hooks.writes(flags):
+            return descriptor
+        from_worker, key = hooks.is_workers(os.fstat(descriptor)), (os.fspath(path), _has_stepped())
+        if key in self._seen and not from_worker:
+            return descriptor
+        target = hooks.absolute(path, keywords.get("dir_fd"))
+        if not _record(target):
+            return descriptor
+        self._seen.add(key)
+        if from_worker and flags & os.O_TRUNC and flags & os.O_CREAT:
+            with suppress(OSError):  # the worker may still have the file open, so start a new one
+                new = target.resolve().with_name(f".backupsync-{os.getpid()}-{descriptor}")
+                replacement = original(new, flags, *mode)
+                new.replace(target.resolve())
+                os.close(descriptor)
+                descriptor = replacement
+        _take_over(target)
+        return descriptor
+
+    def _mkdir(self, original: Function, path: Any, *mode: int, **keywords: Any) -> None:
+        target = hooks.absolute(path, keywords.get("dir_fd"))
+        try:
+            original(path, *mode, **keywords)
+        except FileExistsError:
+            if target not in self._cleared:
+                if not _has_stepped():
+                    _record(target)
+                raise
+        self._cleared.discard(target)
+        _record(target)
+
+    def _rmtree(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> None:
+        if not _has_stepped():
+            target = hooks.absolute(path, keywords.get("dir_fd"))
+            self._cleared.add(target)  # a worker may be the first to create it again
+            if must_resume() and _is_output_directory(target):
+                self._cleared.update(Path(directory) for directory, _, _ in os.walk(target))
+                _log.warning(
+                    "%s: %s is not deleted, because it has this job's checkpoints", script_line(), path
+                )
+                return
+        original(path, *arguments, **keywords)
+
+
+def _is_output_directory(directory: Path) -> bool:
+    """Return whether it holds the job's checkpoints, and not just one, which may be old or incomplete."""
+    inside = [path.is_relative_to(directory) for path in SAVED_FILES.checkpoints()]
+    return any(inside) and (all(inside) or str(directory) not in SAVED_FILES.read("saved"))
+
+
+def _rename(original: Function, src: Any, dst: Any, **keywords: Any) -> None:
+    original(src, dst, **keywords)
+    target = hooks.absolute(dst, keywords.get("dst_dir_fd"))
+    if _record(target):
+        _take_over(target)
+        for path in target.glob("*") if _has_stepped() else ():
+            _record(path)
+
+
+def _chmod(original: Function, path: Any, *mode: int, **keywords: Any) -> None:
+    """Keep `shutil.copy` from passing a worker's mark on to the chief's copy."""
+    original(path, *mode, **keywords)
+    _take_over(hooks.absolute(path, keywords.get("dir_fd")))
+
+
+def _save(save: Function, *arguments: Any, **keywords: Any) -> Any:
+    result = save(*arguments, **keywords)
+    if hooks.is_path(file := hooks.save_target(arguments, keywords)) and _record(
+        path := hooks.absolute(file)
+    ):
+        _take_over(path)
+    return result
+
+
+def _record(path: Path) -> bool:
+    """Add a path to the log and return True, if it is one of the script's results."""
+    if hooks.is_shared(path) or hooks.is_temporary():
+        return False
+    SAVED_FILES.add("saved" if _has_stepped() else "prepared", str(path))
+    return True
+
+
+def _take_over(path: Path) -> None:
+    with suppress(OSError):
+        if hooks.is_workers(status := path.stat()):
+            path.chmod(status.st_mode & ~hooks.WORKER_BIT)
+
+
+def _has_stepped() -> bool:
+    return (training := current_training()) is not None and training.stepped

@@ -1,0 +1,129 @@
+"""Intercepts Python's file operations, and tells the workers' files from the chief's.
+
+A worker creates its files with the sticky bit, which Linux ignores on a regular file. Unlike an entry in a
+list, the bit is set atomically, and every machine that shares the volume sees it.
+"""
+
+import builtins
+import bz2
+import io
+import os
+import re
+import stat
+import sys
+import tarfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any, Final
+
+from backupsync.runtime.patches import Function, Patch
+from backupsync_worker.chief.process import script_frames
+
+WORKER_BIT: Final = stat.S_ISVTX
+
+_CACHING_MODULES: Final = (
+    *("filelock.", "huggingface_hub.file_download.", "datasets.", "evaluate.", "torchvision.datasets."),
+    *("transformers.dynamic_module_utils.", "torch.hub.", "torch.utils.cpp_extension.", "torch._inductor."),
+    *("torch._dynamo.convert_frame.", "triton.", "numba.", "multiprocessing.util."),
+    *("backupsync_worker.telemetry.", "backupsync.runtime.termination_message."),
+)
+"""Modules that coordinate their own files between processes, and often read them from native code."""
+_SHARED_PATH: Final = re.compile(r"^/(dev(?!/shm/)|proc|sys)/|/__pycache__\b|[/._-]lock(file)?$")
+_PATH_ARGUMENTS: Final = ("path", "src", "filename")
+
+
+class _Thread(threading.local):
+    """The state of one thread."""
+
+    in_hook = False
+
+
+_thread: Final = _Thread()
+
+
+def intercept(owner: ModuleType, name: str, hook: Function) -> None:
+    """Call `hook(original, path, ...)` instead of a function. Within a hook, nothing is intercepted."""
+    original = getattr(owner, name)
+
+    def intercepted(*arguments: Any, **keywords: Any) -> Any:
+        arguments = arguments or tuple(keywords.pop(key) for key in _PATH_ARGUMENTS if key in keywords)
+        if _thread.in_hook or not arguments or not is_path(arguments[0]):
+            return original(*arguments, **keywords)
+        try:
+            _thread.in_hook = True
+            return hook(original, *arguments, **keywords)
+        finally:
+            _thread.in_hook = False
+
+    Patch.WORKER_FILES.wrap(owner, name, lambda _: intercepted)
+    intercepted.__module__ = owner.__name__  # where pickle looks for it
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        if original in functions:
+            functions.add(intercepted)
+
+
+def intercept_open(hook: Function) -> None:
+    """Intercept `os.open`, and make the built-in `open` use it."""
+    original: Function = builtins.open
+
+    def open_file(*arguments: Any, **keywords: Any) -> Any:
+        if not arguments[7:] and keywords.get("opener") is None:
+            keywords["opener"] = lambda path, flags: os.open(path, flags, 0o666)
+        return original(*arguments, **keywords)
+
+    intercept(os, "open", hook)
+    Patch.WORKER_FILES.wrap(builtins, "open", lambda _: open_file)
+    open_file.__module__ = "io"
+    for module, name in ((io, "open"), (tarfile, "bltn_open"), (bz2, "_builtin_open")):
+        Patch.WORKER_FILES.replace(module, name, open_file)
+
+
+def save_target(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+    """Return the file among the arguments of `torch.save` or safetensors' `save_file`."""
+    return arguments[1] if len(arguments) > 1 else keywords.get("f", keywords.get("filename"))
+
+
+def is_path(value: Any) -> bool:
+    """Return whether a value names a file, unlike a descriptor or a file object."""
+    return isinstance(value, str | bytes | os.PathLike)
+
+
+def writes(flags: int) -> bool:
+    """Return whether `os.open` may change a named file with these flags."""
+    return bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT)) and not flags & os.O_DIRECTORY
+
+
+def absolute(path: Any, dir_fd: int | None = None) -> Path:
+    """Return a path whose directories are not symbolic links."""
+    given = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(path))
+    return given.resolve() if given.name == ".." else given.parent.resolve() / given.name
+
+
+def is_workers(status: os.stat_result) -> bool:
+    """Return whether a worker has created a file, and the chief has not written to it."""
+    return stat.S_ISREG(status.st_mode) and bool(status.st_mode & WORKER_BIT)
+
+
+def is_shared(path: Path) -> bool:
+    """Return whether the current operation is on a device, a lock or a library's cache."""
+    if _SHARED_PATH.search(str(path)):
+        return True
+    callers = list(_library_callers())
+    caches = any(name.startswith(_CACHING_MODULES) for name in callers)
+    return caches and not any("save_to_disk" in name for name in callers)
+
+
+def is_temporary() -> bool:
+    """Return whether `tempfile` has called the current operation."""
+    return any(name.startswith("tempfile.") for name in _library_callers())
+
+
+def _library_callers() -> Iterator[str]:
+    """Yield the names of the functions between the script's code and this call."""
+    script = next(script_frames(), None)
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame is not script:
+        yield f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+        frame = frame.f_back

@@ -1,0 +1,310 @@
+"""Gives a worker a copy-on-write view of the files that no worker has created.
+
+What it overwrites goes to a private copy, and what it deletes is only hidden from it. New files and appended
+lines are real, so that downloads are shared. Subprocesses and native code bypass this view.
+"""
+
+import errno
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+import safetensors.torch
+
+from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.patches import Function
+from backupsync_worker.chief import file_hooks as hooks
+from backupsync_worker.chief.process import current_job, run_directory
+from backupsync_worker.chief.saved_files import SAVED_FILES
+
+_LARGEST_COPY: Final = 256 << 20
+"""A larger file that is opened for updating stays shared. `numpy.memmap` opens datasets so by default."""
+
+
+class _Change(NamedTuple):
+    """What the worker has done to a protected path."""
+
+    copy: Path | None
+    """Where its content is now; None if the worker has deleted it."""
+    modified: int | None
+    """The real file's modification time."""
+    position: object
+    """How far the worker had followed the chief."""
+
+
+class FileOverlay:
+    """A worker's file hooks."""
+
+    def __init__(self) -> None:
+        self.barriers = 0
+        """After a barrier or a step, the worker sees again what the chief has written."""
+        self._step: Callable[[], object] = lambda: None
+        self._is_local = False
+        self._changes: dict[Path, _Change] = {}
+        self._names: set[str] = set()
+        """The last parts of those paths, which spare most reads from resolving theirs."""
+        self._own_trees: set[Path] = set()
+        self._created: set[Path] = set()
+        """Directories and links, which cannot be marked as files are."""
+
+    def install(self, launch: WorkerLaunch, step: Callable[[], object]) -> None:
+        """Patch the functions. Call this before the script imports them by name."""
+        self._step, self._is_local = step, bool(launch.run_directory)
+        own = (launch.run_directory, launch.working_directory, _copies())
+        self._own_trees = {Path(directory).resolve() for directory in own if directory}
+        hooks.intercept_open(self._open)
+        hooks.intercept(shutil, "rmtree", self._rmtree)
+        hooks.intercept(safetensors.torch, "load_file", self._read)
+        functions: dict[str, Function] = {
+            "stat lstat chmod utime": self._stat,
+            "remove unlink rmdir": self._remove,
+            "rename replace": self._rename,
+            "link symlink": self._link,
+            "mkdir": self._mkdir,
+            "truncate": self._truncate,
+            "listdir": self._listdir,
+            "scandir": self._scandir,
+        }
+        for names, hook in functions.items():
+            for name in names.split():
+                hooks.intercept(os, name, hook)
+
+    def path_to_write(self, path: Any) -> Any:
+        """Return the path to which native code must write instead."""
+        with suppress(OSError):  # the writer reports it in its own way
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+        return self._redirect(path)
+
+    def _read(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> Any:
+        return original(self._redirect(path, keywords.get("dir_fd")), *arguments, **keywords)
+
+    def _stat(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> Any:
+        if self._may_be_changed(path) and self._is_hidden(hooks.absolute(path, keywords.get("dir_fd"))):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
+        return self._read(original, path, *arguments, **keywords)
+
+    def _listdir(self, original: Function, path: Any) -> list[Any]:
+        return [name for name in self._read(original, path) if self._is_listed(path, name)]
+
+    def _scandir(self, original: Function, path: Any) -> Any:
+        entries = self._read(original, path)
+        if not self._changes:
+            return entries
+        with entries:
+            return _Entries([entry for entry in entries if self._is_listed(path, entry.name)])
+
+    def _open(
+        self, original: Function, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None
+    ) -> Any:
+        path = self._redirect(path, dir_fd)
+        if not hooks.writes(flags) or self._is_exempt(target := hooks.absolute(path, dir_fd)):
+            return original(path, flags, mode, dir_fd=dir_fd)
+        if self._is_hidden(target) and flags & os.O_CREAT and os.path.lexists(target):
+            return original(self._new_copy(target), flags, mode)
+        if flags & os.O_CREAT:
+            with suppress(FileExistsError):
+                descriptor = original(path, flags | os.O_EXCL, mode | hooks.WORKER_BIT, dir_fd=dir_fd)
+                self._changes.pop(target, None)
+                return descriptor
+        real = target.resolve()
+        if (
+            not real.is_file()
+            or flags & os.O_EXCL
+            or not self._is_protected(real)
+            or _is_harmless(real, flags)
+        ):
+            return original(path, flags, mode, dir_fd=dir_fd)
+        copy = self._new_copy(target)
+        if not flags & os.O_TRUNC:
+            shutil.copyfile(real, copy)
+        return original(copy, flags | os.O_CREAT, mode)
+
+    def _truncate(self, original: Function, path: Any, length: int) -> None:
+        target = hooks.absolute(self._redirect(path))
+        if self._is_protected(target.resolve()):
+            target = Path(shutil.copyfile(target if length else os.devnull, self._new_copy(target)))
+        original(target, length)
+
+    def _mkdir(self, original: Function, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        path = self._redirect(path, dir_fd)
+        target = hooks.absolute(path, dir_fd)
+        self._create(target, lambda: original(path, mode, dir_fd=dir_fd))
+        if hooks.is_temporary():
+            self._own_trees.add(target)
+
+    def _link(self, original: Function, src: Any, dst: Any, *arguments: Any, **keywords: Any) -> None:
+        target = hooks.absolute(dst, keywords.get("dir_fd", keywords.get("dst_dir_fd")))
+        self._create(target, lambda: original(src, dst, *arguments, **keywords))
+
+    def _create(self, target: Path, create: Callable[[], None]) -> None:
+        try:
+            create()
+            self._created.add(target)
+        except FileExistsError:
+            if target not in self._changes or self._changes[target].copy is not None:
+                raise
+        self._changes.pop(target, None)
+
+    def _remove(self, original: Function, path: Any, *, dir_fd: int | None = None) -> None:
+        target = hooks.absolute(path, dir_fd)
+        actual = Path(self._redirect(target))
+        is_directory = actual.is_dir() and not actual.is_symlink()
+        fails = is_directory != (original.__name__ == "rmdir") or (
+            is_directory and self._listdir(os.listdir, actual)
+        )
+        if not fails and self._is_protected(actual):
+            self._note(target, None)
+            return
+        original(actual)
+        self._created.discard(target)
+        if actual != target:
+            self._note(target, None)
+
+    def _rmtree(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> None:
+        target = hooks.absolute(path, keywords.get("dir_fd"))
+        if self._is_exempt(target) or target.is_symlink() or target.is_file():
+            original(path, *arguments, **keywords)
+            self._own_trees.discard(target)
+            self._created.discard(target)
+            return
+        for directory, directories, files in os.walk(target, topdown=False):
+            for name in (*files, *directories):
+                with suppress(OSError):  # such as a directory, or a file that the chief has just deleted
+                    self._remove(os.unlink, Path(directory, name))
+            with suppress(OSError):
+                self._remove(os.rmdir, directory)
+        self._note(target, None)
+
+    def _rename(self, original: Function, src: Any, dst: Any, **keywords: Any) -> None:
+        named = hooks.absolute(src, keywords.get("src_dir_fd"))
+        source, target = Path(self._redirect(named)), hooks.absolute(dst, keywords.get("dst_dir_fd"))
+        if named == target or not os.path.lexists(source):
+            original(src, dst, **keywords)
+            return
+        # A directory that the chief has not written to may come from the worker's own subprocess.
+        stays = self._is_protected(source) and not (
+            self._is_local and source.is_dir() and not _is_logged(source)
+        )
+        if stays and source.is_dir():
+            self._note(target, source)
+            for path in source.rglob("*"):
+                self._note(path, None)
+        else:
+            self._move(source, target, shutil.copyfile if stays else original)
+        if stays or source != named:
+            self._note(named, None)
+
+    def _move(self, source: Path, target: Path, move: Function) -> None:
+        if self._is_protected(target):
+            target = self._new_copy(target)
+        else:
+            self._changes.pop(target, None)
+        if move is not shutil.copyfile and any(path.is_relative_to(_copies()) for path in (source, target)):
+            move = shutil.move  # the copies may be on another file system
+        move(source, target)
+
+    def _is_exempt(self, path: Path) -> bool:
+        real = path.resolve()
+        return not self._own_trees.isdisjoint((real, *real.parents)) or hooks.is_shared(path)
+
+    def _is_protected(self, path: Path) -> bool:
+        """Return whether a path exists and may be the chief's."""
+        try:
+            if hooks.is_workers(path.lstat()) or self._is_exempt(path):
+                return False
+        except OSError:
+            return False
+        if path in self._created or (str(path.parent) == tempfile.tempdir and not path.is_dir()):
+            return _is_logged(path)
+        return True
+
+    def _new_copy(self, path: Path) -> Path:
+        _copies().mkdir(exist_ok=True)
+        copy = _copies() / f"{secrets.token_hex(8)}{path.suffix}"
+        self._note(path, copy)
+        return copy
+
+    def _note(self, path: Path, copy: Path | None) -> None:
+        self._drop(path)
+        self._changes[path] = _Change(copy, _modified(path), self._position())
+        self._names.add(path.name)
+
+    def _drop(self, path: Path) -> None:
+        if (change := self._changes.pop(path, None)) and change.copy and change.copy.parent == _copies():
+            with suppress(OSError):
+                change.copy.unlink()
+
+    def _position(self) -> object:
+        return self.barriers, self._step()
+
+    def _may_be_changed(self, path: Any) -> bool:
+        return bool(self._changes) and not self._names.isdisjoint(os.fsdecode(path).split("/"))
+
+    def _redirect(self, path: Any, dir_fd: int | None = None) -> Any:
+        """Return the worker's copy of a path, or else the path as it is."""
+        if not self._may_be_changed(path):
+            return path
+        target = hooks.absolute(path, dir_fd)
+        for changed in (target, *target.parents):
+            if (change := self._changes.get(changed)) and change.copy and os.path.lexists(change.copy):
+                if change.position == self._position() or change.modified == _modified(changed):
+                    return str(change.copy / target.relative_to(changed))
+                self._drop(changed)
+        return path
+
+    def _is_hidden(self, path: Path) -> bool:
+        change = self._changes.get(path)
+        return change is not None and change == (None, _modified(path), self._position())
+
+    def _is_listed(self, directory: Any, name: Any) -> bool:
+        return name not in self._names or not self._is_hidden(hooks.absolute(Path(directory, name)))
+
+
+class _Entries(Iterator[os.DirEntry[Any]]):
+    """Stands in for the result of `os.scandir`."""
+
+    def __init__(self, entries: list[os.DirEntry[Any]]) -> None:
+        self._entries = iter(entries)
+
+    def __next__(self) -> os.DirEntry[Any]:
+        return next(self._entries)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._entries = iter(())
+
+
+def _copies() -> Path:
+    job = current_job()
+    return Path((job and job[0].working_directory) or run_directory(), ".backupsync-copies")
+
+
+def _modified(path: Path) -> int | None:
+    try:
+        return path.lstat().st_mtime_ns
+    except OSError:
+        return None
+
+
+def _is_harmless(path: Path, flags: int) -> bool:
+    """Return whether a file is opened only to append to it, or probably only to read it."""
+    return not flags & os.O_TRUNC and bool(flags & os.O_APPEND or path.stat().st_size > _LARGEST_COPY)
+
+
+def _is_logged(path: Path) -> bool:
+    """Return whether a chief is known to have written this file, or to this directory."""
+    return any(f"{known}/".startswith(f"{path}/") for known in SAVED_FILES.read("prepared", "saved"))
+
+
+OVERLAY: Final = FileOverlay()

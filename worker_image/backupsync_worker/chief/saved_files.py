@@ -1,0 +1,118 @@
+"""Remembers where the job's chiefs have saved, because a restarted script may choose another directory."""
+
+import json
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+from backupsync_worker.chief.process import job_uid
+
+DIRECTORY: Final = ".backupsync-checkpoints"
+_CHECKPOINT: Final = re.compile(r"\.(pth?|safetensors|bin|tar|pkl|npz)$|ckpt|checkpoint")
+
+Kind = Literal["prepared", "saved", "time"]
+"""A path that was written before the first step or after it, or the time that Hydra puts into names."""
+
+
+class SavedFiles:
+    """A log of the paths that the chiefs have written. It is removed when the job succeeds."""
+
+    def __init__(self) -> None:
+        self.root = Path()
+        """The directory in which the script has started."""
+        self._added: set[tuple[Kind, str]] = set()
+
+    @property
+    def _path(self) -> Path:
+        return self.root / DIRECTORY / f"{job_uid()}.jsonl"
+
+    def add(self, kind: Kind, value: str) -> None:
+        """Append an entry, unless the directory is read-only."""
+        if (kind, value) not in self._added and DIRECTORY not in value:
+            self._added.add((kind, value))
+            with suppress(OSError):
+                self._path.parent.mkdir(exist_ok=True)
+                with self._path.open("a", encoding="utf-8") as file:
+                    file.write(f"\n{json.dumps([kind, value])}")
+
+    def read(self, *kinds: Kind) -> list[str]:
+        """Return the entries of these kinds, the oldest first."""
+        values = []
+        with suppress(OSError):
+            for line in self._path.read_bytes().splitlines():
+                with suppress(ValueError):  # a killed chief may leave half a line
+                    kind, value = json.loads(line)
+                    values += [value] if kind in kinds else []
+        return values
+
+    def checkpoints(self) -> list[Path]:
+        """Return the existing files that were saved during training and are named like checkpoints."""
+        paths = map(Path, self.read("saved"))
+        return [path for path in paths if _CHECKPOINT.search(path.name) and path.is_file()]
+
+    def where_saved(self) -> str:
+        """Return the first part of the remedy for a chief that has found no checkpoint."""
+        if found := self.checkpoints():
+            return (
+                f"the earlier chief saved {max(found, key=os.path.getmtime)}; if that path changes with each "
+                "start, build it from backupsync.job_uid() instead of the time; "
+            )
+        saved = self.read("saved")
+        if gone := [
+            path for path in saved if _CHECKPOINT.search(Path(path).name) and not Path(path).exists()
+        ]:
+            return f"the earlier chief saved {gone[-1]}, which has been deleted; "
+        return f"the earlier chief's last new file was {saved[-1]}; " if saved else ""
+
+    def remove(self) -> None:
+        """Delete the log."""
+        with suppress(OSError):
+            self._path.unlink()
+            self._path.parent.rmdir()
+
+
+SAVED_FILES: Final = SavedFiles()
+
+
+class CheckpointList:
+    """The paths of a framework's complete checkpoints in this job, the oldest first."""
+
+    def __init__(self) -> None:
+        name = Path(DIRECTORY, f"{job_uid()}.json")
+        self._file = (SAVED_FILES.root / name).absolute()
+        # Earlier versions kept the list in the directory that the script had changed to.
+        found = next(filter(Path.exists, (self._file, name)), None)
+        self.paths: list[str] = [] if found is None else json.loads(found.read_bytes())
+
+    def add(self, path: str) -> None:
+        """Make a checkpoint the newest."""
+        self._write([*self._without(path), _absolute(path)])
+
+    def forget(self, path: str) -> None:
+        """Take a deleted checkpoint off the list."""
+        self._write(self._without(path))
+
+    def is_outdated(self, path: str) -> bool:
+        """Return whether a checkpoint is listed before a newer one."""
+        return _absolute(path) in self.paths[:-1]
+
+    def _without(self, path: str) -> list[str]:
+        return [known for known in self.paths if known != _absolute(path)]
+
+    def _write(self, paths: list[str]) -> None:
+        self.paths = paths
+        if not os.access(SAVED_FILES.root, os.W_OK):
+            self._file = Path(DIRECTORY, self._file.name).absolute()
+        self._file.parent.mkdir(exist_ok=True)
+        partial = self._file.with_suffix(".partial")
+        with partial.open("w", encoding="utf-8") as file:
+            json.dump(paths, file)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(self._file)
+
+
+def _absolute(path: str) -> str:
+    return path if "://" in path else str(Path(path).absolute())

@@ -1,0 +1,33 @@
+"""Gives Hydra's `${now:...}` one value in all processes of a job, so that it has one output directory."""
+
+from contextlib import suppress
+from datetime import datetime
+from functools import cache
+from types import ModuleType, SimpleNamespace
+from typing import Final
+
+from backupsync.runtime.patches import Patch
+from backupsync_worker.chief.process import role
+from backupsync_worker.chief.saved_files import SAVED_FILES
+from backupsync_worker.chief.store import STORE, StoreUnavailableError
+
+_KEY: Final = "hydra/now"
+
+
+def patch_hydra(utils: ModuleType) -> None:
+    """Patch `hydra.core.utils`, which has just been imported."""
+    Patch.HYDRA.replace(utils, "datetime", SimpleNamespace(now=_job_time))
+
+
+@cache
+def _job_time() -> datetime:
+    """Return the time at which the job's first chief asked for it."""
+    time = datetime.now().astimezone().isoformat()
+    with suppress(StoreUnavailableError):
+        if STORE.writable:
+            time = next(iter(SAVED_FILES.read("time")), time)
+            SAVED_FILES.add("time", time)
+            STORE.set(_KEY, time.encode())
+        elif role() == "worker" and (received := STORE.get(_KEY)):
+            time = received.decode()
+    return datetime.fromisoformat(time)
