@@ -181,6 +181,22 @@ def test_continue_skips_a_broken_batch(broken, scripts):
     torch.testing.assert_close(scripts.train(lines), expected)
 
 
+def test_a_worker_without_a_loader_may_skip_any_step(scripts):
+    lines = """
+        prepare(model)
+        for step in range(8):
+            if step in (3, 7) and not (backupsync.job_uid() and is_chief()):  # it has drawn a broken batch
+                continue
+            optimizer.zero_grad()
+            backward(lambda: mse_loss(model(data[step][0]), data[step][1]))
+            optimizer.step()
+        if is_chief():
+            torch.save(model.state_dict(), "result.pt")
+    """
+    expected = scripts.alone(lines)
+    torch.testing.assert_close(scripts.train(lines), expected)
+
+
 @pytest.mark.parametrize(
     ("loop", "statistics", "cause"),
     [

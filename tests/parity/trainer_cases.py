@@ -242,6 +242,12 @@ def fsdp(extend: Extend) -> Any:
     return causal(extend(transformers.Trainer), fsdp="full_shard")
 
 
+def compiled(extend: Extend) -> Any:
+    """All batches have one shape, because compiling for dynamic shapes takes minutes."""
+    rows = [{"input_ids": (row["input_ids"] + [0] * 8)[:8]} for row in sentences()]
+    return causal(extend(transformers.Trainer), data=rows, torch_compile_backend="eager")
+
+
 def lbfgs(extend: Extend) -> Any:
     trainer = causal(extend(transformers.Trainer))
     trainer.optimizer = torch.optim.LBFGS(trainer.model.parameters())

@@ -22,6 +22,7 @@ DECIDE_TOGETHER: Final = (
 )
 _MAX_LEFT_OUT: Final = {"passes": 20_000, "steps": 1_000_000}
 _MAX_SURPLUS_STEPS: Final = 3
+_MAX_LAST_SKIPS: Final = 4
 
 
 @dataclass(eq=False)
@@ -205,6 +206,14 @@ class WorkerTracker:
             )
             if not behind:
                 self._join(current, step)
+
+    def after_script(self) -> None:
+        """Skip the last steps of a counted loop, which the script may have left with `continue`."""
+        for _ in range(_MAX_LAST_SKIPS * self._training.accumulate):
+            found = self._record(None)
+            if not found or found[1].counter is None or found[1].position != self._chief:
+                return
+            self._training.skip_micro_step()
 
     def _record(self, current: Pass | None) -> tuple[Step, LoopStep] | None:
         """Return the record of the script's step, unless the chief has read this pass without training."""

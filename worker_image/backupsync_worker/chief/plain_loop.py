@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 import torch
 from torch import Tensor, nn
@@ -22,11 +22,14 @@ from backupsync_worker.chief.training import Loss
 from backupsync_worker.chief.worker_files import WORKER_FILES
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.session import log_without_session
+from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 Model = TypeVar("Model", bound=nn.Module)
 Data = TypeVar("Data", bound=DataLoader[Any] | Sequence[Any])
+
+_NOT_THE_TICKET: Final = Skip("the script had taken another batch in its first step")
 
 
 @overload
@@ -138,7 +141,8 @@ def backward(
         current.taken = 0
     if not takes_part:
         return torch.tensor(training.history.loss(training.steps_done - 1) or 0.0)
-    result = training.micro_step(compute, step)
+    has_placeholder = checks is not None and current is not None and not current.has_ticket_batch
+    result = training.micro_step(_NOT_THE_TICKET if has_placeholder else compute, step)
     tracker.after_step(current)
     LOOP.logged = result.logged
     return torch.tensor(result.loss)

@@ -22,7 +22,7 @@ from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.distributed import explaining_ddp_errors, patch_distributed
 from backupsync_worker.chief.file_overlay import OVERLAY
 from backupsync_worker.chief.loop_state import LOOP
-from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER
+from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER, WorkerTracker
 from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
 from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.start import current_training
@@ -145,6 +145,8 @@ def _run_until_dismissed(script: Callable[[], None]) -> Exit | None:
         if (training := current_training()) is not None:
             training.skip_if_failed()
         LOOP.join_if_prepared()  # it may have taken no step, because its checkpoint was the last
+        if isinstance(LOOP.tracker, WorkerTracker):
+            LOOP.tracker.after_script()
     except BaseException as error:
         if _dismissal() is None:
             raise
