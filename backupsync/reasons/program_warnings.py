@@ -186,10 +186,24 @@ LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     remedy='[Keep the Trainer](../how-to/lightning.md) with `strategy="backupsync"`. Or count steps in a '
     "buffer, and move the work of the hooks into the loss.",
 )
+STATE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
+    "StateDiffers",
+    "A variable of the forward pass, or a part of the dataset, differs between the chief and a worker.",
+    remedy="Send it with `backupsync.broadcast`, or make it a simple attribute of the model.",
+)
+SUM_STAYS_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
+    "SumStaysOnWorker",
+    "The forward pass updates a sum or a metric that the chief does not receive.",
+    remedy="Add to a simple attribute of the model, or log each batch's value.",
+)
+SUM_COVERS_ONE_PROCESS = groups.PROGRAM_WARNINGS.declare(
+    "SumCoversOneProcess",
+    "A loop divides a sum over its batches by the size of the dataset, but sees only one in N batches.",
+    remedy="Divide by the sum of the batch sizes.",
+)
 LIGHTNING_CHANGE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
     "LightningChangeNotSent",
-    "A hook that runs only on the chief has changed an object that `training_step` uses, and the workers "
-    "keep the old one.",
+    "An object that `training_step` uses, or a part of the dataset, differs between the chief and a worker.",
     remedy="Change it in `on_train_epoch_start` or `on_train_batch_start`, or keep it in a buffer. See "
     "[Hooks](../how-to/lightning.md#hooks).",
 )

@@ -35,12 +35,12 @@ class Patch(Enum):
         os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file"""
     HYDRA = "hydra.core.utils.datetime"
     ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
-        skip_first_batches save_state load_state save_model"""
+        skip_first_batches save_state load_state save_model register_for_checkpointing"""
     TRAINING_ARGUMENTS = """world_size process_index should_log should_save main_process_first _setup_devices
         __post_init__"""
     TRAINER = """Accelerator.backward prepare_data_loader Trainer.log call_event rotate_checkpoints
         _rotate_checkpoints"""
-    LIGHTNING = """prepare_data register_signal_handlers on_advance_start on_run_start _ResultCollection.log
+    LIGHTNING = """prepare_data register_signal_handlers on_run_start _ResultCollection.log
         Metric.update _get_train_description"""
     COLLECTIVES = """wait_for_everyone _goes_first set_trigger check_trigger broadcast broadcast_object_list
         Fabric.barrier rank_zero_first"""

@@ -1,7 +1,6 @@
 """What passes between the chief's hooks and the workers' `training_step`, and the warnings about the rest."""
 
 import copy
-import types
 
 import pytest
 import torch
@@ -21,8 +20,6 @@ from backupsync_worker.chief.encoding import decode, encode
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, LogCall, replay
 from backupsync_worker.integrations.lightning.checks import check_trainer
 from backupsync_worker.integrations.lightning.metrics import MetricRecorder, MetricUpdate, apply_updates
-from backupsync_worker.integrations.lightning.published_state import ChangedAttributes
-from backupsync_worker.integrations.lightning.unsent_changes import UnsentChangeCheck
 from backupsync_worker.integrations.lightning.user_hooks import ignoring_writes
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -94,55 +91,16 @@ def test_a_hook_on_a_worker_changes_the_batch_but_not_the_model():
 class Annealed(pl.LightningModule):
     def __init__(self):
         super().__init__()
-        self.dropout, self.cached = nn.Dropout(0.5), nn.Identity()
-        self.cached.length, self.cached.table = 2, torch.zeros(2)
-        self.beta, self.weights, self.history = 1.0, {"kl": 1.0}, []
-        self.schedule = types.SimpleNamespace(value=1.0)
-        self.register_buffer("scale", torch.ones(2), persistent=False)
+        self.beta, self.history = 1.0, []
 
     def training_step(self, batch):
-        return self.beta * self.weights["kl"] * self.penalty(batch)
-
-    def penalty(self, batch):
-        return self.schedule.value * self.scale * self.dropout(batch)
+        return self.beta * batch
 
 
 def trainer_of(model, **arguments):
     trainer = pl.Trainer(logger=False, enable_checkpointing=False, accelerator="cpu", **arguments)
     trainer.strategy.connect(model)
     return trainer
-
-
-def test_changed_attributes_are_published_from_then_on_unless_they_describe_a_cache():
-    model = Annealed()
-    changes = ChangedAttributes(trainer_of(model))
-    assert changes.collect() == []
-    model.beta, model.dropout.p, model.cached.length = 0.5, 0.1, 8
-    assert changes.collect() == [("", "beta", 0.5), ("dropout", "p", 0.1)]
-    model.beta = 1.0
-    assert changes.collect() == [("", "beta", 1.0), ("dropout", "p", 0.1)]
-
-
-@pytest.mark.parametrize(
-    ("name", "change"),
-    [
-        ("weights", lambda model: model.weights.update(kl=2.0)),
-        ("schedule", lambda model: setattr(model.schedule, "value", 2.0)),
-        ("scale", lambda model: model.scale.mul_(2)),
-        ("dropout", lambda model: setattr(model, "dropout", nn.Identity())),
-    ],
-)
-def test_a_change_that_is_not_published_is_reported(notices, name, change):
-    model = Annealed()
-    check = UnsentChangeCheck(model)
-    check.remember()
-    model.beta, model.dropout.p = 0.5, 0.1
-    model.history.append(1.0)
-    check.check()
-    assert notices == {}
-    change(model)
-    check.check()
-    assert f"self.{name}," in notices["LightningChangeNotSent"]
 
 
 def test_a_hook_that_reads_the_example_batch_is_reported(notices):

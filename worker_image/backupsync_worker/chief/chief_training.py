@@ -31,6 +31,7 @@ from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.passes import Passes
 from backupsync_worker.chief.process import notice, starts_over_error
 from backupsync_worker.chief.saved_files import SAVED_FILES
+from backupsync_worker.chief.state.sync import KEY, chief_state
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
@@ -164,6 +165,8 @@ class ChiefTraining(Training):
         sampled = data is not None and data.sampler is not None
         step = Step(self._loss, passes.number, passes.steps, passes.examples, sampled, self.loop)
         self.history.append(self.steps_done, step, self.published, step_given=self.step_given)
+        if self.sends_attributes:
+            self.published[KEY] = chief_state().publish(self.steps_done)
 
     def _exchange(self) -> tuple[chief.Mean, Bytes, Bytes | None]:
         """Publish the parameters and wait for their mean gradient, with as many aggregators as it takes."""

@@ -11,12 +11,15 @@ from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
+from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.loop_checks import WorkerChecks
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import Pass
 from backupsync_worker.chief.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import current_job, role, script_line
 from backupsync_worker.chief.start import check_accumulate, check_model, check_same_model
+from backupsync_worker.chief.state.sums import check_loop_sums, encode_sums
+from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Loss
 from backupsync_worker.chief.worker_files import WORKER_FILES
@@ -71,6 +74,7 @@ def prepare(model: Model, loader: Any = None, *, accumulate: int | None = None) 
 
 def _begin(launch: WorkerLaunch, model: nn.Module, *, has_loader: bool) -> None:
     LOOP.model, HOOKS.join = model, LOOP.join_if_prepared
+    own_state().watch(model=model)
     if launch.chief:
         return
     WORKER_FILES.skip_writing()
@@ -88,6 +92,7 @@ def _prepare_loader(loader: Any) -> PreparedLoader:
     prepared = PreparedLoader(loader)
     if LOOP.loader is None:
         LOOP.loader = loader
+        own_state().watch_data(TrainingData.of(loader))
         prepared.check_length_unread()
     return prepared
 
@@ -133,7 +138,9 @@ def backward(
 
     def compute(_: object) -> Loss:
         assert checks is not None, "the chief ran a forward pass"
-        return checks.run(forward, training)
+        with worker_state().forward_pass(scan=training.accumulate > 1) as changes:
+            loss = checks.run(forward, training)
+        return loss._replace(output=encode_sums(changes))
 
     training.skip_if_failed()
     takes_part = tracker.enter_step(current)
@@ -141,8 +148,13 @@ def backward(
         current.taken = 0
     if not takes_part:
         return torch.tensor(training.history.loss(training.steps_done - 1) or 0.0)
+    if checks is None and current is not None and not training.stepped:
+        check_loop_sums()
+    own_state().variables.forward = forward
     has_placeholder = checks is not None and current is not None and not current.has_ticket_batch
     result = training.micro_step(_NOT_THE_TICKET if has_placeholder else compute, step)
+    if result.outputs and not training.micro_batch:
+        chief_state().add_sums((output for output, _ in result.outputs), training.accumulate)
     tracker.after_step(current)
     LOOP.logged = result.logged
     return torch.tensor(result.loss)

@@ -21,6 +21,7 @@ from backupsync_worker.chief.loop_position import call_site, position_of_pass
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import Pass
 from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
+from backupsync_worker.chief.state.sync import chief_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Training
 
@@ -136,6 +137,8 @@ class PreparedLoader:
                 "all inputs, or start the script with --ddp"
             )
         assert LOOP.tracker is not None
+        if is_chief() and not training.micro_batch:
+            chief_state().before_batch()
         placeholder = self._placeholder
         placeholder.settle(LOOP.backward_calls)
         current.has_ticket_batch = LOOP.tracker.wants_ticket_batch(current)

@@ -14,6 +14,7 @@ from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import current_job, notice, world_size
+from backupsync_worker.chief.state.sync import own_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Training
 from backupsync_worker.chief.worker_files import WORKER_FILES
@@ -53,6 +54,9 @@ def start_training(
     check_model(model)
     check_accumulate(accumulate)
     _check_data(data, accumulate)
+    state = own_state()
+    state.watch(model=state.attributes.roots.get("model", model))
+    state.watch_data(data)
     if (training := current_training()) is not None:
         _check_same(training, model, accumulate)
         training.use(data)

@@ -69,6 +69,8 @@ class Training(ABC):
         """On the chief, the names that the workers have passed to `backupsync.log()` in any step."""
         self.published: dict[str, bytes] = {}
         """Small values that the chief sends with every step. A worker has those of its current ticket."""
+        self.sends_attributes = True
+        """False if the loop itself publishes and applies the changed attributes, at another moment."""
         self.history = StepHistory()
         self.in_forward = False
         """Whether a worker is reading data, or is in its forward or backward pass."""

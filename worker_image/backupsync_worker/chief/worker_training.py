@@ -20,6 +20,7 @@ from backupsync.spec import JobSpec
 from backupsync_worker.chief.broadcast_history import RECEIVED
 from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.process import notice, script_line
+from backupsync_worker.chief.state.sync import KEY, worker_state
 from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.ticket_batches import TicketReader, reads_same
@@ -129,6 +130,8 @@ class WorkerTraining(Training):
             step = self.history.step(task.assign.iteration)
             if not self._knows_step() and step and self.data and not reads_same(step, self.data):
                 break
+            if not self.micro_batch:
+                self._apply_attributes(task.assign.iteration)
             if self._read(task):
                 return True
         return False
@@ -153,6 +156,11 @@ class WorkerTraining(Training):
 
     def _knows_step(self) -> bool:
         return not self.chief_step() or self.stepped or not self.history.may_resume
+
+    def _apply_attributes(self, step: int) -> None:
+        """Like a DataLoader's, the loader processes see a change of the dataset only in the next pass."""
+        changed = worker_state().apply(self.published.get(KEY, b""), step, only_data=step != self.steps_done)
+        self._reader.outdated |= changed and self.data is not None and not self.data.workers
 
     def _read(self, task: GradientTask) -> bool:
         """Read a ticket's mini-batch. If that cannot be done, give the ticket back and return False."""
@@ -210,6 +218,11 @@ class WorkerTraining(Training):
                     f"this worker's gradient for step {self.steps_done} was not finite, and its script "
                     "cannot go back to take another mini-batch, so the worker restarts"
                 )
+            if self.script_holds_batch:
+                message = self.published.get(KEY, b"")
+                worker_state().apply_after_batch(message, self.steps_done, self.history.first_step)
+            elif self.sends_attributes:
+                self._apply_attributes(self.steps_done)
             if not self._session.steps.end_if_late() and self._read(task):
                 self._check_length()
                 self._session.setup.start(task)

@@ -12,12 +12,14 @@ from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import is_chief, world_size
 from backupsync_worker.chief.start import current_training
+from backupsync_worker.chief.state.sync import own_state
 
 
 def patch_accelerate(accelerate: ModuleType) -> None:
     """Patch the package, which has just been imported."""
     patch, state, accelerator = Patch.ACCELERATE, accelerate.PartialState, accelerate.Accelerator
     patch.wrap(accelerator, "prepare", around(_prepare))
+    patch.wrap(accelerator, "register_for_checkpointing", around(_register))
     for module in (accelerate, accelerate.accelerator, accelerate.data_loader):
         patch.wrap(module, "skip_first_batches", around(_skip_first_batches))
     if is_chief():
@@ -42,6 +44,12 @@ def _prepare(prepare: Function, accelerator: Any, *arguments: Any, **keywords: A
             f"it, and divide the DataLoader's batch_size by {world_size()}"
         )
     return prepare(accelerator, *arguments, **keywords)
+
+
+def _register(register: Function, accelerator: Any, *objects: Any) -> None:
+    """Publish what `load_state` restores into these objects, because only the chief runs it."""
+    register(accelerator, *objects)
+    own_state().watch(registered=dict(enumerate(accelerator._custom_objects)))
 
 
 def _skip_first_batches(skip: Function, dataloader: Any, num_batches: int = 0) -> Any:

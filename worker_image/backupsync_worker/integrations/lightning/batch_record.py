@@ -9,8 +9,11 @@ from torch import Tensor
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
+from backupsync_worker.chief.state.attributes import Change
+from backupsync_worker.chief.state.sums import encode_sums
+from backupsync_worker.chief.state.sync import worker_state
+from backupsync_worker.chief.state.values import is_metric
 from backupsync_worker.integrations.lightning.metrics import MetricRecorder, MetricUpdate, apply_updates
-from backupsync_worker.integrations.lightning.published_state import comparable, is_number
 
 _OPTIONS: Final = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx")
 
@@ -39,6 +42,8 @@ class BatchRecord(msgspec.Struct, array_like=True):
     """The items that it has appended to lists of the module."""
     numbers: dict[str, Any]
     """The numeric attributes of the module that it has changed."""
+    sums: bytes | None = None
+    """What it has added to attributes, which takes precedence over `numbers`."""
 
 
 class Recorder:
@@ -62,7 +67,9 @@ class Recorder:
         numbers = {name: comparable(value) for name, value in members.items() if is_number(value)}
         self._metrics.take()  # The chief's own hooks make the updates that hooks have made here.
         self._logged, self._batch = [], batch
-        if (result := training_step()) is None:
+        with worker_state().forward_pass() as changes:
+            result = training_step()
+        if result is None:
             return None
         outputs = dict(result) if isinstance(result, Mapping) else {"loss": result}
         if not isinstance(loss := outputs.pop("loss", None), Tensor):
@@ -81,9 +88,16 @@ class Recorder:
             for name, before in numbers.items()
             if is_number(members.get(name)) and comparable(members[name]) != before
         }
+        sums = encode_sums(change for change in changes if not self._is_recorded(change))
         return loss, BatchRecord(
-            index, loss.item(), outputs, self._logged, self._metrics.take(), appended, changed
+            index, loss.item(), outputs, self._logged, self._metrics.take(), appended, changed, sums
         )
+
+    def _is_recorded(self, change: Change) -> bool:
+        """Return whether a change is to one of the module's metrics, or to a list that it collects in."""
+        if is_metric(change.value):
+            return any(change.value is metric for metric in self._metrics.metrics.values())
+        return change.path[0] == "model" and change.path[1] in self._collecting
 
     def trim_lists(self, lengths: Mapping[str, int]) -> None:
         """Drop the collected items that the chief's hooks have dropped."""
@@ -112,6 +126,18 @@ class Recorder:
             f"self.log({name!r}): the {type(metric).__name__} is not a submodule of the LightningModule, so "
             "the chief cannot find it; assign it to an attribute in __init__ or setup"
         )
+
+
+def is_number(value: Any) -> bool:
+    """Return whether `value` is a Python number other than a bool, or a tensor without dimensions."""
+    if isinstance(value, Tensor):
+        return value.dim() == 0
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def comparable(value: Any) -> Any:
+    """Return the current value of an attribute, unaffected by later changes in place."""
+    return value.item() if isinstance(value, Tensor) else value
 
 
 def replay(module: Any, log: Callable[..., None], records: list[BatchRecord]) -> None:

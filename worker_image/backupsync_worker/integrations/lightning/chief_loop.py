@@ -14,13 +14,12 @@ from backupsync.errors import ProgramError
 from backupsync_worker import chief
 from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.encoding import decode
+from backupsync_worker.chief.state.sync import TRAINABLE, chief_state
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, replay
 from backupsync_worker.integrations.lightning.published_state import (
-    ChangedAttributes,
     ModelWithState,
     PublishedState,
 )
-from backupsync_worker.integrations.lightning.unsent_changes import UnsentChangeCheck
 from backupsync_worker.integrations.lightning.user_hooks import overridden, reads_argument
 
 
@@ -31,13 +30,11 @@ class ChiefLoop:
     own logged values and outputs, and the last one gets the mean gradient.
     """
 
-    def __init__(
-        self, lightning: ModuleType, trainer: Any, model: ModelWithState, changes: ChangedAttributes
-    ) -> None:
+    def __init__(self, lightning: ModuleType, trainer: Any, model: ModelWithState) -> None:
         self._trainer, self._model, self._module = trainer, model, trainer.lightning_module
         self._log = partial(lightning.LightningModule.log, self._module)
-        self._changes = changes
-        self.unsent = UnsentChangeCheck(self._module)
+        self._state = chief_state()
+        self._state.share(TRAINABLE)  # a new worker's hooks may freeze other parameters than the chief's did
         self._accumulate = trainer.accumulate_grad_batches
         self._parameters: list[nn.Parameter] = list(self._module.parameters())
         hooks = overridden([self._module, *trainer.callbacks], "on_train_batch_end")
@@ -51,7 +48,6 @@ class ChiefLoop:
 
     def before_batch(self) -> None:
         """Write the state for the workers, before `on_train_batch_start`, which they also run."""
-        self.unsent.check()
         CALLS.restart(accumulating=self._gradients is not None)
         if self._gradients is not None:
             return
@@ -65,8 +61,7 @@ class ChiefLoop:
             total_batch_idx=loop.total_batch_idx + 1,
             learning_rates=[float(group.get("lr") or 0.0) for group in groups],
             metrics=scalars(trainer.callback_metrics.items()),
-            trainable=[parameter.requires_grad for parameter in self._parameters],
-            attributes=self._changes.collect(),
+            attributes=self._state.publish(trainer.global_step),
             list_lengths=lists,
             wants_outputs=self._wants_outputs,
         )
@@ -81,16 +76,21 @@ class ChiefLoop:
         loss, outputs = self._loss, {}
         for _ in range(min(count, len(self._batches))):
             records = self._batches.popleft()
-            replay(self._module, self._log, records)
-            for name in records[0].numbers:
-                self._changes.mark(name)
-            self.unsent.ignore(name for record in records for name in record.appended)
+            self._replay(records)
             loss, outputs = sum(record.loss for record in records) / len(records), records[0].outputs
-        self.unsent.remember()
         if self._skipped and math.isfinite(loss):
             self.backward()  # Lightning calls it only for a loss
             return None
         return {**outputs, "loss": torch.tensor(loss, device=self._model.state.device)}
+
+    def _replay(self, records: list[BatchRecord]) -> None:
+        first, added = records[0], self._state.add_sums((record.sums for record in records), batches=1)
+        first.numbers = {name: value for name, value in first.numbers.items() if ("model", name) not in added}
+        replay(self._module, self._log, records)
+        for name in first.numbers:
+            self._state.share(("model", name))
+        for name in {name for record in records for name in record.appended}:
+            self._state.share(("model", name), shared=False)
 
     def backward(self) -> None:
         """Add the mean gradient to the parameters if this is the last batch of the step."""

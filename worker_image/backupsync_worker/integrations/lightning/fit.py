@@ -13,12 +13,17 @@ from torch.utils.data import DataLoader
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
+from backupsync_worker.chief.state.sync import own_state
 from backupsync_worker.integrations.lightning.checkpoints import Checkpoints
 from backupsync_worker.integrations.lightning.checks import check_epoch_ends
 from backupsync_worker.integrations.lightning.chief_loop import ChiefLoop, scalars
 from backupsync_worker.integrations.lightning.data import ExampleBatches
-from backupsync_worker.integrations.lightning.published_state import ChangedAttributes, ModelWithState
-from backupsync_worker.integrations.lightning.user_hooks import ignoring_writes, overridden
+from backupsync_worker.integrations.lightning.published_state import ModelWithState
+from backupsync_worker.integrations.lightning.user_hooks import (
+    ignoring_writes,
+    overridden,
+    training_callbacks,
+)
 from backupsync_worker.integrations.lightning.worker_loop import WorkerLoop
 
 _TRANSFER_HOOKS: Final = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
@@ -46,6 +51,13 @@ class Fit:
         self._loader = loader
         return batches
 
+    def watch_attributes(self) -> None:
+        """Remember the attributes while they are still those of a new worker."""
+        state, trainer = own_state(), self._trainer
+        if "model" not in state.attributes.roots:
+            state.watch(model=trainer.lightning_module, datamodule=trainer.datamodule)
+            state.watch_callbacks(training_callbacks(trainer))
+
     def _example_batch(self) -> Any:
         return None
 
@@ -58,12 +70,14 @@ class Fit:
         """Joins the job as late as possible, because hooks may still add layers or move the model."""
         assert self._loader is not None
         trainer = self._trainer
-        return chief.start_training(
+        training = chief.start_training(
             self._model,
             self._loader,
             accumulate=trainer.accumulate_grad_batches,
             loss_scaling=trainer.precision == "16-mixed",
         )
+        training.sends_attributes = False  # they must follow a worker's on_train_epoch_start
+        return training
 
 
 class WorkerFit(Fit):
@@ -87,7 +101,6 @@ class ChiefFit(Fit):
         super().__init__(lightning, trainer)
         self.checkpoints = Checkpoints(trainer)
         self.loop: ChiefLoop | None = None
-        self._changes: ChangedAttributes | None = None
         self._continuing = False
         """Whether the next batch is the one that a suspension has interrupted."""
         self._repeated_hooks = ExitStack()
@@ -103,10 +116,8 @@ class ChiefFit(Fit):
                 "every_n_train_steps or train_time_interval"
             )
         self._continuing = self.checkpoints.resumes_suspension
-        replace, loop = Patch.LIGHTNING.replace, self._trainer.fit_loop
-        batches = loop.epoch_loop
+        replace, batches = Patch.LIGHTNING.replace, self._trainer.fit_loop.epoch_loop
         with (
-            replace(loop, "on_advance_start", partial(self._start_epoch, loop.on_advance_start)),
             replace(batches, "on_run_start", partial(self._start_batches, batches.on_run_start)),
             self._repeated_hooks,
             _without_negative_total(self._trainer),
@@ -114,26 +125,15 @@ class ChiefFit(Fit):
             fit(self.checkpoints.resumed_path or ckpt_path)
         self.checkpoints.remove_outdated()
 
-    def watch_attributes(self) -> None:
-        """Remember the attributes while they are still those of a new worker."""
-        self._changes = self._changes or ChangedAttributes(self._trainer)
-
     def on_train_start(self) -> None:
         """Join the job."""
         trainer = self._trainer
-        assert self._changes is not None
-        self.loop = ChiefLoop(self._lightning, trainer, self._model, self._changes)
+        self.loop = ChiefLoop(self._lightning, trainer, self._model)
         steps = trainer.estimated_stepping_batches
         self._training.report(
             total_steps=int(steps) if 0 < steps < math.inf else None,
             checkpoint=trainer.global_step if self.checkpoints.resumed_path else None,
         )
-
-    def _start_epoch(self, run_hooks: Callable[[], None]) -> None:
-        assert self.loop is not None
-        self.loop.unsent.check()
-        run_hooks()
-        self.loop.unsent.remember()
 
     def _start_batches(self, start: Callable[[Any], None], fetcher: Any) -> None:
         """While Lightning is restarting, it repeats or skips a validation and a step of the schedulers."""

@@ -114,8 +114,9 @@ class StrategyMixin(_Base):  # type: ignore[misc]
                 "no action is needed if the batch is large enough, because running statistics are averaged",
             )
         super().setup(trainer)
-        if isinstance(self._fit, ChiefFit):
+        if self._fit is not None:
             self._fit.watch_attributes()
+        if isinstance(self._fit, ChiefFit):
             self._fit.checkpoints.restore_training_state()
 
     def process_dataloader(self, dataloader: Any) -> Any:

@@ -9,14 +9,15 @@ from typing import Any, NoReturn
 
 import torch
 
+from backupsync import reasons
 from backupsync_worker import chief
 from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.encoding import encode
+from backupsync_worker.chief.state.sync import worker_state
 from backupsync_worker.integrations.lightning.batch_record import Recorder
 from backupsync_worker.integrations.lightning.published_state import (
     ModelWithState,
     PublishedState,
-    set_attributes,
 )
 from backupsync_worker.integrations.lightning.user_hooks import (
     ignoring_writes,
@@ -37,6 +38,7 @@ class WorkerLoop:
         self._call = import_module(f"{lightning.__name__}.trainer.call")
         data = import_module(f"{lightning.__name__}.utilities.data")
         self._recorder = Recorder(trainer, data.extract_batch_size)
+        worker_state().reason = reasons.LIGHTNING_CHANGE_NOT_SENT
         self._next_epoch = 0
         self._step = -1
         self._batches = 0
@@ -57,7 +59,9 @@ class WorkerLoop:
         if index == 0:
             is_new_epoch = state.epoch >= self._next_epoch
             self._follow(state)
-            if is_new_epoch:  # its hooks may have changed the dataset
+            has_new_data = worker_state().apply(state.attributes, self._step)
+            # The epoch's hooks may have changed the dataset. Loader processes see a change only then.
+            if is_new_epoch or (has_new_data and training.data and not training.data.workers):
                 training.start_epoch()
                 batch = training.ticket_batch(0)
         batch_idx = self._move_to_batch(state, index)
@@ -85,10 +89,7 @@ class WorkerLoop:
             self._run_hook("on_train_epoch_start")
         self._next_epoch = max(self._next_epoch, state.epoch + 1)
         self._move_to_epoch(state.epoch)
-        set_attributes(trainer, state.attributes)
         self._recorder.trim_lists(state.list_lengths)
-        for parameter, trainable in zip(self._module.parameters(), state.trainable, strict=False):
-            parameter.requires_grad = trainable
         for group, rate in zip(trainer.optimizers[0].param_groups, state.learning_rates, strict=False):
             group["lr"] = rate
         for config in trainer.lr_scheduler_configs:

@@ -22,6 +22,10 @@ from transformers.trainer_utils import has_length
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
+from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.state.source import is_users_class
+from backupsync_worker.chief.state.sums import encode_sums
+from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state
 from backupsync_worker.integrations.transformers import statistics
 from backupsync_worker.integrations.transformers.arguments import as_single_process
 from backupsync_worker.integrations.transformers.checkpoints import Checkpoint, Checkpoints
@@ -81,18 +85,29 @@ class TrainingLoop(ABC):
 
     def _forward(self, model: Any, batch: Any) -> chief.Loss:
         with as_single_process(), statistics.collect(self._trainer, batch) as found:
-            loss, weight = weighted_loss(self._trainer, self._original, model, batch)
-        return chief.Loss(loss, weight, msgspec.to_builtins(found))
+            with worker_state().forward_pass(scan=False) as changes:
+                loss, weight = weighted_loss(self._trainer, self._original, model, batch)
+            found.sums = encode_sums(changes)
+        return chief.Loss(loss, weight, msgspec.to_builtins(found, builtin_types=[bytes]))
 
     def _on_event(self, call_event: Callable[..., Any], event: str, *arguments: Any, **keywords: Any) -> Any:
         if event == "on_train_begin":
             self._trainer.callback_handler.train_dataloader = self._share
+            self._watch()
         control = call_event(event, *arguments, **keywords)
         if event == "on_train_begin":
             self._start()  # only now, because a callback may have changed the model
         elif event == "on_epoch_begin":
             self._start_epoch()
         return control
+
+    def _watch(self) -> None:
+        state, trainer = own_state(), self._trainer
+        callbacks = [one for one in trainer.callback_handler.callbacks if is_users_class(type(one))]
+        state.watch(model=trainer.model)
+        state.watch_data(TrainingData.of(self._loader))
+        state.watch(trainer=trainer)
+        state.watch_callbacks(callbacks)
 
     def _start_epoch(self) -> None:
         training = self._training
@@ -163,6 +178,7 @@ class ChiefLoop(TrainingLoop):
             self._save(model)
             raise
         accepted = [msgspec.convert(output, statistics.Statistics) for output, _ in result.outputs]
+        chief_state().add_sums((one.sums for one in accepted), self._training.accumulate)
         statistics.record(trainer, accepted)
         return result
 

@@ -20,6 +20,8 @@ class Statistics(msgspec.Struct, omit_defaults=True):
     """What `compute_loss` or `training_step` passed to `Trainer.log`."""
     trl_metrics: dict[str, list[float]] = {}
     trl_tokens: int = 0
+    sums: bytes | None = None
+    """What it has added to attributes of the model or the Trainer."""
 
 
 @contextmanager

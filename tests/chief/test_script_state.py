@@ -1,0 +1,240 @@
+"""The chief's changes reach the workers, and their sums reach the chief, or a warning names it."""
+
+import pytest
+import torch
+
+from backupsync.trace import Noticed
+
+pytestmark = pytest.mark.integration
+
+CURRICULUM = """
+class Curriculum(Dataset):
+    level = 1.0
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.full((3,), self.level)
+"""
+CHANGED_BY_THE_CHIEF = """
+data = Curriculum()
+model.insert(1, nn.Dropout(1.0))
+loader = DataLoader(ConcatDataset([Subset(data, range(8))]), batch_size=4, num_workers={loader_processes})
+model[0].requires_grad_(False)
+model, loader = prepare(model, loader)
+model.penalty, model.weights, model.steps, model.table = 0.0, dict(fit=1.0), 0, torch.zeros(2000)
+
+def forward(x):
+    fit = model.weights["fit"] * (model(x) - model.steps / 10 - model.table.mean()).square().mean()
+    return fit + model.penalty * model[3].weight.square().sum()
+
+for epoch in range(4):
+    for x in loader:
+        model.steps += 1
+        if is_chief() and epoch == 2:
+            model.weights["fit"] *= 0.5
+        optimizer.zero_grad()
+        backward(lambda: forward(x))
+        optimizer.step()
+        if epoch == 2 and not is_chief() and {crashes} and not os.path.exists("crashed"):
+            os.mkdir("crashed"), os._exit(1)
+    if is_chief():
+        model.penalty, model[1].p = 0.1 * epoch, 0.0
+        model.steps += 5
+        model.table += 1
+        model[0].requires_grad_(True)
+        data.level += 1
+torch.save(model.state_dict(), "result.pt")
+"""
+
+
+def facts(scripts):
+    return {line.reason: str(line) for line in scripts.job.lines(Noticed)}
+
+
+@pytest.mark.parametrize(
+    ("loader_processes", "crashes"), [(0, True), pytest.param(1, False, marks=pytest.mark.slow)]
+)
+def test_attributes_that_the_chief_changes_reach_the_workers(scripts, loader_processes, crashes):
+    script = CURRICULUM + CHANGED_BY_THE_CHIEF.format(loader_processes=loader_processes, crashes=crashes)
+    expected = scripts.alone(script.replace("num_workers=1", "num_workers=0"))
+    torch.testing.assert_close(scripts.train(script), expected)
+    assert scripts.warnings <= {"SameMiniBatches"}
+
+
+def test_workers_keep_what_they_set_from_their_batch_and_their_sums_arrive(scripts):
+    found = scripts.train(
+        """
+        class Meter:
+            sum = count = 0
+
+            def update(self, value, n):
+                self.sum += value * n
+                self.count += n
+                self.avg = self.sum / self.count
+
+        data = TensorDataset(torch.randn(32, 3), torch.arange(32))
+        half = Subset(data, list(range(16)) if is_chief() else list(range(16, 32)))
+        model, loader = prepare(model, DataLoader(half, batch_size=2), accumulate=2)
+        model.meter, model.seen, model.firsts, model.calls = Meter(), torch.zeros(32), [], 0
+
+        def forward(x, ids):
+            assert model.first == first == int(ids[0])
+            model.meter.update(ids.float().mean().item(), len(ids))
+            model.seen[ids] += 1
+            model.firsts.append(first)
+            model.calls += 1
+            return model(x).square().mean()
+
+        for epoch in range(3):
+            model.firsts.clear()
+            for i, (x, ids) in enumerate(loader):
+                model.first = first = int(ids[0])
+                backward(lambda: forward(x, ids))
+                if i % 2:
+                    optimizer.step(), optimizer.zero_grad()
+        torch.save([vars(model.meter), model.seen.tolist(), len(model.firsts), model.calls], "result.pt")
+        """,
+        workers=2,
+    )
+    assert found == [{"sum": 360, "count": 48, "avg": 7.5}, [3] * 16 + [0] * 16, 8, 12]
+    assert scripts.warnings == set()
+
+
+def test_variables_that_differ_and_sums_that_do_not_arrive_are_named(scripts):
+    scripts.train(
+        """
+        import argparse
+        args, sums = argparse.Namespace(alpha=1.0, best=0), {"loss": 0.0, "correct": 0}
+        model, loader = prepare(model, loader)
+
+        def forward(x, y):
+            sums["correct"] += len(y)
+            return args.alpha * mse_loss(model(x), y)
+
+        for epoch in range(2):
+            for x, y in loader:
+                optimizer.zero_grad()
+                sums["loss"] += backward(lambda: forward(x, y)).item() * len(x)
+                optimizer.step()
+            if is_chief():
+                args.alpha = 0.5
+        n = len(loader.dataset)
+        torch.save([sums["loss"] / n, sums["correct"] / n], "result.pt")
+        """,
+        workers=2,
+    )
+    found = facts(scripts)
+    assert "args.alpha" in found["StateDiffers"]
+    assert "backupsync.broadcast" in found["StateDiffers"]
+    assert "sums.correct" in found["SumStaysOnWorker"]
+    assert "loss" in found["SumCoversOneProcess"]
+
+
+def test_what_load_state_restores_reaches_the_workers(scripts):
+    script = """
+        from accelerate import Accelerator
+
+        class Ramp:
+            steps = 0
+
+            def state_dict(self):
+                return {"steps": self.steps}
+
+            def load_state_dict(self, state):
+                self.steps = state["steps"]
+
+        accelerator, ramp, model = Accelerator(cpu=True), Ramp(), nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.5)  # one step reaches the target
+        model, loader = prepare(model, DataLoader(torch.ones(4, 1)))
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        accelerator.register_for_checkpointing(ramp)
+        if resumes := os.path.exists("checkpoint"):
+            accelerator.load_state("checkpoint")
+        weights = []
+        for x in loader:
+            ramp.steps += 1
+            optimizer.zero_grad()
+            backward(lambda: (model(x) - ramp.steps).square().mean(), step=4 * resumes)
+            optimizer.step()
+            weights.append(round(model.weight.item()))
+        accelerator.save_state("checkpoint")
+        torch.save(weights, "result.pt")
+        """
+    assert scripts.alone(script) == [1, 2, 3, 4]
+    assert scripts.train(script) == [5, 6, 7, 8]
+
+
+TRAINER = """
+from transformers import TrainerCallback, TrainingArguments
+from backupsync.transformers import Trainer
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight, self.penalty = nn.Parameter(torch.zeros(1)), 0.0
+
+    def forward(self, labels):
+        return {"loss": (self.weight - labels).square().mean() + self.penalty * self.weight.square().sum()}
+
+class Counting(Trainer):
+    seen, shift = 0, 0.0
+
+    def compute_loss(self, model, inputs, *arguments, **keywords):
+        self.seen += len(inputs["labels"]) * model.training
+        return super().compute_loss(model, {"labels": inputs["labels"] + self.shift}, *arguments, **keywords)
+
+class Regularize(TrainerCallback):
+    def on_evaluate(self, *_, **__):
+        model.penalty, trainer.shift = 1.0, 4.0
+
+model, data = Model(), [{"labels": 2.0}] * 16
+args = TrainingArguments(
+    "out", num_train_epochs=2, eval_strategy="epoch", optim="sgd", learning_rate=0.25, max_grad_norm=0,
+    lr_scheduler_type="constant", use_cpu=True, report_to=[], disable_tqdm=True,
+)
+trainer = Counting(model, args, train_dataset=data, eval_dataset=data, callbacks=[Regularize])
+trainer.train()
+torch.save([model.weight.item(), trainer.seen], "result.pt")
+"""
+
+
+def test_a_trainers_changes_and_sums_arrive(scripts):
+    assert scripts.train(TRAINER) == pytest.approx([3.0, 32])
+    assert scripts.warnings <= {"SameMiniBatches"}
+
+
+LIGHTNING = """
+import lightning as L
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(1))
+        self.seen, self.sums, self.per_class = 0, {"seen": 0}, torch.zeros(2)
+
+    def training_step(self, batch):
+        self.seen += len(batch)
+        self.sums["seen"] += len(batch)
+        self.per_class += len(batch) / 2
+        return (self.weight - batch).square().mean()
+
+    def on_train_epoch_end(self):
+        self.trainer.train_dataloader.dataset.level += 1
+        for name, value in zip("abc", (self.seen, self.sums["seen"], self.per_class.sum())):
+            self.log(name, float(value), reduce_fx="sum", sync_dist=True)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.5)  # one step reaches the level
+
+model = Model()
+trainer = L.Trainer(strategy="backupsync", max_epochs=4, logger=False, enable_progress_bar=False)
+trainer.fit(model, DataLoader(Curriculum(), batch_size=4))
+torch.save([model.weight.item(), *map(float, trainer.callback_metrics.values())], "result.pt")
+"""
+
+
+def test_lightnings_changes_and_sums_arrive(scripts):
+    assert scripts.train(CURRICULUM + LIGHTNING, workers=2) == pytest.approx([4, 64, 64, 64])
+    assert scripts.warnings <= {"SameMiniBatches"}

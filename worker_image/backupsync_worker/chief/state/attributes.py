@@ -1,0 +1,272 @@
+"""Finds the attributes that have changed in some objects, or in the objects inside them."""
+
+import dataclasses
+import operator
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache
+from itertools import compress, repeat
+from typing import Any, Final, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+
+from backupsync_worker.chief.state.source import SOURCE, is_users_class, written_per_batch
+from backupsync_worker.chief.state.values import (
+    MAX_ITEMS,
+    PLAIN,
+    detached,
+    has_version,
+    is_dense,
+    is_metric,
+    is_simple,
+    version_of,
+)
+
+MISSING: Final = object()
+DATA: Final = ("dataset", "collate_fn")
+_MODULE_PARTS: Final = ("_modules", "_buffers")
+_INTERNAL: Final = frozenset(vars(nn.Module())) - {"training"} | {"_current_fx_name", "_trainer", "trainer"}
+_OF_A_TRAINER: Final = frozenset(
+    {
+        "state",
+        "control",
+        "model",
+        "train_dataset",
+        "eval_dataset",
+        "log",
+        "_metrics",
+        "_stored_metrics",
+        "_total_train_tokens",
+    }
+)
+"""What the integration of the Trainer keeps up to date in other ways."""
+_TRANSPARENT: Final = frozenset(
+    {"builtins", "abc", "typing", "argparse", "types", "torchvision", "albumentations", "timm"}
+)
+_MAX_DEPTH: Final = 6
+_MAX_OBJECTS: Final = 32
+"""A longer list of objects is data, and not a setting."""
+
+Path = tuple[str | int, ...]
+
+
+class Seen(NamedTuple):
+    """An attribute as it was in the last scan."""
+
+    value: Any
+    version: Any = None
+    copy: Any = None
+    """The contents of a tensor to which the script adds."""
+
+
+_ABSENT: Final = Seen(MISSING)
+
+
+class Owner:
+    """An object, dict or list whose members are watched."""
+
+    def __init__(self, path: Path, value: Any, parent: "Owner | None") -> None:
+        self.path, self.value, self.parent = path, value, parent
+        self.members: Any = value if isinstance(value, dict | list | tuple) else vars(value)
+        self.view = dict.values(self.members) if isinstance(self.members, dict) else self.members
+        self.values: tuple[Any, ...] = ()
+        self.seen: dict[Any, Seen] = {}
+        self.kind: type = parent.kind if parent and self.members is value else type(value)
+        """The class of the nearest object, whose methods use the members."""
+        is_module = isinstance(value, nn.Module)
+        self.depth: int = 0 if parent is None or is_module else parent.depth + 1
+
+    def items(self) -> dict[Any, Any]:
+        """Return the members that may matter to training."""
+        if not isinstance(self.members, dict):
+            return dict(enumerate(self.members[:MAX_ITEMS]))
+        items = [item for item in list(dict.items(self.members)) if type(item[1]) not in weakref.ProxyTypes]
+        if self.path[-1:] == ("_buffers",) and self.parent:  # the others are sent with the parameters
+            local = self.parent.value._non_persistent_buffers_set
+            return {name: value for name, value in items if name in local and name in SOURCE.read}
+        if self.members is self.value:
+            return {key: value for key, value in items if type(key) in (str, int)}
+        return {name: value for name, value in items if isinstance(name, str) and self._matters(name, value)}
+
+    def _matters(self, name: str, value: Any) -> bool:
+        if name in _MODULE_PARTS and isinstance(self.value, nn.Module):
+            return bool(value if name == "_modules" else self.value._non_persistent_buffers_set)
+        if name in _INTERNAL:
+            return False
+        if not _is_transparent(self.kind) and self.path[0] != "registered":
+            return (name in SOURCE.assigned or name == "args") and name not in _OF_A_TRAINER
+        return name[:1] != "_" or type(value) in PLAIN or name in SOURCE.read or name == "_hparams"
+
+    def is_cache(self, key: Any) -> bool:
+        """Return whether each process may set this member for itself, when it reads or computes a batch."""
+        if key in (written := written_per_batch(self.kind)):
+            value = self.seen.get(key, _ABSENT).value
+            if self.path[0] in DATA or not (type(value) in PLAIN or (is_dense(value) and not value.ndim)):
+                return True
+            if isinstance(value, bool) and not hasattr(self.kind, "training_step"):
+                return True  # it may say that this process has initialized something
+            others = (self.seen.get(name, _ABSENT).value for name in written - SOURCE.added - {key})
+            is_count = isinstance(value, float) or key in SOURCE.added
+            return not is_count and any(type(other) not in PLAIN for other in others)
+        if self.members is self.value:
+            return self.parent is not None and self.parent.is_cache(self.path[-1])
+        if is_users_class(self.kind) or not isinstance(self.value, nn.Module) or len(self.path) == 1:
+            return False
+        if key in ("training", *_MODULE_PARTS) or key in SOURCE.reassigned:
+            return False
+        return bool(self.value._non_persistent_buffers_set) or any(isinstance(v, Tensor) for v in self.view)
+
+
+class Change(NamedTuple):
+    """A member that has been set, changed in place or deleted."""
+
+    owner: Owner
+    key: Any
+    before: Seen
+    value: Any
+
+    @property
+    def path(self) -> Path:
+        """The keys that lead to it, which are the same in every process."""
+        return (*self.owner.path, self.key)
+
+
+class Attributes:
+    """Watches the objects in `roots`. A scan runs no Python code for an object that has not changed."""
+
+    def __init__(self) -> None:
+        self.roots: dict[str, Any] = {}
+        self.owners: dict[Path, Owner] = {(): Owner((), self.roots, None)}
+        self.classes: dict[type, None] = {}
+        """The user's classes among the objects."""
+        self._ids: set[int] = set()
+        self._mutable: dict[Path, tuple[Owner, Seen]] = {}
+
+    def __contains__(self, value: Any) -> bool:
+        return id(value) in self._ids
+
+    def scan(self) -> list[Change]:
+        """Return the changes since the last scan, including all members of a new object."""
+        owners = list(self.owners.values())
+        now, before = (list(map(operator.attrgetter(name), owners)) for name in ("view", "values"))
+        replaced = map(any, map(map, repeat(operator.is_not), now, before))
+        resized = map(operator.ne, map(len, now), map(len, before))
+        changed = list(compress(owners, map(operator.or_, replaced, resized)))
+        changed += [owner for owner, old in self._mutable.values() if not has_version(old.value, old.version)]
+        return [change for owner in dict.fromkeys(changed) for change in self.update(owner)]
+
+    def update(self, owner: Owner) -> list[Change]:
+        """Return the changes of one object."""
+        if self.owners.get(owner.path) is not owner:
+            return []
+        if owner.parent and owner.members is owner.value and not _has_members(owner.path, owner.value):
+            before = owner.parent.seen[owner.path[-1]]  # it has grown too large
+            self._forget(owner.path)
+            return list(self._remember(Change(owner.parent, owner.path[-1], before, owner.value)))
+        owner.values, items = tuple(owner.view), owner.items()
+        changes = []
+        for key in {**owner.seen, **items}:
+            old, value = owner.seen.get(key, _ABSENT), items.get(key, MISSING)
+            if value is old.value and (old.version is None or has_version(value, old.version)):
+                continue
+            if type(value) not in PLAIN or type(value) is not type(old.value) or value != old.value:
+                changes.append(Change(owner, key, old, value))
+                self._forget(changes[-1].path)
+        return [found for change in changes for found in self._remember(change)]
+
+    def get(self, path: Path) -> Any:
+        """Return the value that the last scan has found at `path`, or MISSING."""
+        owner = self.owners.get(path[:-1])
+        return MISSING if owner is None else owner.seen.get(path[-1], _ABSENT).value
+
+    def _remember(self, change: Change) -> Iterator[Change]:
+        owner, key, _, value = change
+        yield change
+        if value is MISSING:
+            del owner.seen[key]
+            return
+        path, owner.seen[key] = change.path, Seen(value)
+        if type(value) in PLAIN or value in self:
+            return
+        if owner.depth < _MAX_DEPTH and _has_members(path, value):
+            self.owners[path] = inner = Owner(path, value, owner)
+            self._ids.add(id(value))
+            self.classes.update(dict.fromkeys(filter(is_users_class, inner.kind.__mro__)))
+            if isinstance(value, list):
+                owner.seen[key] = Seen(value, version_of(value))
+            yield from self.update(inner)
+        else:
+            data = detached(value)
+            copy = data + 0 if is_dense(data) and is_simple(data) and is_added(change) else None
+            owner.seen[key] = Seen(value, version_of(value), copy)
+        if owner.seen[key].version is not None:
+            self._mutable[path] = owner, owner.seen[key]
+
+    def _forget(self, path: Path) -> None:
+        self._mutable.pop(path, None)
+        if (owner := self.owners.pop(path, None)) is not None:
+            self._ids.discard(id(owner.value))
+            for key in owner.seen:
+                self._forget((*path, key))
+
+
+def source_names(owner: Owner, key: Any) -> set[Any]:
+    """Return the names by which the source may refer to a member: its own, and those of dicts around it."""
+    inside = owner.members is owner.value and owner.parent
+    return {key} | (source_names(inside, owner.path[-1]) if inside else set())
+
+
+def is_added(change: Change) -> bool:
+    """Return whether the script adds or appends to this member anywhere."""
+    names = source_names(change.owner, change.key)
+    return isinstance(change.owner.value, Counter) or not SOURCE.added.isdisjoint(names)
+
+
+def describe(path: Path) -> str:
+    """Return a path as the user would write it."""
+    return ".".join(str(key) for key in path if key not in _MODULE_PARTS)
+
+
+def _has_members(path: Path, value: Any) -> bool:
+    if isinstance(value, dict):
+        if path[-1] in _MODULE_PARTS:
+            return True
+        if len(value) > MAX_ITEMS:
+            return False
+        tensors = [item for item in value.values() if isinstance(item, Tensor)]  # it may be a state dict
+        return len(tensors) <= _MAX_OBJECTS and all(one.requires_grad or is_simple(one) for one in tensors)
+    if isinstance(value, list | tuple):
+        return (
+            len(value) <= _MAX_OBJECTS
+            and not is_simple(value)
+            and not any(isinstance(item, Tensor) or is_dense(item) for item in value)
+        )
+    if isinstance(value, Dataset) and path[0] != "dataset":
+        return False
+    kind: type = type(value)
+    if (
+        kind.__module__ == "builtins"
+        or isinstance(value, Optimizer | DataLoader | Tensor)
+        or is_metric(value)
+    ):
+        return False
+    wanted = path in (("trainer",), ("trainer", "args")) or path[:-1] == ("registered",)
+    wanted = wanted or is_users_class(kind) or _is_transparent(kind)
+    return wanted and type(getattr(value, "__dict__", None)) is dict
+
+
+@cache
+def _is_transparent(kind: type) -> bool:
+    """Return whether all attributes of a class are watched, and not only those that the script assigns."""
+    names = [base.__name__ for base in kind.__mro__]
+    if {"TrainingArguments", "TrainerState", "TrainerControl"}.intersection(names):
+        return False
+    if issubclass(kind, nn.Module | Dataset) or dataclasses.is_dataclass(kind):
+        return not kind.__module__.startswith("datasets.")
+    return any(name.lower() in ("pretrainedconfig", "callback", "trainercallback") for name in names) or all(
+        is_users_class(base) or str(base.__module__).partition(".")[0] in _TRANSPARENT
+        for base in kind.__mro__
+    )

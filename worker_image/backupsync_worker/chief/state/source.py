@@ -1,0 +1,284 @@
+"""Reads from the user's source code how it uses a name, which a changed value does not tell."""
+
+import ast
+import inspect
+import linecache
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any, Final, NamedTuple
+
+from backupsync_worker.runtime.program_digests import is_user_file
+
+_PER_BATCH: Final = (
+    *("forward", "training_step", "compute_loss"),
+    *("__call__", "__getitem__", "__getitems__", "__iter__", "__next__"),
+)
+_ADDING: Final = frozenset({"append", "extend", "add_", "index_add_", "scatter_add_"})
+_COLLECTING: Final = frozenset({"update", "add", "add_batch"})
+_MUTATING: Final = (
+    _ADDING | _COLLECTING | {"pop", "popleft", "clear", "setdefault", "insert", "remove", "copy_"}
+)
+_PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
+_TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
+_REDUCES: Final = re.compile(r"reduce_fx=\S*sum|gather|reduce\(")
+
+Chain = tuple[str, ...]
+"""The names and string keys of an expression such as `self.sums["loss"]`."""
+
+
+class Usage(NamedTuple):
+    """What a function does with names."""
+
+    chains: frozenset[Chain]
+    names: frozenset[str]
+    written: frozenset[str]
+    lines: frozenset[tuple[str, int]]
+
+
+class Source:
+    """The uses of each variable, attribute and key in the files that have been added, whatever its owner."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, ast.Module] = {}
+        self.read: dict[str, set[tuple[str, int]]] = defaultdict(set)
+        self.assigned: set[str] = set()
+        """Attributes and keys."""
+        self.reassigned: set[str] = set()
+        """Those that are assigned outside a constructor."""
+        self.added: set[str] = set()
+        """Attributes, keys and containers to which the script adds or appends."""
+        self.accumulated: set[str] = set()
+        """Variables to which it adds, and objects whose `update` or `add` it calls."""
+        self.updated: set[str] = set()
+        """Computed from their own value in another way, as a maximum or a moving average is."""
+        self.counters: set[str] = set()
+        """Increased by a constant in every call of a function."""
+        self.restarted: set[str] = set()
+        """Sums that the forward pass itself resets."""
+        self.reduced: set[str] = set()
+        """Used by a function that adds up the values of all processes."""
+        self.per_process: set[str] = set()
+        """Computed from the time, the rank or a random number."""
+        self.conditional: set[str] = set()
+        """Assigned in an `if` statement that tests for the chief."""
+        self.loop_variables: set[str] = set()
+        self.divisors: dict[str, list[ast.expr]] = defaultdict(list)
+        self.ratios: dict[str, tuple[str, str]] = {}
+        """The operands of each assignment such as `self.avg = self.sum / self.count`."""
+
+    def add(self, filename: str) -> ast.Module:
+        """Read a file once, and return its tree, which is empty if there is no valid source."""
+        if filename not in self.files:
+            try:
+                self.files[filename] = ast.parse("".join(linecache.getlines(filename)))
+            except (SyntaxError, ValueError):
+                self.files[filename] = ast.Module([], [])
+            self._index(filename)
+        return self.files[filename]
+
+    def _index(self, filename: str) -> None:
+        initial: set[ast.AST] = set()
+        for node in ast.walk(self.files[filename]):
+            match node:
+                case ast.FunctionDef(name="__init__"):
+                    initial.update(ast.walk(node))
+                case ast.FunctionDef():
+                    self.counters.update(_counters(node.body))
+                    self.restarted.update(_restarted(node))
+                    lines = linecache.getlines(filename)[node.lineno : node.end_lineno]
+                    self.reduced.update(names_of(node) if _REDUCES.search("".join(lines)) else ())
+                case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
+                    self.read[name].add((filename, node.lineno))
+                case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
+                    self.assigned.update(name_of(node))
+                    self.reassigned.update(() if node in initial else name_of(node))
+                case _:
+                    self._index_operation(node)
+
+    def _index_operation(self, node: ast.AST) -> None:
+        match node:
+            case ast.BinOp(left, ast.Div(), right) | ast.AugAssign(left, ast.Div(), right):
+                for name in names_of(left):
+                    self.divisors[name].append(right)
+            case ast.AugAssign(ast.Name(name)):
+                self.accumulated.add(name)
+            case ast.Call(ast.Attribute(target, method)) if method in _COLLECTING:
+                self.accumulated.update(name_of(target))
+            case ast.AugAssign(target, operator):
+                adds = isinstance(operator, ast.Add | ast.Sub)
+                (self.added if adds else self.updated).update(name_of(target))
+            case ast.Call(ast.Attribute(target, method)) if method in _ADDING:
+                self.added.update(name_of(target))
+            case ast.For(target):
+                self.loop_variables.update(names_of(target))
+            case ast.If(test) if _TESTS_ROLE.search(ast.unparse(test)):
+                targets = (one.targets[0] for one in ast.walk(node) if isinstance(one, ast.Assign))
+                self.conditional.update(name for one in targets for name in name_of(one))
+            case ast.Assign([target], value):
+                self._index_assignment(target, value)
+
+    def _index_assignment(self, target: ast.expr, value: ast.expr) -> None:
+        chain = chain_of(target)
+        if _PER_PROCESS.search(ast.unparse(value)):
+            self.per_process.update(chain[-1:])
+        match value:
+            case ast.BinOp(left, ast.Add(), right) if chain in (chain_of(left), chain_of(right)):
+                (self.accumulated if isinstance(target, ast.Name) else self.added).update(chain[-1:])
+            case ast.BinOp(ast.Attribute(attr=total), ast.Div(), ast.Attribute(attr=count)) if chain[1:]:
+                self.ratios[chain[-1]] = total, count
+            case ast.Call(ast.Attribute(attr="to" | "cuda" | "cpu" | "detach" | "zeros_like" | "item")):
+                pass
+            case _ if chain[1:] and chain in _chains(value):
+                self.updated.add(chain[-1])
+
+
+SOURCE: Final = Source()
+
+
+def _counters(body: list[ast.stmt]) -> Iterator[str]:
+    for statement in body:
+        match statement:
+            case ast.AugAssign(target, ast.Add() | ast.Sub(), ast.Constant()) if not _is_indexed(target):
+                yield from _attribute_of(target)
+            case ast.Assign([target], ast.BinOp(_, ast.Add(), ast.Constant())):
+                yield from _attribute_of(target)
+            case ast.If(test, inner) if "training" in names_of(test):
+                yield from _counters(inner)
+
+
+def _restarted(function: ast.FunctionDef) -> Iterator[str]:
+    added = {chain_of(node.target) for node in ast.walk(function) if isinstance(node, ast.AugAssign)}
+    pending = list(function.body) if function.name in _PER_BATCH else []
+    while pending:
+        match pending.pop():
+            case ast.Assign(targets):
+                yield from (chain[-1] for one in targets for chain in _chains(one) & added if chain[1:])
+            case ast.If(test, body) if not re.search("hasattr|is None|not in", ast.unparse(test)):
+                pending += body
+
+
+def chain_of(node: ast.AST) -> Chain:
+    """Return the names in a variable with attributes and subscripts; none for any other expression."""
+    match node:
+        case ast.Name(name):
+            return (name,)
+        case (
+            ast.Attribute(owner, name)
+            | ast.Subscript(owner, ast.Constant(str(name)))
+            | ast.Call(ast.Attribute(owner, "get" | "setdefault"), [ast.Constant(str(name)), *_])
+        ):
+            return (*start, name) if (start := chain_of(owner)) else ()
+        case ast.Subscript(owner) | ast.Call(ast.Attribute(owner, "get" | "setdefault")):
+            return chain_of(owner)
+    return ()
+
+
+def name_of(node: ast.AST) -> Chain:
+    """Return the last name of a chain, if there is one."""
+    return chain_of(node)[-1:]
+
+
+def _attribute_of(node: ast.AST) -> Chain:
+    return chain_of(node)[1:][-1:]
+
+
+def _is_indexed(node: ast.AST) -> bool:
+    return isinstance(node, ast.Subscript) and not isinstance(node.slice, ast.Constant)
+
+
+def names_of(node: ast.AST) -> set[str]:
+    """Return all the variables, attributes and string keys in a node."""
+    return {name for inner in ast.walk(node) for name in name_of(inner)}
+
+
+def _chains(node: ast.AST) -> set[Chain]:
+    nodes = list(ast.walk(node))
+    owners = {inner.value for inner in nodes if isinstance(inner, ast.Attribute | ast.Subscript)}
+    return {chain_of(inner) for inner in nodes if inner not in owners} - {()}
+
+
+@cache
+def is_users_file(filename: str) -> bool:
+    """Return whether a file is the script, or another one that the user has written."""
+    return filename in SOURCE.files or (Path(filename).is_file() and is_user_file(Path(filename).absolute()))
+
+
+def users_function(member: Any) -> FunctionType | None:
+    """Return the function behind a method, a property or a decorator, if the user has written it."""
+    if isinstance(member, property):
+        member = member.fget
+    elif inspect.ismethod(member) or isinstance(member, staticmethod | classmethod):
+        member = member.__func__
+    member = inspect.unwrap(member) if isinstance(member, FunctionType) else None
+    return member if isinstance(member, FunctionType) and is_users_file(member.__code__.co_filename) else None
+
+
+@cache
+def is_users_class(kind: type) -> bool:
+    """Return whether the user has written this class, and if so, read its file."""
+    filename = getattr(sys.modules.get(kind.__module__), "__dict__", {}).get("__file__")
+    if found := bool(filename) and is_users_file(filename):
+        SOURCE.add(str(filename))
+    return found or kind.__module__ == "__main__"
+
+
+@cache
+def usage_of(code: CodeType) -> Usage:
+    """Return what a function of the user's does with names."""
+    chains: set[Chain] = set()
+    written: set[str] = set()
+    lines: set[tuple[str, int]] = set()
+    for node in ast.walk(SOURCE.add(code.co_filename)):
+        if isinstance(node, ast.FunctionDef | ast.Lambda):
+            first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+            if first == code.co_firstlineno:
+                chains |= _chains(node)
+                moved = {target for inner in ast.walk(node) for target in _moved(inner)}
+                written.update(name for inner in set(ast.walk(node)) - moved for name in _written(inner))
+                lines.update((code.co_filename, line) for line in range(first, (node.end_lineno or 0) + 1))
+    names = frozenset(code.co_names).union(*chains)
+    return Usage(frozenset(chains), names, frozenset(written), frozenset(lines))
+
+
+def _moved(node: ast.AST) -> list[ast.expr]:
+    """Return the target of `self.x = self.x.to(device)`, which keeps its value."""
+    match node:
+        case ast.Assign([target], ast.Call(ast.Attribute(source, "to" | "cuda" | "type_as"))):
+            return [target] if chain_of(target) == chain_of(source) else []
+    return []
+
+
+def _written(node: ast.AST) -> Chain:
+    match node:
+        case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
+            return _attribute_of(node)
+        case ast.Call(ast.Attribute(_, "register_buffer"), [ast.Constant(str(name)), *_]):
+            return (name,)
+        case ast.Call(ast.Attribute(target, method)) if method in _MUTATING:
+            return _attribute_of(target)
+    return ()
+
+
+@cache
+def batch_methods(kind: type, first: tuple[str, ...] = _PER_BATCH) -> tuple[FunctionType, ...]:
+    """Return the user's methods of a class that run for each batch, and those that they call."""
+    bases = [vars(base) for base in kind.__mro__ if is_users_class(base)]
+    found, pending = {}, list(first)
+    while pending:
+        name = pending.pop()
+        for function in filter(None, (users_function(base.get(name)) for base in bases)):
+            if function not in found:
+                found[function] = name
+                pending += sorted(usage_of(function.__code__).names)
+    return tuple(found)
+
+
+@cache
+def written_per_batch(kind: type) -> frozenset[str]:
+    """Return the attributes that a class changes when it reads or computes a batch, such as its caches."""
+    return frozenset().union(*(usage_of(method.__code__).written for method in batch_methods(kind)))

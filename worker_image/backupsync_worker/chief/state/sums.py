@@ -1,0 +1,232 @@
+"""Carries what the forward pass adds to attributes from the workers to the chief."""
+
+import ast
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import cache
+from pathlib import PurePath
+from typing import Any, Final
+
+import numpy as np
+from torch import Tensor
+
+from backupsync import reasons
+from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.process import notice, script_frames, world_size
+from backupsync_worker.chief.state.attributes import (
+    MISSING,
+    Attributes,
+    Change,
+    Owner,
+    Path,
+    describe,
+    is_added,
+    source_names,
+)
+from backupsync_worker.chief.state.source import SOURCE, chain_of, is_users_class, name_of, names_of
+from backupsync_worker.chief.state.values import detached, is_dense, is_metric, is_simple
+from backupsync_worker.chief.state.variables import warn_of_sum
+
+_MAX_BYTES: Final = 24 * 1024
+_STEPS: Final = re.compile(r"loader|\w*dl\b|batches|idx|step|iter|interval|every|freq|\bi\b", re.IGNORECASE)
+_EXAMPLES: Final = re.compile(r"dataset|sampler")
+_BATCH_SIZE: Final = re.compile(r"len\(|\.size\(0\)|\.shape\[0\]|batch_size|numel\(", re.IGNORECASE)
+
+
+def encode_sums(changes: Iterable[Change]) -> bytes | None:
+    """Encode a forward pass's changes for the chief, and warn of the sums that cannot be sent."""
+    updates, size = [], 0
+    replaced: set[Path] = set()
+    for change in changes:
+        if change.owner.path in replaced or not is_simple(change.value):
+            replaced.add(change.path)
+        if change.owner.path in replaced:
+            continue
+        try:
+            if (update := _update_of(change)) is not None:
+                updates.append(encode_exactly((change.path, *update)))
+                if (size := size + len(updates[-1])) > _MAX_BYTES:
+                    size -= len(updates.pop())
+                    warn_of_sum(describe(change.path))
+        except TypeError:
+            warn_of_sum(describe(change.path))
+    return encode_exactly(updates) if updates else None
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | np.number) and not isinstance(value, bool)
+
+
+def _update_of(change: Change) -> tuple[str, Any] | None:
+    """Return how the chief repeats a change, if it should. Raises TypeError if it cannot."""
+    old, value = change.before, detached(change.value)
+    if is_metric(value) or (change.key in SOURCE.restarted and change.key in SOURCE.reduced):
+        raise TypeError
+    if not is_added(change) or change.key in SOURCE.updated or change.key in SOURCE.restarted:
+        is_own = (
+            _is_number(value) and is_users_class(change.owner.kind) and not change.owner.is_cache(change.key)
+        )
+        return ("set", value) if is_own or isinstance(value, float) else None
+    if isinstance(value, list):
+        return _list_update(change)
+    before = old.value if old.copy is None else old.copy
+    if before is MISSING or before is None:
+        before = _default(change.owner, change.key)
+    if isinstance(value, Tensor) and value.requires_grad:
+        return None  # a part of the loss
+    if _is_number(value) or (is_dense(value) and is_simple(value)):
+        if _is_number(value) and not value and old.value is not MISSING:
+            return "set", value
+        if _is_number(before):
+            return "add", value - before
+        if old.copy is not None and before.shape == getattr(value, "shape", ()):
+            return "add", value + 0 - _like(before, value)
+    if value is old.value or is_dense(value):
+        raise TypeError
+    return None
+
+
+def _list_update(change: Change) -> tuple[str, Any] | None:
+    old, value = change.before, change.value
+    if old.value is not MISSING and value is not old.value:
+        return None
+    length, items = old.version or (0, [])
+    if len(value) > length:
+        new = list(map(detached, value[length:]))
+        is_activation = any(isinstance(item, Tensor) and item.requires_grad for item in new)
+        if not is_activation and any(is_dense(item) and not is_simple(item) for item in new):
+            raise TypeError
+        return None if is_activation else ("extend", new)
+    if len(value) == len(items) and all(map(_is_number, [*value, *items])):
+        return "add", np.subtract(value, items)
+    return None
+
+
+def _default(owner: Owner, key: Any) -> Any:
+    """Return what a sum starts with, which may be an attribute of the class."""
+    return (
+        0 if owner.members is owner.value or not _is_number(found := getattr(owner.kind, key, 0)) else found
+    )
+
+
+def _like(value: Any, other: Any) -> Any:
+    return value.to(other.device) if isinstance(value, Tensor) and isinstance(other, Tensor) else value
+
+
+def add_sums(attributes: Attributes, records: Iterable[bytes | None], batches: int) -> dict[Path, str]:
+    """Repeat the changes of `batches` forward passes per process. Return what was done at each path."""
+    updates: dict[tuple[Path, str], list[Any]] = defaultdict(list)
+    for record in filter(None, records):
+        for path, operation, value in map(decode_exactly, decode_exactly(record)):
+            updates[path, operation].append(value)
+    sums = frozenset(key for path, operation in updates if operation == "add" for key in path[1:])
+    for (path, operation), values in sorted(updates.items(), key=lambda item: item[0][1]):
+        owner, key = attributes.owners.get(path[:-1]), path[-1]
+        try:
+            if owner is None:
+                warn_of_sum(describe(path))
+            elif operation == "add":
+                per_step = _is_per_step(frozenset(source_names(owner, key)), sums)
+                _add(owner, key, values, -(-len(values) // batches) if per_step else 1)
+            elif operation == "extend":
+                items = owner.members.setdefault(key, []) if isinstance(key, str) else owner.members[key]
+                items.extend(item for value in values for item in value)
+            else:
+                total, count = SOURCE.ratios.get(str(key), ("", ""))
+                is_mean = ((*owner.path, count), "add") in updates and total in owner.members
+                owner.members[key] = (
+                    owner.members[total] / owner.members[count] if is_mean else values[:batches][-1]
+                )
+        except (TypeError, ValueError, LookupError, AttributeError, RuntimeError, ZeroDivisionError):
+            warn_of_sum(describe(path))  # the chief has another kind of value there
+    return dict(updates.keys())
+
+
+def _add(owner: Owner, key: Any, values: list[Any], processes: int) -> None:
+    total = sum(values)
+    if processes > 1:
+        total = total // processes if isinstance(total, int) and not total % processes else total / processes
+    before = owner.members.get(key, _default(owner, key))
+    if isinstance(before, list):
+        before[:] = np.add(before, total).tolist()
+    else:
+        owner.members[key] = total if before is None else before + _like(total, before)
+
+
+@cache
+def _is_per_step(names: frozenset[Any], sums: frozenset[Any]) -> bool:
+    """Return whether the script expects one process's share: it counts steps, or divides by their number."""
+    if any(names & names_of(divisor) for name in sums for divisor in SOURCE.divisors.get(name, ())):
+        return False
+    divisors = [divisor for name in names for divisor in SOURCE.divisors.get(name, ())]
+    if any(sums & names_of(divisor) for divisor in divisors):
+        return False
+    if names & SOURCE.counters and not names & SOURCE.reduced:
+        return True
+    return any(
+        _counts_steps(ast.unparse(one)) or names_of(one) & (SOURCE.added | SOURCE.accumulated)
+        for one in divisors
+    )
+
+
+def _counts_steps(expression: str) -> bool:
+    return bool(_STEPS.search(expression)) and not _EXAMPLES.search(expression)
+
+
+def check_loop_sums() -> None:
+    """Warn if the loop that calls this adds up `loss * len(batch)`, and divides it by the dataset's size."""
+    for frame in script_frames() if world_size() > 1 else ():
+        tree = SOURCE.add(frame.f_code.co_filename)
+        statements = (node for node in ast.walk(tree) if isinstance(node, ast.stmt))
+        around = [node for node in statements if node.lineno <= frame.f_lineno <= (node.end_lineno or 0)]
+        if loops := [node for node in around if isinstance(node, ast.For | ast.While)]:
+            scope = [tree, *(node for node in around if isinstance(node, ast.FunctionDef))][-1]
+            if found := divided_by_all_examples(loops[-1], scope):
+                notice(
+                    reasons.SUM_COVERS_ONE_PROCESS,
+                    f"{PurePath(frame.f_code.co_filename).name}, line {found[1].lineno}: {found[0]} is "
+                    f"divided by {ast.unparse(found[1])}, but the loop sees only one in {world_size()} "
+                    "batches, so the result is too small",
+                    "divide by the sum of the loop's batch sizes, or multiply by backupsync.world_size()",
+                )
+            return
+
+
+def divided_by_all_examples(loop: ast.stmt, scope: ast.AST) -> tuple[str, ast.expr] | None:
+    """Return a sum over the examples of `loop` and its divisor, unless the loop has counted that too."""
+    values = {
+        chain_of(node.targets[0]): node.value for node in ast.walk(scope) if isinstance(node, ast.Assign)
+    }
+
+    def expanded(node: ast.AST) -> str:
+        return " ".join(map(ast.unparse, [node, *(values[n,] for n in names_of(node) if (n,) in values)]))
+
+    sums: list[tuple[ast.expr, ast.expr]] = []
+    for node in _outside_functions(loop):
+        match node:
+            case ast.AugAssign(target, ast.Add(), value) | ast.Call(ast.Attribute(target, "append"), [value]):
+                sums.append((target, value))
+            case ast.Assign([target], ast.BinOp(left, ast.Add(), value)) if name_of(left) == name_of(target):
+                sums.append((target, value))
+    counted = {name for target, _ in sums for name in name_of(target)}
+    nodes = set(_outside_functions(scope))
+    for target, value in sums:
+        if not isinstance(value, ast.BinOp) or not _BATCH_SIZE.search(expanded(value)):
+            continue
+        divisors = (one for name in name_of(target) for one in SOURCE.divisors.get(name, ()))
+        later = [one for one in divisors if one in nodes and one.lineno > (loop.end_lineno or 0)]
+        if (first := min(later, key=lambda one: one.lineno, default=None)) is None:
+            continue
+        line = (one for one in nodes if isinstance(one, ast.expr) and one.lineno == first.lineno)
+        corrected = any("world_size" in expanded(one) for one in (value, *line))
+        if not (corrected or counted & names_of(first) or _counts_steps(expanded(first))):
+            return ast.unparse(target), first
+    return None
+
+
+def _outside_functions(node: ast.AST) -> Iterable[ast.AST]:
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.FunctionDef | ast.Lambda):
+            yield child
+            yield from _outside_functions(child)

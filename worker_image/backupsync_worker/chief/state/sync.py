@@ -1,0 +1,382 @@
+"""Gives the workers the attributes that have changed on the chief.
+
+The chief collects them before it takes a step's batch, and a worker applies them at the same place. Both then
+run the same code, so an increment counts once, and a worker keeps what it computes from its own batch. What
+the chief changes after that place is applied before the forward pass, unless the worker sets it too.
+"""
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import cache
+from operator import attrgetter
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Subset
+
+from backupsync import reasons
+from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.process import is_chief, script_frames
+from backupsync_worker.chief.state.attributes import (
+    DATA,
+    MISSING,
+    Attributes,
+    Change,
+    Owner,
+    Path,
+    describe,
+    is_added,
+    source_names,
+)
+from backupsync_worker.chief.state.source import SOURCE, is_users_class
+from backupsync_worker.chief.state.sums import add_sums
+from backupsync_worker.chief.state.table import Entry, Table
+from backupsync_worker.chief.state.values import PLAIN, fingerprint, is_dense, is_metric, is_simple, matches
+from backupsync_worker.chief.state.variables import Variables, warn_of_difference
+
+KEY: Final = "attributes"
+"""The entry of `Training.published`."""
+TRAINABLE: Final = ("requires_grad",)
+_FIRST_COMPARISONS: Final = 48
+_COMPARE_EVERY: Final = 32
+_UNSET: Final = ""
+"""The owner in an entry that has been withdrawn."""
+
+
+class State(ABC):
+    """The objects whose attributes the chief publishes."""
+
+    def __init__(self) -> None:
+        self.attributes, self._table = Attributes(), Table()
+        self.variables = Variables(self.attributes)
+        self._parameters: list[nn.Parameter] = []
+
+    def watch(self, **roots: Any) -> None:
+        """Watch these objects. A new one is taken to be the same in every process."""
+        if "model" in roots:
+            self._parameters = list(roots["model"].parameters())
+        known = self.attributes.roots
+        if new := {name for name, root in roots.items() if known.get(name, MISSING) is not root}:
+            for frame in script_frames():
+                SOURCE.add(frame.f_code.co_filename)
+            replaced = new & known.keys()
+            new.update(TRAINABLE if "model" in new else ())
+            known.update(roots)
+            changes = self._scan()
+            self._on_changes([change for change in changes if change.path[0] not in new])
+            self._on_new([change for change in changes if change.path[0] in new], replaced)
+
+    def watch_data(self, data: TrainingData | None) -> None:
+        """Watch a loader's dataset and collate function, instead of the last one's."""
+        if data is not None:
+            self.watch(dataset=data.dataset, collate_fn=data.collate)
+
+    def watch_callbacks(self, callbacks: Iterable[Any]) -> None:
+        """Watch a trainer's callbacks, of which a worker may have fewer."""
+        named: dict[str, Any] = {}
+        for callback in callbacks:
+            name = type(callback).__name__
+            named[f"{name}{sum(type(other) is type(callback) for other in named.values()) or ''}"] = callback
+        self.watch(callbacks=named)
+
+    def _scan(self) -> list[Change]:
+        roots, trainable = self.attributes.roots, bytes(map(attrgetter("requires_grad"), self._parameters))
+        if roots.get(TRAINABLE[0]) != trainable:
+            roots[TRAINABLE[0]] = trainable
+        return self.attributes.scan()
+
+    @abstractmethod
+    def _on_changes(self, changes: list[Change]) -> None:
+        """Handle what the script has changed."""
+
+    @abstractmethod
+    def _on_new(self, members: list[Change], replaced: set[str]) -> None:
+        """Handle the members of new objects, of which those in `replaced` take the place of others."""
+
+
+class ChiefState(State):
+    """Publishes every attribute that has ever changed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._compared: dict[Path, Change] = {}
+        self._shared: dict[Path, bool] = {}
+        self._steps = 0
+        self._has_batch = False
+
+    def share(self, path: Path, shared: bool = True) -> None:
+        """Publish an attribute from now on although the forward pass sets it, or never publish it."""
+        if self._shared.get(path) != shared:
+            self._shared[path] = shared
+            if not shared and path in self._table.entries:
+                self._table.put(Entry(path, _UNSET))
+            elif (owner := self.attributes.owners.get(path[:-1])) and (seen := owner.seen.get(path[-1])):
+                self._on_changes([Change(owner, path[-1], seen, seen.value)])
+
+    def before_batch(self) -> None:
+        """Collect the changes before a plain loop takes a batch."""
+        self._on_changes(self._scan())
+        self._has_batch = True
+
+    def publish(self, step: int) -> bytes:
+        """Return the message for the workers."""
+        changes = self._scan()
+        if self._has_batch and not self._steps:  # these are computed from the placeholder
+            self._shared |= {change.path: False for change in changes if is_dense(change.value)}
+        self._on_changes(changes, step if self._has_batch else None)
+        compares = self._steps < _FIRST_COMPARISONS or not self._steps % _COMPARE_EVERY
+        self._table.variables = self.variables.on_chief() if compares else None
+        for path, change in self._compared.items():
+            if self._is_used(change):
+                self._table.put(Entry(path, change.owner.kind.__name__, None, fingerprint(change.value)))
+        self._compared, self._has_batch, self._steps = {}, False, self._steps + 1
+        return self._table.encode()
+
+    def add_sums(self, records: Iterable[bytes | None], batches: int) -> set[Path]:
+        """Repeat what `batches` forward passes per process have added, and return the paths."""
+        if not (sent := list(filter(None, records))):
+            return set()
+        self._on_changes(self._scan())
+        done = add_sums(self.attributes, sent, batches)
+        for path, operation in done.items():
+            self.share(path, operation != "extend")
+        return set(done)
+
+    def _on_new(self, members: list[Change], replaced: set[str]) -> None:
+        for path in [path for path in self._table.entries if path[0] in replaced]:
+            self._table.put(Entry(path, _UNSET))
+        self._compared = {path: one for path, one in self._compared.items() if path[0] not in replaced}
+        for change in filter(self._is_shared, members):
+            path, value = change.path, change.value
+            # The chief may have set it before this object was watched.
+            is_setting = change.key in SOURCE.reassigned and change.key not in SOURCE.per_process
+            is_setting &= isinstance(value, float) or (path[0] in replaced and isinstance(value, int))
+            if is_setting or _is_split(change) or (path[0] == "registered" and type(value) in PLAIN):
+                self._send(change)
+            elif path[0] == "dataset" and type(value) not in PLAIN and path not in self.attributes.owners:
+                self._compared[path] = change
+
+    def _on_changes(self, changes: list[Change], after_batch: int | None = None) -> None:
+        changes = list(filter(self._is_shared, changes))
+        unsent = {change.path for change in changes if not self._can_send(change)}
+        incomplete = {path[:-1] for path in unsent}
+        for change in changes:
+            path = change.path
+            self._compared.pop(path, None)
+            if not is_simple(change.before.value) and change.before.value is not MISSING:
+                self._drop_members(change)
+            if path in unsent or (path[:-1] in incomplete and _may_describe_others(change)):
+                if path in self._table.entries:
+                    self._table.put(Entry(path, _UNSET))
+                if after_batch is None:
+                    self._compared[path] = change
+            else:
+                self._send(change, after_batch)
+
+    def _drop_members(self, change: Change) -> None:
+        """Withdraw the entries inside an object that has been replaced."""
+        if not isinstance(change.before.value, Tensor):
+            path = change.path
+            for inner in [one for one in self._table.entries if one[: len(path)] == path and one != path]:
+                self._table.put(Entry(inner, _UNSET))
+
+    def _is_shared(self, change: Change) -> bool:
+        path, value = change.path, change.value
+        for length in range(len(path), 0, -1):
+            if path[:length] in self._shared:
+                return self._shared[path[:length]]
+        if path[0] == "callbacks" and change.key not in self.variables.names:
+            return type(value) in (int, float)  # a flag often says that the callback has done something
+        return not (change.owner.is_cache(change.key) or is_metric(value))
+
+    def _can_send(self, change: Change) -> bool:
+        value = change.value
+        if isinstance(value, dict):
+            return change.path in self.attributes.owners and change.key not in ("_modules", "_buffers")
+        is_member = isinstance(change.owner.members, dict) and change.owner.path[-1:] != ("_modules",)
+        return (is_member and value is MISSING) or is_simple(value) or _is_split(change)
+
+    def _send(self, change: Change, after_batch: int | None = None) -> None:
+        path, value = change.path, change.value
+        if isinstance(value, dict):  # its values have their own entries
+            value = dict.fromkeys(self.attributes.owners[path].seen)
+        elif change.before.value is MISSING or value is MISSING:
+            self._update_keys(change.owner)
+        old = None if after_batch is None else self._table.entries.get(path)
+        with suppress(TypeError, UnicodeError):
+            data = None if value is MISSING else encode_exactly(value)
+            owner, in_place = change.owner.kind.__name__, value is change.before.value
+            self._table.put(Entry(path, owner, data, None, in_place, after_batch, old.value if old else None))
+
+    def _update_keys(self, owner: Owner) -> None:
+        if isinstance(owner.value, dict) and (entry := self._table.entries.get(owner.path)) and entry.value:
+            self._table.put(Entry(owner.path, entry.owner, encode_exactly(dict.fromkeys(owner.seen))))
+
+    def _is_used(self, change: Change) -> bool:
+        """Return whether the code that runs for each batch may read this attribute."""
+        owner, key = change.owner, change.key
+        while owner.parent is not None:
+            is_container = isinstance(self.attributes.get((*owner.path, key)), dict | list | tuple)
+            is_checked = is_container and owner is not change.owner  # together with its member
+            if not is_checked and (is_users_class(owner.kind) or change.path[0] not in DATA):
+                is_layer = owner.path[-1] == "_modules" and not is_users_class(owner.kind)
+                is_named = not self.variables.names.isdisjoint(source_names(owner, key))
+                if not (is_named or is_layer):
+                    return False
+            owner, key = owner.parent, owner.path[-1]
+        return bool(change.key != "forward")  # Accelerate wraps it
+
+
+def _is_split(change: Change) -> bool:
+    return isinstance(change.owner.value, Subset) and change.key == "indices" and change.path[0] == "dataset"
+
+
+def _may_describe_others(change: Change) -> bool:
+    """Return whether a value may be valid only together with the objects that have changed beside it."""
+    if change.path[0] == "model" and type(change.value) in (int, str, bool) and len(change.path) == 2:
+        return False
+    return not isinstance(change.value, float) and change.key not in ("training", *TRAINABLE)
+
+
+class WorkerState(State):
+    """Applies the chief's attributes, and compares those that cannot be sent."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reason = reasons.STATE_DIFFERS
+        self._pending: set[Path] = set()
+        """The attributes that may differ from their entries."""
+        self._unchecked: set[Path] = set()
+        self._own: Counter[Path] = Counter()
+        """How often the script has set each attribute while it held a batch."""
+        self._applied_at: int | None = None
+        self._compares = False
+
+    def apply(self, message: bytes, step: int, *, only_data: bool = False) -> bool:
+        """Take the state that the chief had before the step's batch. Return whether the data has changed."""
+        self._receive(message)
+        self._applied_at = None if only_data else step
+        changed = False
+        for entry in self._due():
+            if only_data and entry.path[0] not in DATA:
+                continue
+            if entry.after_batch != step:
+                self._pending.discard(entry.path)
+                changed |= self._set(entry, entry.value) and entry.path[0] in DATA
+            elif entry.before is not None:
+                self._set(entry, entry.before)
+        return changed
+
+    def apply_after_batch(self, message: bytes, step: int, first_step: int) -> None:
+        """Take the chief's remaining changes, except for what a plain loop may compute from its batch."""
+        own = self._receive(message)
+        self._own.update(own)
+        for entry in self._due():
+            path = entry.path
+            is_own = path in own or self._own[path] > 1 or entry.after_batch == step == first_step
+            continues = path[0] == "registered" or path[-1] in SOURCE.added or path[-1] in SOURCE.updated
+            if not is_own or (continues and self._applied_at != step):
+                self._pending.discard(path)
+                self._set(entry, entry.value)
+            elif self._applied_at != step or path in own:
+                self._unchecked.discard(path)
+
+    @contextmanager
+    def forward_pass(self, *, scan: bool = True) -> Iterator[list[Change]]:
+        """Surround a forward pass, and then list its changes. `scan` if the script has run since `apply`."""
+        if scan:
+            self._on_changes(self._scan())
+        self._compare()
+        chiefs, compares, self._compares = self._table.variables, self._compares, False
+        changes: list[Change] = []
+        with (
+            self.variables.on_worker(chiefs, self.reason)
+            if compares and chiefs is not None
+            else nullcontext()
+        ):
+            yield changes
+        found = self.attributes.scan()
+        self._on_changes(
+            [one for one in found if is_users_class(one.owner.kind) or is_added(one) or len(one.path) == 2]
+        )
+        changes += [change for change in found if change.path[0] not in DATA]
+
+    def _receive(self, message: bytes) -> set[Path]:
+        new, own = self._table.decode(message), {change.path for change in self._scan()}
+        self._pending |= new | own
+        self._unchecked |= new
+        self._compares = True
+        return own
+
+    def _due(self) -> list[Entry]:
+        entries = self._table.entries
+        self._pending = {path for path in self._pending if path in entries}
+        return [entries[path] for path in sorted(self._pending, key=len)]
+
+    def _on_changes(self, changes: list[Change]) -> None:
+        self._pending.update(change.path for change in changes)
+
+    def _on_new(self, members: list[Change], replaced: set[str]) -> None:  # noqa: ARG002
+        self._on_changes(members)
+
+    def _owner_of(self, entry: Entry) -> Owner | None:
+        owner = self.attributes.owners.get(entry.path[:-1])
+        return owner if owner is not None and owner.kind.__name__ == entry.owner else None
+
+    def _compare(self) -> None:
+        while self._unchecked:
+            entry = self._table.entries[path := self._unchecked.pop()]
+            expected = entry.fingerprint if self._owner_of(entry) else None
+            if expected and not matches(expected, fingerprint(self.attributes.get(path))):
+                warn_of_difference(describe(path), self.reason)
+
+    def _set(self, entry: Entry, data: bytes | None) -> bool:
+        """Set or delete an attribute, and return whether that has changed it."""
+        if entry.fingerprint is not None or (owner := self._owner_of(entry)) is None:
+            return False
+        key, old = entry.path[-1], self.attributes.get(entry.path)
+        with suppress(TypeError, UnicodeError):
+            if not isinstance(old, dict) and data == (None if old is MISSING else encode_exactly(old)):
+                return False
+        value: Any = MISSING if data is None else decode_exactly(data)
+        if entry.path == TRAINABLE and len(old) == len(value):
+            for parameter, trainable in zip(self._parameters, value, strict=True):
+                parameter.requires_grad = bool(trainable)
+        if isinstance(value, dict) and (inner := self.attributes.owners.get(entry.path)):
+            for name in inner.seen.keys() - value.keys() if isinstance(old, dict) else ():
+                del old[name]
+            self.attributes.update(inner)
+        elif value is MISSING:
+            owner.members.pop(key, None)
+        elif not (entry.in_place and _overwrite(old, value)):
+            with suppress(TypeError, IndexError):  # a tuple, or a list that is shorter here
+                owner.members[key] = {} if isinstance(value, dict) else value
+        self.attributes.update(owner)
+        return True
+
+
+def _overwrite(old: Any, value: Any) -> bool:
+    """Change a list or tensor in place, because the script may have other references to it."""
+    if type(old) is not type(value):
+        return False
+    if isinstance(old, list):
+        old[:] = value
+        return True
+    if is_dense(old) and (old.shape, old.dtype) == (value.shape, value.dtype):
+        with suppress(RuntimeError, ValueError), torch.no_grad():  # it may be read-only
+            old[...] = value
+            return True
+    return False
+
+
+chief_state: Final = cache(ChiefState)
+worker_state: Final = cache(WorkerState)
+
+
+def own_state() -> State:
+    """Return the state for this process's role."""
+    return chief_state() if is_chief() else worker_state()

@@ -1,0 +1,151 @@
+"""Decides which values are small enough to send, and summarizes the others for a comparison."""
+
+import math
+import zlib
+from collections import deque
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from enum import Enum
+from itertools import islice
+from types import FunctionType
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from backupsync_worker.chief.state.source import is_users_class
+
+PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes})
+MAX_ITEMS: Final = 256
+_MAX_ELEMENTS: Final = 2048
+_SAMPLES: Final = 32
+
+Fingerprint = tuple[int, float]
+"""A checksum, and a weighted sum of the floating-point numbers, which machines may round differently."""
+
+
+def is_dense(value: Any) -> bool:
+    """Return whether `value` is an ordinary tensor without a gradient, or an array of numbers."""
+    if type(value) is Tensor:
+        special = value.requires_grad or value.is_meta or value.is_nested or value.is_quantized
+        return value.layout is torch.strided and not special and not value.is_complex()
+    return type(value) is np.ndarray and value.dtype.kind in "biuf"
+
+
+def is_simple(value: Any) -> bool:
+    """Return whether `value` is a number, a flag, a string, or a small list or tensor of them."""
+    if type(value) in (list, set):
+        return len(value) <= MAX_ITEMS and all(map(_is_constant, value))
+    return _is_constant(value) or (is_dense(value) and math.prod(value.shape) <= _MAX_ELEMENTS)
+
+
+def _is_constant(value: Any) -> bool:
+    if type(value) in (tuple, frozenset, torch.Size):
+        return len(value) <= MAX_ITEMS and all(map(_is_constant, value))
+    return type(value) in PLAIN or isinstance(value, np.number | np.bool_ | range)
+
+
+def detached(value: Any) -> Any:
+    """Return a loss without its graph, and any other value as it is."""
+    return value.detach() if type(value) is Tensor and not value.dim() else value
+
+
+def is_metric(value: Any) -> bool:
+    """Return whether `value` is a metric of torchmetrics."""
+    return isinstance(value, nn.Module) and "_update_count" in vars(value)
+
+
+def version_of(value: Any) -> Any:
+    """Return something that differs once `value` has changed in place; None if that is not watched."""
+    if isinstance(value, Tensor):
+        return None if isinstance(value, nn.Parameter) or value.is_inference() else value._version
+    if isinstance(value, list):
+        return len(value), value[:: len(value) // _SAMPLES if len(value) > MAX_ITEMS else 1]
+    if isinstance(value, set | deque | dict):
+        return len(value), list(islice(value, _SAMPLES))
+    if is_dense(value):
+        return value.flat[:: 1 if value.size <= _MAX_ELEMENTS else value.size // MAX_ITEMS].tobytes()
+    return value._update_count if is_metric(value) else None
+
+
+def has_version(value: Any, version: Any) -> bool:
+    """Return whether `value` is as it was when `version_of` returned `version`."""
+    now = version_of(value)
+    if isinstance(now, tuple):  # == would compare the elements of tensors
+        return now[0] == version[0] and list(map(id, now[1])) == list(map(id, version[1]))
+    return bool(now == version)
+
+
+def fingerprint(value: Any, names: Collection[str] = ()) -> Fingerprint:
+    """Summarize a sample of `value`. Of an object's attributes, only those in `names` count."""
+    checksum, total = 0, 0.0
+    parts: list[Any] = []
+    with suppress(Exception):  # an unusual object must not fail a job, since the comparison only warns
+        parts += islice(_parts(value, names, depth=3), 1024)
+    for position, part in enumerate(parts):
+        if isinstance(part, float) and math.isfinite(part):
+            total += abs(part) * (1 + position % 7 + (part < 0))
+        else:
+            checksum = zlib.crc32(ascii(part).encode(), checksum)
+    return checksum, total
+
+
+def matches(one: Fingerprint, other: Fingerprint) -> bool:
+    """Return whether two fingerprints are equal, apart from rounding."""
+    return one[0] == other[0] and math.isclose(one[1], other[1], rel_tol=1e-4)
+
+
+def _parts(value: Any, names: Collection[str], depth: int) -> Iterator[Any]:
+    if isinstance(value, str):
+        yield value.rpartition("/")[2]  # each machine may keep its files in another directory
+    elif type(value) in PLAIN or isinstance(value, range | Enum):
+        yield value
+    elif isinstance(value, np.number | np.bool_):
+        yield value.item()
+    elif is_dense(value):
+        yield from _sample(value)
+    else:
+        yield value.__qualname__ if isinstance(value, FunctionType) else type(value).__name__
+        for item in _items(value, names) if depth else ():
+            yield from _parts(item, names, depth - 1)
+
+
+def _sample(array: Any) -> list[Any]:
+    size = math.prod(array.shape)
+    positions = np.arange(0, size, size // (2 * _SAMPLES) | 1)
+    if isinstance(array, Tensor):
+        flat = array.view(-1) if array.is_contiguous() or not array.dim() else None
+        found = array[np.unravel_index(positions, array.shape)] if flat is None else flat[positions]
+    else:
+        found = array.flat[positions]
+    return [size, *found.tolist()]
+
+
+def _items(value: Any, names: Collection[str]) -> list[Any]:
+    if isinstance(value, list | tuple | deque):
+        items = [value[index] for index in range(0, len(value), len(value) // _SAMPLES + 1)]
+        return [] if any(isinstance(i, Tensor) and i.requires_grad for i in items) else [len(value), *items]
+    if isinstance(value, dict):
+        named = [value[name] for name in sorted(names) if name in value]
+        keys = sorted(value, key=str) if len(value) <= MAX_ITEMS else []
+        return named or [len(value), *(value[key] for key in keys)]
+    return [len(value)] if isinstance(value, set) else _attributes(value, names)
+
+
+def _attributes(value: Any, names: Collection[str]) -> list[Any]:
+    kind: type = type(value)
+    package, members = str(kind.__module__).partition(".")[0], getattr(value, "__dict__", {})
+    if is_metric(value):
+        return [value._update_count]
+    if (package, kind.__name__) == ("pandas", "DataFrame"):
+        return list(value.index[:_SAMPLES])
+    if package == "datasets" and members.get("_indices") is not None:
+        return list(value._indices.column(0)[:_SAMPLES].to_pylist())
+    if isinstance(value, nn.Module):
+        members = {**members, **(value._buffers if not value._parameters else {})}
+        used = (name for name in sorted(members) if name in names or not is_users_class(kind))
+        return [*(members[name] for name in used if name[0] != "_" and name != "training"), *value.children()]
+    if is_users_class(kind) or kind.__name__.endswith("Namespace"):
+        return [members[name] for name in sorted(names) if name in members]
+    return []

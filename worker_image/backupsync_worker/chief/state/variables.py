@@ -1,0 +1,176 @@
+"""Warns about the global and closure variables of the forward pass, which no process sends to another."""
+
+import inspect
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final
+
+from torch import Tensor, nn
+
+from backupsync import reasons
+from backupsync_worker.chief.process import notice
+from backupsync_worker.chief.state.attributes import MISSING, Attributes
+from backupsync_worker.chief.state.source import (
+    SOURCE,
+    Chain,
+    batch_methods,
+    is_users_file,
+    usage_of,
+    users_function,
+)
+from backupsync_worker.chief.state.values import (
+    Fingerprint,
+    fingerprint,
+    is_metric,
+    is_simple,
+    matches,
+    version_of,
+)
+
+_DIFFERENCES: Final = 3
+"""How many comparisons in a row must differ."""
+_MAX_VARIABLES: Final = 64
+
+
+def warn_of_difference(name: str, reason: reasons.Reason) -> None:
+    """Report that a worker trains with another value than the chief has."""
+    notice(
+        reason,
+        f"training uses {name}, which has another value on the chief than on a worker",
+        "if the workers need the chief's value, call `value = backupsync.broadcast(value)` in every "
+        "process, or keep it as a number or a buffer of the model",
+    )
+
+
+def warn_of_sum(name: str) -> None:
+    """Report that the chief does not receive what the forward pass collects."""
+    notice(
+        reasons.SUM_STAYS_ON_WORKER,
+        f"the forward pass updates {name}, but only workers run it, so the chief's {name} does not change",
+        "add to a number or a small tensor that is an attribute of the model, or log each batch's value with "
+        "backupsync.log() or self.log()",
+    )
+
+
+class Variables:
+    """The variables that the user's code reads for each batch, apart from the watched attributes."""
+
+    def __init__(self, attributes: Attributes) -> None:
+        self._attributes = attributes
+        self.forward: Any = None
+        """The function that a plain loop has passed to `backward`."""
+        self.names: set[str] = set()
+        """All the names in that code."""
+        self._codes: list[CodeType] = []
+        self._last: dict[str, Fingerprint] = {}
+        self._changes: Counter[str] = Counter()
+        self._differences: Counter[str] = Counter()
+        self._comparisons = 0
+        self._ignored: set[str] = set()
+
+    def find(self) -> dict[str, Any]:
+        """Return the value of each variable, and update `names`."""
+        classes = self._attributes.classes
+        found: dict[str, Any] = {}
+        pending: list[Any] = [method for kind in classes for method in batch_methods(kind)]
+        pending += [self._attributes.roots.get("collate_fn"), self.forward]
+        functions: set[FunctionType] = set()
+        while pending:
+            callee: Any = pending.pop()
+            callee = callee.func if isinstance(callee, partial) else callee
+            if (function := users_function(callee)) and function not in functions:
+                functions.add(function)
+                usage, scope = usage_of(function.__code__), _scope(function, callee)
+                self.names |= usage.names
+                for chain in usage.chains:
+                    if chain[0] in scope:
+                        pending += self._follow(chain, scope[chain[0]], found)
+        for kind in classes:
+            shared = {f"{kind.__name__}.{name}": vars(kind)[name] for name in self.names & vars(kind).keys()}
+            found |= {name: value for name, value in shared.items() if is_simple(value)}
+        self._codes = [function.__code__ for function in functions]
+        return {name: found[name] for name in sorted(found)[:_MAX_VARIABLES] if name not in self._ignored}
+
+    def _follow(self, chain: Chain, value: Any, found: dict[str, Any]) -> list[Any]:
+        """Add the value of a chain to `found`, and return the functions that its use may call."""
+        used, watched = 1, value in self._attributes
+        is_library = isinstance(value, ModuleType) and not is_users_file(vars(value).get("__file__") or "")
+        for name in chain[1:]:
+            members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
+            if name not in members:
+                break
+            value, used = members[name], used + 1
+            watched = watched or value in self._attributes
+        if not watched and not isinstance(value, ModuleType | type) and not is_library:
+            found[".".join(chain[:used])] = value
+        kind: type = type(value)
+        return [value, *batch_methods(kind, chain[used : used + 1] or ("forward", "__call__"))]
+
+    def on_chief(self) -> dict[str, Fingerprint]:
+        """Return the fingerprints to compare. A value that has never changed may be the placeholder's."""
+        return {
+            name: found
+            for name, found in self._fingerprints(self.find()).items()
+            if SOURCE.per_process.isdisjoint(name.split("."))
+            and (self._changes[name] or name.rpartition(".")[2] in SOURCE.conditional)
+        }
+
+    @contextmanager
+    def on_worker(self, chiefs: dict[str, Fingerprint], reason: reasons.Reason) -> Iterator[None]:
+        """Surround a forward pass: compare the variables with the chief's, and notice those it adds to."""
+        before = self._fingerprints(values := self.find())
+        versions = {name: version_of(value) for name, value in values.items() if isinstance(value, Tensor)}
+        yield
+        for name, value in self.find().items():
+            if name in versions and value is values[name]:
+                changed = version_of(value) != versions[name]
+            else:
+                changed = before.get(name) != fingerprint(value, self.names)
+            if changed:
+                self._ignored.add(name)
+                if self._is_sum(name, value):
+                    warn_of_sum(name)
+            elif name not in chiefs or matches(before[name], chiefs[name]):
+                self._differences[name] = 0
+            else:
+                self._differences[name] += 1
+                is_steady = 4 * self._changes[name] < self._comparisons  # else it depends on the batch
+                if self._differences[name] >= _DIFFERENCES and is_steady:
+                    warn_of_difference(name, reason)
+
+    def _fingerprints(self, values: dict[str, Any]) -> dict[str, Fingerprint]:
+        found = {name: fingerprint(value, self.names) for name, value in values.items()}
+        self._changes.update(name for name in found if self._last.get(name, found[name]) != found[name])
+        self._last, self._comparisons = found, self._comparisons + 1
+        return found
+
+    def _is_sum(self, name: str, value: Any) -> bool:
+        """Return whether the script adds to a variable, and reads it outside the forward pass."""
+        names = name.split(".")
+        inner = value if isinstance(value, dict) else getattr(value, "__dict__", {})
+        has_metric = isinstance(value, nn.Module) and any(map(is_metric, value.modules()))
+        adds = has_metric or not (SOURCE.added | SOURCE.accumulated).isdisjoint([*names, *inner])
+        inside = (usage_of(code).lines for code in self._codes)
+        return (
+            adds
+            and name not in SOURCE.loop_variables
+            and bool(SOURCE.read.get(names[0], set()).difference(*inside))
+        )
+
+
+def _scope(function: FunctionType, callee: Any) -> dict[str, Any]:
+    """Return the values of the names that a function takes from outside."""
+    code = function.__code__
+    outer = usage_of(code).names.difference(code.co_varnames, code.co_cellvars)
+    scope = {name: function.__globals__.get(name, MISSING) for name in outer}
+    arguments = code.co_varnames[: code.co_argcount]
+    scope.update(zip(reversed(arguments), reversed(function.__defaults__ or ()), strict=False))
+    if inspect.ismethod(callee) and arguments:
+        scope[arguments[0]] = callee.__self__
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it has not been assigned yet
+            scope[name] = cell.cell_contents
+    return {name: value for name, value in scope.items() if value is not MISSING}
