@@ -6,7 +6,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
-from itertools import compress, repeat
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from torch import Tensor, nn
@@ -19,6 +19,7 @@ from backupsync_worker.chief.state.values import (
     PLAIN,
     detached,
     has_version,
+    is_constant,
     is_dense,
     is_metric,
     is_simple,
@@ -100,6 +101,12 @@ class Owner:
             return (name in SOURCE.assigned or name == "args") and name not in _OF_A_TRAINER
         return name[:1] != "_" or type(value) in PLAIN or name in SOURCE.read or name == "_hparams"
 
+    def is_plain_layer(self) -> bool:
+        """Return whether `==` tells if the members have changed, which it does not for tensors or lists."""
+        if not isinstance(self.value, nn.Module):
+            return self.path[-1:] == ("_modules",)
+        return all(is_constant(value) for name, value in self.members.items() if name not in _INTERNAL)
+
     def is_cache(self, key: Any) -> bool:
         """Return whether each process may set this member for itself, when it reads or computes a batch."""
         if key in (written := written_per_batch(self.kind)):
@@ -135,13 +142,16 @@ class Change(NamedTuple):
 
 
 class Attributes:
-    """Watches the objects in `roots`. A scan runs no Python code for an object that has not changed."""
+    """Watches the objects in `roots`."""
 
     def __init__(self) -> None:
         self.roots: dict[str, Any] = {}
         self.owners: dict[Path, Owner] = {(): Owner((), self.roots, None)}
         self.classes: dict[type, None] = {}
         """The user's classes among the objects."""
+        self._layers: dict[Owner, dict[str, Any]] = {}
+        """The members of each module that has only constants and submodules, for a fast comparison."""
+        self._others: dict[Owner, None] = {self.owners[()]: None}
         self._ids: set[int] = set()
         self._mutable: dict[Path, tuple[Owner, Seen]] = {}
 
@@ -150,13 +160,22 @@ class Attributes:
 
     def scan(self) -> list[Change]:
         """Return the changes since the last scan, including all members of a new object."""
-        owners = list(self.owners.values())
-        now, before = (list(map(operator.attrgetter(name), owners)) for name in ("view", "values"))
-        replaced = map(any, map(map, repeat(operator.is_not), now, before))
-        resized = map(operator.ne, map(len, now), map(len, before))
-        changed = list(compress(owners, map(operator.or_, replaced, resized)))
+        changed = self._changed_layers()
+        changed += [
+            owner
+            for owner in self._others
+            if len(owner.view) != len(owner.values) or any(map(operator.is_not, owner.view, owner.values))
+        ]
         changed += [owner for owner, old in self._mutable.values() if not has_version(old.value, old.version)]
-        return [change for owner in dict.fromkeys(changed) for change in self.update(owner)]
+        outermost_first = sorted(dict.fromkeys(changed), key=lambda owner: len(owner.path))
+        return [change for owner in outermost_first for change in self.update(owner)]
+
+    def _changed_layers(self) -> list[Owner]:
+        members = map(operator.attrgetter("members"), self._layers)
+        try:
+            return list(compress(self._layers, map(operator.ne, members, self._layers.values())))
+        except (RuntimeError, ValueError, TypeError):  # a number has been replaced by a tensor
+            return list(self._layers)
 
     def update(self, owner: Owner) -> list[Change]:
         """Return the changes of one object."""
@@ -167,6 +186,12 @@ class Attributes:
             self._forget(owner.path)
             return list(self._remember(Change(owner.parent, owner.path[-1], before, owner.value)))
         owner.values, items = tuple(owner.view), owner.items()
+        self._layers.pop(owner, None)
+        self._others.pop(owner, None)
+        if owner.is_plain_layer():
+            self._layers[owner] = owner.members.copy()
+        else:
+            self._others[owner] = None
         changes = []
         for key in {**owner.seen, **items}:
             old, value = owner.seen.get(key, _ABSENT), items.get(key, MISSING)
@@ -209,6 +234,8 @@ class Attributes:
         self._mutable.pop(path, None)
         if (owner := self.owners.pop(path, None)) is not None:
             self._ids.discard(id(owner.value))
+            self._layers.pop(owner, None)
+            self._others.pop(owner, None)
             for key in owner.seen:
                 self._forget((*path, key))
 

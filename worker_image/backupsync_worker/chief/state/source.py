@@ -25,6 +25,7 @@ _MUTATING: Final = (
 )
 _PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
 _TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
+_ROLE: Final = re.compile(r"(not )?[\w.]*(is_chief|main_process|rank|process_index|_zero)(\(\))?( [=!]= 0)?")
 _REDUCES: Final = re.compile(r"reduce_fx=\S*sum|gather|reduce\(")
 
 Chain = tuple[str, ...]
@@ -64,6 +65,8 @@ class Source:
         """Used by a function that adds up the values of all processes."""
         self.per_process: set[str] = set()
         """Computed from the time, the rank or a random number."""
+        self.roles: set[str] = set()
+        """Attributes that hold a rank, or say whether this is the main process."""
         self.conditional: set[str] = set()
         """Assigned in an `if` statement that tests for the chief."""
         self.loop_variables: set[str] = set()
@@ -126,6 +129,8 @@ class Source:
         chain = chain_of(target)
         if _PER_PROCESS.search(ast.unparse(value)):
             self.per_process.update(chain[-1:])
+        if _ROLE.fullmatch(ast.unparse(value)):
+            self.roles.update(_attribute_of(target))
         match value:
             case ast.BinOp(left, ast.Add(), right) if chain in (chain_of(left), chain_of(right)):
                 (self.accumulated if isinstance(target, ast.Name) else self.added).update(chain[-1:])

@@ -191,6 +191,10 @@ class ChiefState(State):
                 return self._shared[path[:length]]
         if path[0] == "callbacks" and change.key not in self.variables.names:
             return type(value) in (int, float)  # a flag often says that the callback has done something
+        if type(value) is Tensor and value.requires_grad:
+            return False  # an activation
+        if change.key in SOURCE.roles:
+            return False
         return not (change.owner.is_cache(change.key) or is_metric(value))
 
     def _can_send(self, change: Change) -> bool:

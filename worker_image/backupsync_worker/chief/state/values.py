@@ -36,13 +36,14 @@ def is_dense(value: Any) -> bool:
 def is_simple(value: Any) -> bool:
     """Return whether `value` is a number, a flag, a string, or a small list or tensor of them."""
     if type(value) in (list, set):
-        return len(value) <= MAX_ITEMS and all(map(_is_constant, value))
-    return _is_constant(value) or (is_dense(value) and math.prod(value.shape) <= _MAX_ELEMENTS)
+        return len(value) <= MAX_ITEMS and all(map(is_constant, value))
+    return is_constant(value) or (is_dense(value) and math.prod(value.shape) <= _MAX_ELEMENTS)
 
 
-def _is_constant(value: Any) -> bool:
+def is_constant(value: Any) -> bool:
+    """Return whether `value` is simple and cannot change in place."""
     if type(value) in (tuple, frozenset, torch.Size):
-        return len(value) <= MAX_ITEMS and all(map(_is_constant, value))
+        return len(value) <= MAX_ITEMS and all(map(is_constant, value))
     return type(value) in PLAIN or isinstance(value, np.number | np.bool_ | range)
 
 

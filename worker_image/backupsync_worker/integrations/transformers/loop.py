@@ -103,7 +103,7 @@ class TrainingLoop(ABC):
 
     def _watch(self) -> None:
         state, trainer = own_state(), self._trainer
-        callbacks = [one for one in trainer.callback_handler.callbacks if is_users_class(type(one))]
+        callbacks = [one for one in trainer.callback_handler.callbacks if is_users_class(one.__class__)]
         state.watch(model=trainer.model)
         state.watch_data(TrainingData.of(self._loader))
         state.watch(trainer=trainer)
