@@ -80,6 +80,8 @@ class ChiefMetrics(Struct, frozen=True, kw_only=True):
     """Median time between sending the chief a mean gradient and receiving its new parameters."""
     busy_seconds: float = 0.0
     """How long the workers have been waiting for the chief's current step, evaluation or checkpoint."""
+    busy_at: str | None = None
+    """The script's current line, during a long wait."""
 
 
 def values_of(kind: type[Struct], source: Struct) -> dict[str, Any]:

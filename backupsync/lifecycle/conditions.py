@@ -178,6 +178,8 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
 def _describe_missing_chief(agg: AggregatorStatus) -> str:
     if agg.chief is not None and agg.chief.state == "Lost":
         return "the aggregator has lost its connection to the chief"
+    if agg.reason == WAITING_FOR_CHIEF and agg.message:
+        return agg.message  # it may name the script's line
     return "waiting for the chief's script to reach its next training step"
 
 

@@ -387,7 +387,8 @@ class Heartbeat(Message, tag="heartbeat", frozen=True):
     progress: Index
     """Increases whenever the training thread passes a boundary (bucket, micro-batch, wait)."""
     phase: Short
-    """starting | waiting | data | compute | push | evaluate | after-loop."""
+    """starting | waiting | data | compute | push | evaluate | after-loop. A chief sends `chief`, and while
+    it is busy also a space and its script's line."""
 
 
 class Goodbye(Message, tag="goodbye", frozen=True):

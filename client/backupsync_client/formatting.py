@@ -96,7 +96,8 @@ def chief_wait(chief: ChiefStatus | None) -> str:
     if chief is None or chief.state != "Live":
         return ""
     long = chief.busy_seconds > max(_MIN_WAIT_SECONDS, 2 * (chief.step_seconds or 0.0))
-    return f"workers have waited for the chief for {clock(chief.busy_seconds)}" if long else ""
+    where = f" ({chief.busy_at})" if chief.busy_at else ""
+    return f"workers have waited for the chief for {clock(chief.busy_seconds)}{where}" if long else ""
 
 
 def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:

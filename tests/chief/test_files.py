@@ -196,7 +196,7 @@ class Model(lightning.LightningModule):
         return optimizer
 
     def on_before_optimizer_step(self, _):
-        shown[self.global_step] = bar.train_progress_bar.description.strip()
+        shown[self.global_step] = "".join(task.description.strip() for task in bar.progress.tasks)
         if self.global_step == 3:
             os.chdir(".."), kill_once()
 
@@ -210,3 +210,30 @@ torch.save(shown, "result.pt")
     shown = scripts.train(HELPERS + lines)
     assert list(shown) == [2, 3]
     assert shown[3].endswith("Epoch 0")
+
+
+@pytest.mark.slow
+def test_libraries_keep_their_caches_locks_and_archives(scripts):
+    pytest.importorskip("datasets")
+    lines = """
+import datasets, filelock, pickle
+from safetensors.torch import load_file, save_file
+
+with filelock.FileLock("guard"):
+    os.makedirs("raw", exist_ok=True)
+    Path("raw/rows.csv").write_text("x\\n1\\n2\\n")
+    shutil.unpack_archive(shutil.make_archive("raw", "gztar", "raw"), "unpacked")
+    shutil.copytree("unpacked", "copied", dirs_exist_ok=True)
+    rows = datasets.Dataset.from_csv("copied/rows.csv", cache_dir="cache")
+    rows.map(lambda row: {"x": 2 * row["x"]}, load_from_cache_file=False).save_to_disk("rows")
+    assert list(datasets.load_from_disk("rows")["x"]) == [2, 4]
+    save_file({role: torch.ones(1)}, "tensors")
+    assert list(load_file("tensors")) == [role]
+assert pickle.loads(pickle.dumps((open, os.stat))) == (open, os.stat)
+assert len(list(DataLoader(data, num_workers=1))) == len(data)
+model.compile(backend="eager")
+train(".")
+assert list(load_file("tensors")) == ["chief"]
+"""
+    scripts.train(HELPERS + lines, workers=2)
+    assert "exited with code 70" not in scripts.job.output

@@ -36,6 +36,7 @@ def snapshot(**chief):
     ("chief", "facts"),
     [
         ({"busy_seconds": 0.01}, ["chief  live", "12 ms"]),
+        ({"busy_seconds": 187, "busy_at": "a.py, line 7"}, ["chief  live", "waited", "(a.py, line 7)"]),
         ({"busy_seconds": 187}, ["chief  live", "12 ms", "waited", "3:07"]),
         ({"attempt": 2, "state": "Lost", "busy_seconds": 187}, ["chief", "attempt 2", "lost", "12 ms"]),
     ],

@@ -65,6 +65,7 @@ class ChiefHandler:
         """The chief has at most set values. Its start-up code may block heartbeats, so it cannot be lost."""
         self._published: int | None = None
         self._steps: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._busy_at: str | None = None
         self._waiting_since: float | None = None
 
     def admits(self, route: bytes) -> bool:
@@ -105,7 +106,8 @@ class ChiefHandler:
         if self.link.lost and not self._starting:
             return WAITING_FOR_CHIEF, "the chief has lost its connection to the aggregator"
         if self._published is None:
-            return WAITING_FOR_CHIEF, "the chief's script has not reached its next training step yet"
+            where = f"; it is at {self._busy_at}" if self._busy_at and not self.link.lost else ""
+            return WAITING_FOR_CHIEF, f"waiting for the chief's script to reach its next training step{where}"
         return None
 
     def status(self) -> ChiefStatus | None:
@@ -118,6 +120,7 @@ class ChiefHandler:
             state="Lost" if running and self.link.lost else "Live",
             step_seconds=median(self._steps) if self._steps else None,
             busy_seconds=time.monotonic() - self._waiting_since if running and self._waiting_since else 0.0,
+            busy_at=self._busy_at if running else None,
         )
 
     def _on_message(self, peer: ChiefPeer, message: chief.FromChief, payload: Buffer | None) -> None:
@@ -125,6 +128,8 @@ class ChiefHandler:
         match message:
             case chief.SetValue() | chief.DeleteValue():
                 self._values.write(message, payload)
+            case Heartbeat():
+                self._busy_at = message.phase.partition(" ")[2] or None
             case chief.ChiefFinished():
                 if source is None and message.iteration is not None and message.position is not None:
                     self._callbacks.resume(message.iteration, message.position)

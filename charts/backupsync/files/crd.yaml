@@ -2350,6 +2350,10 @@ spec:
                       How long the workers have been waiting for the chief's current step, evaluation
                       or checkpoint.
                     type: number
+                  busyAt:
+                    description: The script's current line, during a long wait.
+                    type: string
+                    maxLength: 1024
                   attempt:
                     description: >-
                       Number of chiefs created so far. The current pod is named JOB-chief-ATTEMPT.

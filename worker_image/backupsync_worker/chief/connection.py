@@ -46,6 +46,12 @@ class ChiefConnection:
         self.chunks: list[tuple[chief.MeanChunk, Buffer]] = []
         self.mean: chief.Mean | None = None
         self.leave: Leave | None = None
+        self.polls = 0
+        """Increases with every step, and while the chief waits for the workers."""
+        self.busy_at = ""
+        """The script's line, if it has not polled for some seconds."""
+        self._in_use = False
+        self._connecting = threading.Lock()
         self._closed = threading.Event()
         self._heartbeats = threading.Thread(target=self._run_heartbeats, name="heartbeat", daemon=True)
 
@@ -59,15 +65,22 @@ class ChiefConnection:
 
         `check` may raise to cancel. Raises ConnectionLost, errors.Refused.
         """
-        if self._link is None:
-            seconds = (
-                0.0 if self._connector.epoch else self._wire.stall_seconds
-            )  # only a new chief can be early
-            self._link = self._connector.retry(lambda: self._join(check), check, unlisted_seconds=seconds)
-            if self._heartbeats.ident is None:
-                self._heartbeats.start()
-            for key in self.values:
-                self._send_value(key)
+        self._in_use = True
+        with self._connecting:
+            self._connect(check)
+
+    def connect_early(self, cancelled: threading.Event) -> None:
+        """Connect from another thread, so that heartbeats begin, unless the script does so itself."""
+
+        def check() -> None:
+            if self._in_use or cancelled.is_set():
+                raise InterruptedError
+
+        with suppress(InterruptedError, ConnectionLost, RefusedError):
+            check()
+            with self._connecting:
+                check()
+                self._connect(check)
 
     def set_value(self, key: str, value: bytes | None) -> None:
         """Set a value in the key-value store, or delete it with None, now or on the next connection."""
@@ -89,6 +102,7 @@ class ChiefConnection:
 
     def poll(self, seconds: float = 0.0) -> None:
         """Wait for up to `seconds`, and collect the messages. Raises ConnectionLost, errors.Refused."""
+        self.polls, self.busy_at = self.polls + 1, ""
         link = self._connected()
         if seconds:
             link.wait(seconds)
@@ -127,6 +141,17 @@ class ChiefConnection:
             link.close(_LINGER_SECONDS)
         self._context.term()
 
+    def _connect(self, check: Callable[[], None]) -> None:
+        if self._link is None:
+            seconds = (
+                0.0 if self._connector.epoch else self._wire.stall_seconds
+            )  # only a new chief can be early
+            self._link = self._connector.retry(lambda: self._join(check), check, unlisted_seconds=seconds)
+            if self._heartbeats.ident is None:
+                self._heartbeats.start()
+            for key in self.values:
+                self._send_value(key)
+
     def _connected(self) -> Link[chief.ToChief]:
         if self._link is None:
             raise ConnectionLost("the chief is not connected to the aggregator")
@@ -164,4 +189,4 @@ class ChiefConnection:
     def _run_heartbeats(self) -> None:
         while not self._closed.wait(self._wire.heartbeat_seconds):
             if (link := self._link) is not None:
-                link.try_send(Heartbeat(0, "chief"))
+                link.try_send(Heartbeat(0, f"chief {self.busy_at}".strip()))

@@ -103,9 +103,9 @@ def starts_over_error(remedy: str, cause: str = "has not resumed from a checkpoi
     return ProgramError(f"the restarted chief {cause}, so it {CHIEF_STARTS_OVER}; {remedy}")
 
 
-def script_frames() -> Iterator[FrameType]:
-    """Yield the frames of the user's own code that have led to this call, the innermost first."""
-    frame: FrameType | None = sys._getframe(1)
+def script_frames(start: FrameType | None = None) -> Iterator[FrameType]:
+    """Yield the frames of the user's own code that have led to `start` or this call, the innermost first."""
+    frame: FrameType | None = start or sys._getframe(1)
     while frame is not None:
         is_main = frame.f_globals.get("__name__") == "__main__"
         if is_main or _is_script(frame.f_code.co_filename):
@@ -120,9 +120,9 @@ def _is_script(filename: str) -> bool:
     return (path := Path(filename)).is_absolute() and is_user_file(path)
 
 
-def script_line() -> str:
-    """Name the line of the user's code that has led to this call, as in `train.py, line 12`."""
-    frame = next(script_frames(), None)
+def script_line(start: FrameType | None = None) -> str:
+    """Name the line of the user's code that has led to `start` or this call, as in `train.py, line 12`."""
+    frame = next(script_frames(start), None)
     return "the script" if frame is None else f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"
 
 

@@ -25,6 +25,7 @@ from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER, WorkerTracker
 from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
 from backupsync_worker.chief.saved_files import SAVED_FILES
+from backupsync_worker.chief.stall_monitor import monitoring_stalls
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
@@ -88,7 +89,10 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
 
 
 def _run_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], None]) -> int:
-    with closing(ChiefConnection(launch, spec)) as connection:
+    with (
+        closing(ChiefConnection(launch, spec)) as connection,
+        monitoring_stalls(connection, spec.aggregation.wire),
+    ):
         STORE.write_to(connection)
         if (code := _run_until_dismissed(script)) is not None:
             return code

@@ -85,7 +85,7 @@ def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
     fast_exit(Exit.HUNG)
 
 
-def format_stacks(frames: dict[int, FrameType]) -> str:
+def format_stacks(frames: dict[int, FrameType], prefix: str = HANG_PREFIX) -> str:
     """Format the stacks of all other threads, with the main thread last, followed by a summary line."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
@@ -95,7 +95,7 @@ def format_stacks(frames: dict[int, FrameType]) -> str:
             lines.append(f"thread {names.get(ident, ident)} (most recent call last):")
             lines += traceback.format_list(traceback.extract_stack(frames[ident])[-_SHOWN:])
     found = traceback.extract_stack(frames[main]) if main in frames else []
-    return "\n".join([*(line.rstrip() for line in lines), _summary(found)])
+    return "\n".join([*(line.rstrip() for line in lines), _summary(found, prefix)])
 
 
 def format_dump(who: str, dump: str) -> str:
@@ -108,9 +108,9 @@ def format_dump(who: str, dump: str) -> str:
     )
 
 
-def _summary(stack: Iterable[traceback.FrameSummary]) -> str:
+def _summary(stack: Iterable[traceback.FrameSummary], prefix: str = HANG_PREFIX) -> str:
     """Describe the innermost frame of the user's code in one line, falling back to a library's frame."""
     frames = list(stack)
     own = [f for f in frames if not f.filename.startswith("<frozen") and is_user_file(Path(f.filename))]
     at = (own or frames)[-1:]
-    return "".join(f"{HANG_PREFIX}{f.name} ({f.filename}, line {f.lineno}): {f.line}" for f in at)
+    return "".join(f"{prefix}{f.name} ({f.filename}, line {f.lineno}): {f.line}" for f in at)

@@ -1,0 +1,58 @@
+"""Reports where a chief is that takes no step. It may just be evaluating, so it is never stopped."""
+
+import logging
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from backupsync.spec.aggregation import WireSpec
+from backupsync_worker.chief.connection import ChiefConnection
+from backupsync_worker.chief.process import script_frames, script_line
+from backupsync_worker.runtime.hang_detector import format_stacks
+
+_LONGEST_PERIOD: Final = 5.0
+
+_log = logging.getLogger(__name__)
+
+
+@contextmanager
+def monitoring_stalls(connection: ChiefConnection, wire: WireSpec) -> Iterator[None]:
+    """Watch the calling thread while it runs the script."""
+    ended = threading.Event()
+    arguments = (connection, wire, threading.get_ident(), ended)
+    thread = threading.Thread(target=_monitor, args=arguments, name="stall-monitor", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def _monitor(connection: ChiefConnection, wire: WireSpec, script: int, ended: threading.Event) -> None:
+    """Update the line for the status. Log the stacks after `stallSeconds`, and whenever that time doubles."""
+    period = min(_LONGEST_PERIOD, wire.stall_seconds / 2)
+    polls, seconds, log_at = 0, 0.0, wire.stall_seconds
+    while not ended.wait(period):
+        if connection.polls != polls:
+            polls, seconds, log_at = connection.polls, 0.0, wire.stall_seconds
+            continue
+        seconds += period
+        connection.busy_at = script_line(sys._current_frames().get(script))
+        if seconds >= log_at:
+            log_at *= 2
+            _log.warning(
+                "the chief has taken no step for %.0f s, which is normal while it loads or evaluates:\n%s",
+                seconds,
+                _stacks(script),
+            )
+            connection.connect_early(ended)
+
+
+def _stacks(script: int) -> str:
+    """Format the stacks of the threads that run the user's code."""
+    frames = sys._current_frames().items()
+    shown = {thread: frame for thread, frame in frames if thread == script or any(script_frames(frame))}
+    return format_stacks(shown, prefix="the chief is in ")
