@@ -63,6 +63,26 @@ def test_attributes_that_the_chief_changes_reach_the_workers(scripts, loader_pro
     assert scripts.warnings <= {"SameMiniBatches"}
 
 
+def test_a_loop_without_a_loader_gets_the_chiefs_changes_but_keeps_its_random_numbers(scripts):
+    found = scripts.train("""
+        model, weights = prepare(nn.Linear(1, 1, bias=False)), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.5)  # one step reaches the target
+        model.target, model.steps = 0.0, 0
+        for step in range(6):
+            model.noise = noise = torch.rand(()).item()
+            model.steps += 1
+            optimizer.zero_grad()
+            backward(lambda: (model.weight - model.target - model.steps + model.noise - noise).square().sum())
+            optimizer.step()
+            weights.append(model.weight.item())
+            if is_chief() and step == 2:
+                model.target, model.steps = 10.0, 0
+        torch.save(weights, "result.pt")
+        """)
+    assert found == pytest.approx([1, 2, 3, 11, 12, 13], abs=1e-4)
+    assert scripts.warnings == set()
+
+
 def test_workers_keep_what_they_set_from_their_batch_and_their_sums_arrive(scripts):
     found = scripts.train(
         """

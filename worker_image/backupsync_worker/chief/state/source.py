@@ -26,7 +26,7 @@ _MUTATING: Final = (
 _PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
 _TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 _ROLE: Final = re.compile(r"(not )?[\w.]*(is_chief|main_process|rank|process_index|_zero)(\(\))?( [=!]= 0)?")
-_REDUCES: Final = re.compile(r"reduce_fx=\S*sum|gather|reduce\(")
+_REDUCES: Final = re.compile(r"reduce_fx=\S*sum|all_gather|accelerator\.gather|reduce\(")
 
 Chain = tuple[str, ...]
 """The names and string keys of an expression such as `self.sums["loss"]`."""
@@ -62,7 +62,7 @@ class Source:
         self.restarted: set[str] = set()
         """Sums that the forward pass itself resets."""
         self.reduced: set[str] = set()
-        """Used by a function that adds up the values of all processes."""
+        """Used by a statement that adds up the values of all processes."""
         self.per_process: set[str] = set()
         """Computed from the time, the rank or a random number."""
         self.roles: set[str] = set()
@@ -93,8 +93,7 @@ class Source:
                 case ast.FunctionDef():
                     self.counters.update(_counters(node.body))
                     self.restarted.update(_restarted(node))
-                    lines = linecache.getlines(filename)[node.lineno : node.end_lineno]
-                    self.reduced.update(names_of(node) if _REDUCES.search("".join(lines)) else ())
+                    self.reduced.update(_reduced(node, linecache.getlines(filename)))
                 case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
                     self.read[name].add((filename, node.lineno))
                 case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
@@ -154,6 +153,12 @@ def _counters(body: list[ast.stmt]) -> Iterator[str]:
                 yield from _attribute_of(target)
             case ast.If(test, inner) if "training" in names_of(test):
                 yield from _counters(inner)
+
+
+def _reduced(function: ast.FunctionDef, lines: list[str]) -> Iterator[str]:
+    for statement in function.body:
+        if _REDUCES.search("".join(lines[statement.lineno - 1 : statement.end_lineno])):
+            yield from names_of(statement)
 
 
 def _restarted(function: ast.FunctionDef) -> Iterator[str]:
