@@ -511,8 +511,10 @@ spec:
                     - rule: >-
                         !has(self.ddp) || !self.ddp || (!has(self.entrypoint) && has(self.script) != has(self.module))
                       message: with ddp, set exactly one of script (path) and module, and no entrypoint
-                    - rule: "!has(self.module) || (has(self.ddp) && self.ddp)"
-                      message: "module requires ddp: set ddp to true, or set script instead of module"
+                    - rule: >-
+                        !has(self.module) || (has(self.ddp) && self.ddp)
+                        || (has(self.chief) && self.chief && !has(self.script))
+                      message: "module requires chief or ddp, and no script: set one of them to true, or set only script"
                     - rule: "!has(self.resumes) || !self.resumes || (has(self.ddp) && self.ddp)"
                       message: "resumes requires ddp: set ddp to true, or remove resumes"
                     - rule: >-

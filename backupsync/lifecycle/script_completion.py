@@ -30,7 +30,7 @@ _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint a
 
 def ends_with_scripts(draft: PlanBuilder) -> bool:
     """Whether training succeeded and the scripts decide the outcome. Old aggregators lack `after_loop`."""
-    if draft.finished or draft.spec.program.script is None:
+    if draft.finished or draft.spec.program.target is None:
         return False
     agg = draft.last_aggregator_status
     reported = agg is not None and agg.phase == "Succeeded" and agg.after_loop is not None

@@ -125,7 +125,7 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
 
 def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
     """Whether a script may have failed after its loop. A replacement would only hide that failure."""
-    if draft.spec.program.script is None or replica.exit in (ExitKind.SUCCEEDED, ExitKind.ASKED):
+    if draft.spec.program.target is None or replica.exit in (ExitKind.SUCCEEDED, ExitKind.ASKED):
         return False
     if draft.aggregator is not None and (member.rank, member.attempt) in (draft.aggregator.after_loop or ()):
         return True  # the final evaluation still runs

@@ -22,6 +22,7 @@ class Patch(Enum):
     PROGRAM_FILES = "sys.addaudithook"
     SCRIPT_ERRORS = "stderr.write stdout.write threading.excepthook"
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
+    SHARED_GENERATORS = "randperm shuffle permutation"
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""

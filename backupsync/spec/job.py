@@ -27,6 +27,8 @@ from backupsync.spec.validation import SpecModel
 
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
+RANDOM_SEED_LABEL: Final = "backupsync.dev/random-seed"
+"""If "true", a script with a chief starts from a seed that is derived from the job's UID instead of 0."""
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
 SERVER_METADATA: Final = frozenset(
     {
@@ -339,6 +341,12 @@ class BackupSyncJob(SpecModel):
     @classmethod
     def _drop_status(cls, given: Any) -> Any:
         return _without(given, {"status"})
+
+    @property
+    def labels_when_created(self) -> dict[str, str]:
+        """The labels of a new job. They record that it has no seed, since a stored job has every default."""
+        unseeded = self.spec.has_chief and "seed" not in self.spec.training.model_fields_set
+        return ({RANDOM_SEED_LABEL: "true"} if unseeded else {}) | self.metadata.labels
 
 
 class NewJobSpec(JobSpec):

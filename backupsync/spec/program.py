@@ -26,7 +26,7 @@ class ProgramSpec(SpecModel):
     """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
     the worker's working directory."""
     module: str | None = Field(default=None, max_length=512, pattern=r"^\w[\w-]*(\.\w[\w-]*)*$")
-    """With ddp, a module such as `package.train` to run instead of a script, as `python -m` does."""
+    """With chief or ddp, a module such as `package.train` to run instead of a script, like `python -m`."""
     ddp: bool | None = None
     """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
     skip their backward pass, and there is no parameter server."""
@@ -46,6 +46,11 @@ class ProgramSpec(SpecModel):
     requirements: list[str] | None = None
     """On a cluster, packages that pip installs when the pod of a worker or chief starts, such as
     `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
+
+    @property
+    def target(self) -> str | None:
+        """The script or the module that runs as `__main__`; None for a Program."""
+        return self.script or self.module
 
     @field_validator("requirements", mode="before")
     @classmethod
@@ -83,9 +88,11 @@ class ProgramSpec(SpecModel):
         return self
 
     @model_validator(mode="after")
-    def _module_needs_ddp(self) -> Self:
-        if self.module is not None and not self.ddp:
-            raise ValueError("module requires ddp: set ddp to true, or set script instead of module")
+    def _module_needs_chief_or_ddp(self) -> Self:
+        if self.module is not None and not (self.ddp or (self.chief and self.script is None)):
+            raise ValueError(
+                "module requires chief or ddp, and no script: set one of them to true, or set only script"
+            )
         return self
 
     @model_validator(mode="after")

@@ -179,7 +179,9 @@ class TrainingSpec(SpecModel):
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
     seed: int = Field(default=0, ge=0, lt=2**63)
-    """Random seed. Together with the mini-batch's index, it determines every random number in the job."""
+    """Random seed. Together with the mini-batch's index, it determines every random number in the job.
+    If a job with a chief omits it, `run` and `submit` add the label `backupsync.dev/random-seed: "true"`,
+    with which a script that sets no seed gets a new one in each job."""
     optimizer: OptimizerSpec
     """The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each worker."""
     schedule: ScheduleSpec | None = None

@@ -82,7 +82,6 @@ def test_a_suggested_option_goes_before_the_module():
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("run -m pkg.fit", "put --ddp"),
         ("submit --dry-run --script-resumes train.py", "put --ddp"),
         ("run --ddp -m train.py", "omit -m"),
         ("run --ddp --workers 2 --shards 2 train.py", "aggregation.shards = 2"),

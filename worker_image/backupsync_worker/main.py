@@ -1,9 +1,7 @@
 """Runs a Program or a training script in a worker process, and maps the outcome to an exit code."""
 
 import logging
-import os
 import re
-import runpy
 import sys
 import traceback
 from functools import partial
@@ -15,10 +13,9 @@ from msgspec import structs
 from setproctitle import setproctitle
 
 from backupsync.errors import BackupSyncError, ProgramError, Refused
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.import_path import prepend_import_path
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync_worker.checks import ignored_training_code
@@ -40,6 +37,7 @@ from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES
 from backupsync_worker.runtime.program_errors import may_recur, trim_traceback
+from backupsync_worker.runtime.script_launch import advising_module, prepare_script, run_as_main
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import Session, current, join
 from backupsync_worker.tensors.device_selection import GpuUnusableError, set_up_device
@@ -88,7 +86,7 @@ def _run_worker(launch: WorkerLaunch) -> int:
         NOTE_SENDER.configure(launch, spec, local_rank.process)
         STARTUP_OUTPUT.record(program)
         if not local_rank.process:
-            PROGRAM_FILES.watch(launch.program_directory, program.entrypoint)
+            PROGRAM_FILES.watch(launch.program_directory, program.entrypoint or program.module)
         run = _run_with_own_optimizer if spec.has_chief else _run_with_manifest_optimizer
         return run(launch, spec, local_rank)
     except BaseException as error:
@@ -100,7 +98,8 @@ def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: Loc
         seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
     path = _prepare_script(launch, spec.program)
     MISSING_JOIN_CHECK.watch(path, HOW_TO_JOIN)
-    return run_with_chief(launch, spec, partial(_run, path))
+    with advising_module(path):
+        return run_with_chief(launch, spec, partial(run_as_main, path, spec.program.module))
 
 
 def _run_with_manifest_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
@@ -165,13 +164,8 @@ def train(session: Session, program: Program) -> None:
 
 def _prepare_script(launch: WorkerLaunch, spec: ProgramSpec) -> Path:
     """Set up the process as `python SCRIPT` would, and return the script's path."""
-    assert spec.script is not None
-    path = (Path(launch.program_directory) / spec.script).resolve()
-    if not path.is_file():
-        raise ProgramError(f"spec.program.script = {spec.script!r}: there is no file {path}")
-    os.environ.update(to_environment(launch))
+    path = prepare_script(launch, spec)
     set_command_line(str(path), spec)
-    prepend_import_path(path.parent)
     return path
 
 
@@ -180,7 +174,7 @@ def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     path = _prepare_script(launch, spec)
     MISSING_JOIN_CHECK.watch(path)
     try:
-        _run(path)
+        run_as_main(path)
         session = current()
         if session is not None:
             session.see_out()
@@ -193,14 +187,6 @@ def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
             f"backupsync_worker.join(); {USE_DDP_MODE}" + STARTUP_OUTPUT.suffix
         )
     return _exit_code_after_return(session)
-
-
-def _run(path: Path) -> None:
-    try:
-        runpy.run_path(str(path), run_name="__main__")
-    except SystemExit as error:
-        if error.code not in (None, 0):
-            raise  # a zero exit is the same as reaching the last line
 
 
 def _exit_code_after_return(session: Session) -> int:

@@ -53,7 +53,7 @@ def check(state: State) -> None:
     if not state.begun:
         if _nothing_left(state) and state.roster.waiting:
             # A script still has to run the code after its loop, so wait for its workers to join.
-            enough = state.spec.program.script is None or state.roster.live >= state.quorum.needed
+            enough = state.spec.program.target is None or state.roster.live >= state.quorum.needed
             if enough or state.desire.suspend:
                 _end_completed(state)
         elif state.desire.suspend:

@@ -167,7 +167,7 @@ class Service(ABC):
             begin, self._feed, self._apply_desired, self._weights.message, self._compare_program
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
-        script = self._spec.program.script is not None
+        script = self._spec.program.target is not None
         scripts = self._script_reports(self._recorder, self._round, self._clock.now, script=script)
         chief = self._listen_for_chief(link, key)
         recorder, saver, executor, metrics = self._recorder, self._saver, self._executor, self._metrics

@@ -837,8 +837,12 @@ spec:
                     !has(self.ddp) || !self.ddp || (!has(self.entrypoint) && has(self.script) != has(self.module))
                   message: >-
                     with ddp, set exactly one of script (path) and module, and no entrypoint
-                - rule: '!has(self.module) || (has(self.ddp) && self.ddp)'
-                  message: 'module requires ddp: set ddp to true, or set script instead of module'
+                - rule: >-
+                    !has(self.module) || (has(self.ddp) && self.ddp) || (has(self.chief) && self.chief
+                    && !has(self.script))
+                  message: >-
+                    module requires chief or ddp, and no script: set one of them to true, or set only
+                    script
                 - rule: '!has(self.resumes) || !self.resumes || (has(self.ddp) && self.ddp)'
                   message: 'resumes requires ddp: set ddp to true, or remove resumes'
                 - rule: >-
@@ -867,8 +871,8 @@ spec:
                     maxLength: 4096
                   module:
                     description: >-
-                      With ddp, a module such as `package.train` to run instead of a script, as `python
-                      -m` does.
+                      With chief or ddp, a module such as `package.train` to run instead of a script,
+                      like `python -m`.
                     type: string
                     pattern: ^\w[\w-]*(\.\w[\w-]*)*$
                     maxLength: 512
@@ -1379,7 +1383,8 @@ spec:
                   seed:
                     description: >-
                       Random seed. Together with the mini-batch's index, it determines every random number
-                      in the job.
+                      in the job. If a job with a chief omits it, `run` and `submit` add the label `backupsync.dev/random-seed:
+                      "true"`, with which a script that sets no seed gets a new one in each job.
                     type: integer
                     minimum: 0
                     format: int64

@@ -138,9 +138,7 @@ class JobOptions(NamedTuple):
     ] = False
     module: Annotated[
         bool,
-        typer.Option(
-            "--module", "-m", help="With --ddp, run a module instead of SCRIPT.py: -m package.train."
-        ),
+        typer.Option("--module", "-m", help="Run a module instead of SCRIPT.py: -m package.train."),
     ] = False
     script_resumes: Annotated[
         bool,
@@ -164,9 +162,8 @@ class JobOptions(NamedTuple):
             )
         if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
             raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-        if source.is_script and not source.enables("ddp") and (module or source.enables("resumes")):
-            option = f"-m {file}" if module else "--script-resumes"
-            raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
+        if source.is_script and not source.enables("ddp") and source.enables("resumes"):
+            raise BackupSyncError("--script-resumes: applies only to a torchrun script; put --ddp before it")
         return source
 
     def _changes(self, processes: int | None) -> Overrides:

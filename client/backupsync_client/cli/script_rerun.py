@@ -32,4 +32,4 @@ def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
 
 
 def _target(spec: JobSpec, directory: str) -> Path:
-    return Path(directory, spec.program.script or spec.program.module or "").resolve()
+    return Path(directory, spec.program.target or "").resolve()

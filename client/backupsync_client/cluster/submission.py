@@ -85,6 +85,8 @@ def read_submission(
         )
     target = namespace or own or default_namespace
     document = document | {"metadata": document["metadata"] | {"namespace": target}}
+    if labels := checked.labels_when_created:
+        document["metadata"]["labels"] = labels
     invalid, warnings = check_fields(checked)
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:
@@ -136,7 +138,7 @@ def _program(
         return {}, "not uploaded; it is expected in the worker's image or in a volume of its template"
     found = program_configmap.find_program(manifest, job.spec.program)
     if found is None:
-        wanted = job.spec.program.script or job.spec.program.module or job.spec.program.entrypoint
+        wanted = job.spec.program.target or job.spec.program.entrypoint
         return {}, (
             f"not uploaded; it is expected in the worker's image, because {wanted} is not next to the "
             "manifest"

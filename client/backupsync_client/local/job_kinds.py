@@ -93,7 +93,7 @@ class _ChiefJob(_ScriptJob):
     network_fields = ("aggregation.shards",)  # the chief takes every step itself
 
     def training_summary(self) -> str:
-        return f"a chief that runs {self.spec.program.script}"
+        return f"a chief that runs {self.spec.program.target}"
 
     def check_scaling(self, after: JobSpec) -> None:
         if (workers := after.aggregation.workers) != self.spec.aggregation.workers:
@@ -122,7 +122,7 @@ class _DdpJob(_ScriptJob):
         self.mode, self.can_resume = "DDP", bool(spec.program.resumes)
 
     def training_summary(self) -> str:
-        return f"{self.spec.program.script or self.spec.program.module} in DDP mode"
+        return f"{self.spec.program.target} in DDP mode"
 
     def script_warning(self, directory: Path) -> str:
         """Warn if the script singles out local rank 0, which each worker has."""

@@ -19,6 +19,7 @@ from backupsync.lifecycle import reopen
 from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
+from backupsync.spec.job import RANDOM_SEED_LABEL
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.chief_output import ChiefOutput
 from backupsync_client.local.engine import Engine
@@ -157,6 +158,7 @@ def _failed_untrained(directory: JobDirectory) -> bool:
 
 def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> PreparedJob:
     name, checkpoints = job.metadata.name, checkpoint_path(job, directory)
+    job = _with_labels(job, job.labels_when_created)
     facts = RunSettings(
         uid=str(uuid.uuid4()),
         manifest_source=options.command_line or str(manifest),
@@ -330,6 +332,8 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
     facts = msgspec.structs.replace(facts, **changed)
     directory.create()
     before = directory.read_job()
+    if random_seed := before.metadata.labels.get(RANDOM_SEED_LABEL):
+        job = _with_labels(job, job.metadata.labels | {RANDOM_SEED_LABEL: random_seed})
     # Keep the original warm-start source, even if it no longer exists.
     job = with_warm_start(job, before.spec.checkpoint.from_, before.spec.training.init_from)
     job = _with_checkpoint_path(job, Path(facts.checkpoint_directory))
@@ -349,6 +353,10 @@ def _relative_path_hint(job: BackupSyncJob) -> str:
     if path is None or is_store_url(path) or Path(path).expanduser().is_absolute():
         return ""
     return " or run from the same working directory as before"
+
+
+def _with_labels(job: BackupSyncJob, labels: dict[str, str]) -> BackupSyncJob:
+    return job.model_copy(update={"metadata": job.metadata.model_copy(update={"labels": labels})})
 
 
 def _with_checkpoint_path(job: BackupSyncJob, path: Path) -> BackupSyncJob:

@@ -67,6 +67,8 @@ class UnreadArgumentsCheck:
         name = self._program.script
         script = [] if name is None else [(self._directory / name).resolve()]
         files = [*script, *imported_user_files(script[0].parent if script else self._directory.resolve())]
+        if self._program.module and (main := getattr(sys.modules["__main__"], "__file__", None)):
+            files.append(Path(main))  # it may be installed
         for file in files:
             with suppress(OSError):
                 if pattern.search(file.read_bytes()):

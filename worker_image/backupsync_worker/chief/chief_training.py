@@ -28,6 +28,7 @@ from backupsync.zmq_client import SLICE, ConnectionLost
 from backupsync_worker.chief.chief_model import ChiefModel
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.passes import Passes
 from backupsync_worker.chief.process import notice, starts_over_error
 from backupsync_worker.chief.saved_files import SAVED_FILES
@@ -144,6 +145,7 @@ class ChiefTraining(Training):
     def _micro_step(self, forward: Forward | Skip, *, last: bool) -> StepResult:  # noqa: ARG002
         if self._received is None:
             HOOKS.on_step()
+            GENERATORS.publish(self)
             self._record_step()
             self._received = self._exchange()
             self._loss = self._received[0].loss

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.loop_checks import WorkerChecks
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import Pass
@@ -23,10 +24,8 @@ from backupsync_worker.chief.state.sync import chief_state, own_state, worker_st
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Loss
 from backupsync_worker.chief.worker_files import WORKER_FILES
-from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.session import log_without_session
 from backupsync_worker.tensors.accumulation import Skip
-from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 Model = TypeVar("Model", bound=nn.Module)
@@ -75,13 +74,12 @@ def prepare(model: Model, loader: Any = None, *, accumulate: int | None = None) 
 def _begin(launch: WorkerLaunch, model: nn.Module, *, has_loader: bool) -> None:
     LOOP.model, HOOKS.join = model, LOOP.join_if_prepared
     own_state().watch(model=model)
+    if not has_loader:
+        GENERATORS.separate()
     if launch.chief:
         return
     WORKER_FILES.skip_writing()
     LOOP.checks = WorkerChecks(model, lambda: LOOP.loader is not None)
-    if not has_loader:
-        process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
-        seed_everything(torch.initial_seed(), "script", launch.rank, launch.attempt, launch.start, process)
 
 
 def _prepare_loader(loader: Any) -> PreparedLoader:
@@ -135,6 +133,7 @@ def backward(
     _use_batch(current := LOOP.current)
     training, checks, tracker = LOOP.training or LOOP.join(), LOOP.checks, LOOP.tracker
     assert tracker is not None
+    GENERATORS.separate()  # the pass may have ended already, as with next(iter(loader))
 
     def compute(_: object) -> Loss:
         assert checks is not None, "the chief ran a forward pass"

@@ -16,6 +16,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.loader_wrappers import inner_loader
 from backupsync_worker.chief.loop_position import call_site, position_of_pass
 from backupsync_worker.chief.loop_state import LOOP
@@ -55,7 +56,9 @@ class PreparedLoader:
         )
 
     def __iter__(self) -> Iterator[Any]:
-        batches = self._batches() if torch.is_grad_enabled() else iter(self.original)
+        batches = (
+            GENERATORS.separate_during(self._batches()) if torch.is_grad_enabled() else iter(self.original)
+        )
         return (self._to_device(batch) for batch in batches)
 
     def __getattr__(self, name: str) -> Any:

@@ -21,6 +21,7 @@ from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.distributed import explaining_ddp_errors, patch_distributed
 from backupsync_worker.chief.file_overlay import OVERLAY
+from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.loop_state import LOOP
 from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER, WorkerTracker
 from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
@@ -39,7 +40,6 @@ from backupsync_worker.integrations.ranks import patch_framework_ranks
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import current
-from backupsync_worker.tensors.seeding import seed_everything
 
 HOW_TO_JOIN: Final = (
     'use backupsync.prepare() and backupsync.backward(), Lightning\'s strategy="backupsync", or '
@@ -72,7 +72,7 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     backupsync_lightning_hook.after_import("hydra.core.utils", patch_hydra)
     patch_cycle()
     SAVED_FILES.root = Path.cwd()
-    seed_everything(spec.training.seed, "init")  # so that all processes split their data in the same way
+    GENERATORS.install(launch, spec)
     if launch.chief:
         STOP.watch()
         ChiefFiles().install()
@@ -167,7 +167,8 @@ def _dismissal() -> Exit | None:
 
 
 def _never_trained(spec: JobSpec) -> ProgramError:
+    field = "module" if spec.program.module else "script"
     return ProgramError(
-        f"spec.program.script = {spec.program.script!r}: the script ended without training in the job; "
+        f"spec.program.{field} = {spec.program.target!r}: the script ended without training in the job; "
         f"{HOW_TO_JOIN}; {USE_DDP_MODE}{STARTUP_OUTPUT.suffix}"
     )

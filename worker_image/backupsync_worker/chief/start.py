@@ -13,6 +13,7 @@ from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining
 from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.process import current_job, notice, world_size
 from backupsync_worker.chief.state.sync import own_state
 from backupsync_worker.chief.torch_hooks import HOOKS
@@ -70,6 +71,7 @@ def start_training(
         scales = loss_scaling or HOOKS.scales_loss
         training = WorkerTraining(launch, spec, model, data, accumulate, loss_scaling=scales)
     _trainings.append(training)
+    GENERATORS.training = training
     log_without_session(lambda metrics: training.report(metrics=metrics))
     HOOKS.attach(training, on_worker=not launch.chief)
     if not launch.chief:

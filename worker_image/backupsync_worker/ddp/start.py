@@ -27,6 +27,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.wire.ddp_messages import Done
 from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials
+from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
 from backupsync_worker.training.slowness_injection import SlownessInjector
 
@@ -126,4 +127,5 @@ def run_script(target: str, argv: Sequence[str], *, module: bool) -> None:
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__, main.__loader__ = str(path), SourceFileLoader("__main__", str(path))
     vars(main)["__builtins__"] = sys.modules["builtins"]
-    exec(compile(path.read_bytes(), path, "exec"), vars(main))  # noqa: S102
+    with advising_module(path):
+        exec(compile(path.read_bytes(), path, "exec"), vars(main))  # noqa: S102

@@ -223,7 +223,7 @@ class WorkerLoop:
 
     def report_loop_exit(self) -> None:
         """Tell the aggregator that a script has left its loop with `break` and may be running other code."""
-        if self._spec.program.script is None or self.exit_code is not None:
+        if self._spec.program.target is None or self.exit_code is not None:
             return
         self._member.outside_loop = True
         if self._finish_request is not None and self._evaluator is None:  # an evaluator must stay available
@@ -297,7 +297,7 @@ class WorkerLoop:
             self._load_final_parameters(leave.result)
         self.exit_code = _EXITS.get(leave.why, Exit.SUCCESS)
         self._succeeded = leave.why == "succeeded"
-        if self._succeeded and self._spec.program.script is not None:
+        if self._succeeded and self._spec.program.target is not None:
             self._member.leave_loop()
 
     def _load_final_parameters(self, iteration: int) -> bool:

@@ -1,0 +1,104 @@
+"""A script's random generators agree in all processes, except for the noise of a mini-batch."""
+
+import pytest
+import torch
+
+from backupsync.spec.job import RANDOM_SEED_LABEL
+
+pytestmark = pytest.mark.integration
+
+ROUNDS = """
+import random
+import numpy as np
+from backupsync_worker.chief.process import current_job
+
+def shuffled(ids):
+    random.shuffle(ids)
+    return ids
+
+def train(ids):
+    noise = torch.rand(()) + np.random.rand() + random.random()
+    optimizer.zero_grad()
+    backward(lambda: -model(ids).sum() * (1 + noise))
+    optimizer.step()
+
+def evaluate():
+    if is_chief():
+        list(loader), torch.randn(3), np.random.rand(), random.random()
+
+model = nn.Embedding(16, 1)  # a row changes only if its example is trained on
+optimizer, results = torch.optim.SGD(model.parameters(), lr=1), []
+next(iter(loader))
+"""
+WITH_LOADER = """
+splits = [
+    lambda: list(random_split(range(16), [8, 8])[0]),
+    lambda: torch.rand(16).argsort().tolist(),
+    lambda: list(random_split(range(16), [8, 8])[0]),
+    lambda: torch.randperm(16).tolist(),
+    lambda: np.random.permutation(16).tolist(),
+    lambda: shuffled(list(range(16))),
+]
+for number, split in enumerate(splits):
+    nn.init.zeros_(model.weight)
+    chosen = split()[:8]
+    batches = prepare(model, DataLoader(chosen))[1]
+    for epoch in range(3 if number == 2 else 1):
+        for index, ids in enumerate(batches):
+            train(ids)
+            if index == 3 and number % 2 == 0:
+                break
+        if is_chief():
+            break
+    if number:
+        evaluate()
+    if number == 3 and (current_job()[0].rank, current_job()[0].attempt) == (1, 1):
+        os.kill(os.getpid(), 9)
+    results.append((chosen, model.weight.detach().flatten().clone()))
+torch.save(results, "result.pt")
+"""
+WITHOUT_LOADER = """
+prepare(model)
+for number in range(3):
+    nn.init.zeros_(model.weight)
+    chosen = list(random_split(range(16), [2, 14])[0])
+    train(torch.tensor(chosen[current_job()[0].rank]))
+    evaluate()
+    results.append((chosen, model.weight.detach().flatten().clone()))
+torch.save(results, "result.pt")
+"""
+UNSEEDED = """
+import random, numpy, torch, backupsync
+
+drawn = [random.random(), numpy.random.rand(), torch.rand(()).item()]
+torch.manual_seed(3)
+model = backupsync.prepare(torch.nn.Linear(1, 1))
+loss = backupsync.backward(lambda: model(torch.randn(4, 1)).mean(), step=STEP)
+torch.save((drawn, loss.item()), "result.pt")
+"""
+
+
+@pytest.mark.parametrize("lines", [WITH_LOADER, WITHOUT_LOADER], ids=["loader", "no loader"])
+def test_workers_train_on_the_chiefs_split_with_different_noise(scripts, lines):
+    results = scripts.train(ROUNDS + lines, workers=2)
+    trained = [weights.nonzero().flatten().tolist() for _, weights in results]
+    assert trained == [sorted(chosen) for chosen, _ in results]
+    noise = torch.cat([weights[chosen] for chosen, weights in results])
+    assert len(noise.unique()) == len(noise)
+
+
+def test_a_new_job_draws_a_seed_unless_it_has_one(scripts):
+    def run(step=0, seed=None, **options):
+        (scripts.job.directory / "train.py").write_text(UNSEEDED.replace("STEP", str(step)))
+        training = {} if seed is None else {"seed": seed}
+        job = scripts.job.write_with_chief("train.py", aggregation={"workers": 1}, **training)
+        assert job.run(**options) == 0, job.explain()
+        return scripts.result
+
+    first, resumed, second = run(), run(1, resume=True), run(replace=True)
+    assert first[0] == resumed[0]
+    assert set(first[0]).isdisjoint(second[0])
+    explicit = run(seed=0, replace=True)
+    assert RANDOM_SEED_LABEL not in scripts.job.home.read_job().metadata.labels  # as in earlier versions
+    assert run(1, resume=True)[0] == explicit[0]
+    assert first[1] == second[1] == explicit[1]  # the script's own seed decides the rest

@@ -1,0 +1,214 @@
+"""Keeps the script's global random generators the same in the chief and its workers, except in training.
+
+While it trains, a worker draws from a state of its own, so that each mini-batch has different noise. After a
+pass it continues from the chief's state. It takes that state again before a split or a shuffle, because the
+chief may have drawn numbers alone, for example in an evaluation. The chief's own state is never changed.
+"""
+
+import os
+import random
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+from weakref import WeakSet
+
+import msgspec
+import numpy as np
+import torch
+from torch.jit._builtins import _register_builtin
+from torch.utils.data import DataLoader, RandomSampler, dataset
+
+from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.patches import Function, Patch, around
+from backupsync.spec import JobSpec
+from backupsync.spec.job import RANDOM_SEED_LABEL
+from backupsync.spec.pods import value_at
+from backupsync_worker.chief.loop_position import call_site
+from backupsync_worker.chief.process import is_chief, script_frames
+from backupsync_worker.chief.store import STORE, StoreUnavailableError
+from backupsync_worker.chief.training import Training
+from backupsync_worker.multiprocess.supervisor import SUPERVISOR
+from backupsync_worker.tensors.seeding import Stream, save_rng_state, seed_everything, stream_seed
+
+_KEY: Final = "random"
+_AFTER_TRAINING: Final = "end"
+_STATES_KEPT: Final = 2000
+"""A state has about 11 KB."""
+_SHUFFLES: Final = (
+    (torch, "randperm"),
+    (random, "shuffle"),
+    (np.random, "shuffle"),
+    (np.random, "permutation"),
+)
+
+
+def starting_seed(launch: WorkerLaunch, spec: JobSpec) -> int:
+    """Return the seed that applies until the script sets its own. A job keeps its UID when it resumes."""
+    is_random = value_at(launch.manifest, "metadata", "labels", RANDOM_SEED_LABEL) == "true"
+    return spec.training.seed or (stream_seed(0, launch.uid) if is_random else 0)
+
+
+class Generators:
+    """The global generators of torch, NumPy and `random` in this process."""
+
+    def __init__(self) -> None:
+        self.training: Training | None = None
+        self._pid = self._own_seed = 0
+        self._unseeded: WeakSet[DataLoader[Any]] = WeakSet()
+        self._stream: tuple[Stream, ...] = ()
+        self._separate = False
+        self._restore_other: Callable[[], None] | None = None
+        """On a worker, restores the state that is not in use: the shared one or its own."""
+        self._pass: object = None
+        """The pass whose batch the script holds."""
+        self._shuffles: list[tuple[Any, str, Function]] = []
+        self._patches = ExitStack()
+        self._last_steps: dict[int | str, int] = {}
+        """The step after which the state was last synchronized, for each place in the script."""
+        self._last_state = b""
+        self._unsent: dict[str, bytes] = {}
+        self._stored: deque[str] = deque()
+
+    def install(self, launch: WorkerLaunch, spec: JobSpec) -> None:
+        """Seed all processes alike, so that they split their data in the same way."""
+        seed_everything(starting_seed(launch, spec), "init")
+        process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
+        self._pid, self._stream = os.getpid(), ("script", launch.rank, launch.attempt, launch.start, process)
+        Patch.SHARED_GENERATORS.wrap(dataset, "randperm", around(self._split))  # only random_split calls it
+        self._shuffles = [(owner, name, self._shuffle(getattr(owner, name))) for owner, name in _SHUFFLES]
+        _register_builtin(self._shuffles[0][2], "aten::randperm")
+        if not launch.chief:
+            Patch.SEEDING.wrap(DataLoader, "__iter__", around(self._iterate))
+
+    def separate(self) -> None:
+        """Let each worker draw different numbers from now on."""
+        if not self._separate:
+            self._patches.close()
+            self._switch()
+
+    def separate_during(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches of a pass, and share the generators again when it ends or is left."""
+        this, outer, nested, start = object(), self._pass, self._separate, self._steps()
+        if not is_chief():
+            self._last_steps.clear()  # after an empty pass, a worker repeats a shuffle of the chief's
+        try:
+            for batch in batches:
+                self._pass = this
+                self.separate()
+                yield batch
+        finally:
+            if self._pass is this:
+                self._pass, trained = outer, self._steps() != start
+                if (trained or not nested) and self._in_script():
+                    self._share(trained=trained)
+
+    def publish(self, training: Training) -> None:
+        """Send the states that the chief has recorded since its last step."""
+        while self._unsent:
+            key, state = self._unsent.popitem()
+            with suppress(StoreUnavailableError):
+                STORE.set(key, state)
+                self._stored.append(key)
+                training.published[_KEY] = b"%d" % training.steps_done
+            if len(self._stored) > _STATES_KEPT:
+                STORE.delete(self._stored.popleft())
+
+    def _steps(self) -> int:
+        return 0 if self.training is None else self.training.steps_done
+
+    def _in_script(self) -> bool:
+        training = self.training
+        elsewhere = training is not None and (training.in_forward or training.exit_code is not None)
+        return (
+            not elsewhere
+            and os.getpid() == self._pid
+            and threading.current_thread() is threading.main_thread()
+        )
+
+    def _share(self, *, trained: bool) -> None:
+        if self._separate:
+            self._switch()
+        # Compilers do not know the wrappers, so they are absent during training, and for Numba's functions.
+        self._patches.close()
+        for owner, name, shuffle in self._shuffles:
+            if owner is torch or "numba" not in sys.modules:
+                self._patches.push(Patch.SHARED_GENERATORS.replace(owner, name, shuffle))
+        if trained:
+            self._synchronize(_AFTER_TRAINING)
+
+    def _switch(self) -> None:
+        self._separate = not self._separate
+        if is_chief():
+            return
+        restore, self._restore_other = self._restore_other, save_rng_state()
+        if restore is None:
+            seed_everything(torch.initial_seed(), *self._stream)
+            self._own_seed = torch.initial_seed()
+        else:
+            restore()
+
+    def _synchronize(self, place: int | str) -> None:
+        """Record the chief's state, or load it on a worker, at the first call from a place after a step."""
+        training, step = self.training, self._steps()
+        if training is None or not training.stepped or self._last_steps.get(place) == step:
+            return
+        self._last_steps[place], key = step, f"{_KEY}/{step}/{place}"
+        if is_chief():
+            if (state := _encode_state()) != self._last_state or place != _AFTER_TRAINING:
+                self._unsent[key] = self._last_state = state
+        elif step <= int(training.published.get(_KEY, -1)) and (stored := STORE.get(key)):
+            _load_state(stored)
+
+    def _shuffle(self, original: Function) -> Function:
+        def shuffle(*arguments: Any, **keywords: Any) -> Any:
+            applies = not torch.compiler.is_compiling() and not self._separate and self._in_script()
+            if applies and next(script_frames(), None) is sys._getframe(1):
+                self._synchronize(call_site())
+            return original(*arguments, **keywords)
+
+        return shuffle
+
+    def _split(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
+        """A split is never noise, so it is shared even during training."""
+        with ExitStack() as stack:
+            if self._in_script() and keywords.get("generator") in (None, torch.default_generator):
+                if self._separate and (is_chief() or self._can_switch()):
+                    self._switch()
+                    stack.callback(self._switch)
+                self._synchronize(call_site())
+            return original(*arguments, **keywords)
+
+    def _can_switch(self) -> bool:
+        """Before the first step there is no state from the chief, so a seed that the script has set holds."""
+        return self._steps() > 0 or torch.initial_seed() == self._own_seed
+
+    def _iterate(self, original: Function, loader: DataLoader[Any]) -> Any:
+        """Draw the seeds that the chief's DataLoader draws. A worker's gets a generator of its own."""
+        unseeded, iterator = loader.generator is None, original(loader)
+        if unseeded and loader.generator is not None:
+            self._unseeded.add(loader)
+        if loader in self._unseeded and not self._separate and self._in_script():
+            for _ in range(1 + isinstance(loader.sampler, RandomSampler)):
+                torch.empty((), dtype=torch.int64, device="cpu").random_()
+        return iterator
+
+
+def _encode_state() -> bytes:
+    states = torch.get_rng_state().numpy().tobytes(), np.random.get_state(legacy=False), random.getstate()
+    if states[1]["bit_generator"] != "MT19937":  # the integers of the others are too large for msgpack
+        states[1].clear()
+    return msgspec.msgpack.encode(states, enc_hook=np.ndarray.tolist)
+
+
+def _load_state(state: bytes) -> None:
+    cpu, numpy, (version, words, gauss) = msgspec.msgpack.decode(state)
+    torch.set_rng_state(torch.frombuffer(bytearray(cpu), dtype=torch.uint8))
+    random.setstate((version, tuple(words), gauss))
+    if numpy:
+        np.random.set_state(numpy)
+
+
+GENERATORS: Final = Generators()
