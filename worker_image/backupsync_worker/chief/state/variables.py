@@ -111,10 +111,13 @@ class Variables:
 
     def on_chief(self) -> dict[str, Fingerprint]:
         """Return the fingerprints to compare. A value that has never changed may be the placeholder's."""
+        values = self.find()
+        batch = {name for name in SOURCE.loop_variables if isinstance(values.get(name), Tensor)}
         return {
             name: found
-            for name, found in self._fingerprints(self.find()).items()
-            if SOURCE.per_process.isdisjoint(name.split("."))
+            for name, found in self._fingerprints(values).items()
+            if name not in batch
+            and SOURCE.per_process.isdisjoint(name.split("."))
             and (self._changes[name] or name.rpartition(".")[2] in SOURCE.conditional)
         }
 
