@@ -8,7 +8,7 @@ pytestmark = pytest.mark.integration
 
 HELPERS = """
 import logging, shutil, tarfile, tempfile, time, numpy
-from backupsync_worker.chief.collectives import barrier
+from backupsync_worker.chief.distributed.collectives import barrier
 
 def kill_once():
     if not os.path.exists("killed"):

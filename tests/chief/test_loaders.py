@@ -9,8 +9,8 @@ from message_facts import mentions
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, WeightedRandomSampler
 
 from backupsync.errors import ProgramError
-from backupsync_worker.chief.data import TrainingData
-from backupsync_worker.chief.ticket_batches import TicketBatches
+from backupsync_worker.chief.loaders.ticket_batches import TicketBatches
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.runtime.local_rank import LocalRank
 
 pytestmark = pytest.mark.integration

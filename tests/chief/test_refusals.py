@@ -10,7 +10,7 @@ from torch.utils.data import (
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.start import check_model
 
 pytestmark = pytest.mark.integration

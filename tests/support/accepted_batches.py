@@ -8,8 +8,8 @@ from torch.utils.data import DataLoader
 
 from backupsync.report.trace_history import History
 from backupsync.trace import Line
-from backupsync_worker.chief.data import TrainingData
-from backupsync_worker.chief.ticket_batches import TicketBatches
+from backupsync_worker.chief.loaders.ticket_batches import TicketBatches
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.worker_training import script_seed
 from backupsync_worker.runtime.local_rank import LocalRank
 

@@ -11,8 +11,8 @@ from backupsync.errors import ProgramError
 
 if TYPE_CHECKING:
     from backupsync_worker.chief import SaveAndExit, is_chief, job_uid, world_size
-    from backupsync_worker.chief.collectives import broadcast
-    from backupsync_worker.chief.plain_loop import backward, logged_metrics, prepare
+    from backupsync_worker.chief.distributed.collectives import broadcast
+    from backupsync_worker.chief.loop.api import backward, logged_metrics, prepare
     from backupsync_worker.program import Program
     from backupsync_worker.session import Iteration, Session, finish, join, log
     from backupsync_worker.tensors.device_selection import device

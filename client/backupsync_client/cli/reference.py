@@ -293,9 +293,9 @@ def _program() -> Iterator[str]:
     yield "## DDP scripts\n\nImport this function from `backupsync.ddp`.\n"
     yield function_section(_source("backupsync.ddp"), "enable")
     yield "## Scripts with their own optimizer\n"
-    loop = _source("backupsync_worker.chief.plain_loop")
+    loop = _source("backupsync_worker.chief.loop.api")
     yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))
-    yield function_section(_source("backupsync_worker.chief.collectives"), "broadcast")
+    yield function_section(_source("backupsync_worker.chief.distributed.collectives"), "broadcast")
     process = _source("backupsync_worker.chief.process")
     yield from (function_section(process, name) for name in ("is_chief", "world_size", "job_uid"))
     yield _class_section(_source("backupsync_worker.chief.training"), "SaveAndExit")

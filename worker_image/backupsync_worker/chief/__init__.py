@@ -1,7 +1,7 @@
 """Jobs with a chief, in which the script's own optimizer applies the updates.
 
 The same script runs in the chief and in every worker. This package's exports are the interface for
-frameworks; `plain_loop` builds `backupsync.prepare` and `backupsync.backward` on them.
+frameworks; `loop` builds `backupsync.prepare` and `backupsync.backward` on them.
 """
 
 from backupsync_worker.chief.process import (

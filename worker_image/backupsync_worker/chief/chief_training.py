@@ -27,11 +27,11 @@ from backupsync.wire.shared_memory import map_writable
 from backupsync.zmq_client import SLICE, ConnectionLost
 from backupsync_worker.chief.chief_model import ChiefModel
 from backupsync_worker.chief.connection import ChiefConnection
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.files.saved_files import SAVED_FILES
 from backupsync_worker.chief.generators import GENERATORS
-from backupsync_worker.chief.passes import Passes
+from backupsync_worker.chief.loaders.passes import Passes
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import notice, starts_over_error
-from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.state.sync import KEY, chief_state
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.store import STORE

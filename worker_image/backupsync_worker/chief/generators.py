@@ -26,7 +26,7 @@ from backupsync.runtime.patches import Function, Patch, around
 from backupsync.spec import JobSpec
 from backupsync.spec.job import RANDOM_SEED_LABEL
 from backupsync.spec.pods import value_at
-from backupsync_worker.chief.loop_position import call_site
+from backupsync_worker.chief.loop.position import call_site
 from backupsync_worker.chief.process import is_chief, script_frames
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 from backupsync_worker.chief.training import Training

@@ -15,23 +15,23 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
-from backupsync_worker.chief.chief_files import ChiefFiles
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
-from backupsync_worker.chief.collectives import CALLS
 from backupsync_worker.chief.connection import ChiefConnection
-from backupsync_worker.chief.distributed import explaining_ddp_errors, patch_distributed
-from backupsync_worker.chief.file_overlay import OVERLAY
+from backupsync_worker.chief.distributed.collectives import CALLS
+from backupsync_worker.chief.distributed.torchrun import explaining_ddp_errors, patch_distributed
+from backupsync_worker.chief.files.chief_files import ChiefFiles
+from backupsync_worker.chief.files.overlay import OVERLAY
+from backupsync_worker.chief.files.saved_files import SAVED_FILES
+from backupsync_worker.chief.files.worker_files import WORKER_FILES, missing_file_advice
 from backupsync_worker.chief.generators import GENERATORS
-from backupsync_worker.chief.loop_state import LOOP
-from backupsync_worker.chief.loop_tracking import DECIDE_TOGETHER, WorkerTracker
-from backupsync_worker.chief.prepared_loader import patch_cycle, patch_fabric
-from backupsync_worker.chief.saved_files import SAVED_FILES
+from backupsync_worker.chief.loop.prepared_loader import patch_cycle, patch_fabric
+from backupsync_worker.chief.loop.state import LOOP
+from backupsync_worker.chief.loop.tracking import DECIDE_TOGETHER, WorkerTracker
 from backupsync_worker.chief.stall_monitor import monitoring_stalls
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import SaveAndExit
-from backupsync_worker.chief.worker_files import WORKER_FILES, missing_file_advice
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.integrations.accelerate import patch_accelerate
 from backupsync_worker.integrations.collectives import route_collectives

@@ -12,13 +12,13 @@ from backupsync.errors import ProgramError
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.files.worker_files import WORKER_FILES
 from backupsync_worker.chief.generators import GENERATORS
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import current_job, notice, world_size
 from backupsync_worker.chief.state.sync import own_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Training
-from backupsync_worker.chief.worker_files import WORKER_FILES
 from backupsync_worker.chief.worker_training import WorkerTraining
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import log_without_session

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import script_line, world_size
 from backupsync_worker.chief.step_history import StepHistory
 from backupsync_worker.tensors.accumulation import Skip

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync_worker.chief.distributed.script_source import running_sources, source_of
 from backupsync_worker.chief.process import notice, script_frames, script_line
-from backupsync_worker.chief.script_source import running_sources, source_of
 from backupsync_worker.runtime.program_digests import imported_user_files
 from backupsync_worker.tensors.tensor_memory import fingerprints
 

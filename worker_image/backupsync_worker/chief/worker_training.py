@@ -17,13 +17,13 @@ from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import JobSpec
-from backupsync_worker.chief.broadcast_history import RECEIVED
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.distributed.broadcast_history import RECEIVED
+from backupsync_worker.chief.loaders.ticket_batches import TicketReader, reads_same
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.chief.state.sync import KEY, worker_state
 from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
 from backupsync_worker.chief.store import STORE
-from backupsync_worker.chief.ticket_batches import TicketReader, reads_same
 from backupsync_worker.chief.training import Forward, Loss, StepResult, Training
 from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.session import Session, register

@@ -9,7 +9,7 @@ from typing import Any
 
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.chief.prepared_loader import PreparedLoader
+from backupsync_worker.chief.loop.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import is_chief, world_size
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.state.sync import own_state

@@ -8,7 +8,7 @@ from typing import Any, Final
 import backupsync_lightning_hook
 
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.chief import collectives
+from backupsync_worker.chief.distributed import collectives
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.session import log
 

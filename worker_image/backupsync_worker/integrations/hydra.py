@@ -7,8 +7,8 @@ from types import ModuleType, SimpleNamespace
 from typing import Final
 
 from backupsync.runtime.patches import Patch
+from backupsync_worker.chief.files.saved_files import SAVED_FILES
 from backupsync_worker.chief.process import role
-from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 
 _KEY: Final = "hydra/now"

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.data import Subset
 
 from backupsync import reasons
-from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import is_chief, script_frames
 from backupsync_worker.chief.state.attributes import (
     DATA,

@@ -10,7 +10,7 @@ import warnings
 from typing import Any, Final
 
 from backupsync_worker import chief
-from backupsync_worker.chief.saved_files import CheckpointList
+from backupsync_worker.chief.files.saved_files import CheckpointList
 
 _MARK: Final = "backupsync"
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync_worker import chief
-from backupsync_worker.chief.collectives import CALLS
+from backupsync_worker.chief.distributed.collectives import CALLS
 from backupsync_worker.chief.encoding import decode
 from backupsync_worker.chief.state.sync import TRAINABLE, chief_state
 from backupsync_worker.integrations.lightning.batch_record import BatchRecord, replay

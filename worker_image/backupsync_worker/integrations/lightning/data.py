@@ -8,8 +8,8 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from backupsync_worker import chief
-from backupsync_worker.chief.collectives import main_process_first
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.distributed.collectives import main_process_first
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import run_directory
 
 _PREPARATIONS: Final = itertools.count()

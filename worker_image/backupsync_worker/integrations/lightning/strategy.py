@@ -15,7 +15,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
-from backupsync_worker.chief import collectives
+from backupsync_worker.chief.distributed import collectives
 from backupsync_worker.integrations.lightning.checks import check_trainer
 from backupsync_worker.integrations.lightning.data import prepare_once
 from backupsync_worker.integrations.lightning.fit import ChiefFit, WorkerFit

@@ -11,7 +11,7 @@ import torch
 
 from backupsync import reasons
 from backupsync_worker import chief
-from backupsync_worker.chief.collectives import CALLS
+from backupsync_worker.chief.distributed.collectives import CALLS
 from backupsync_worker.chief.encoding import encode
 from backupsync_worker.chief.state.sync import worker_state
 from backupsync_worker.integrations.lightning.batch_record import Recorder

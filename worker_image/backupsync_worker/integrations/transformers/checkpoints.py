@@ -16,7 +16,7 @@ import transformers.trainer
 
 from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
-from backupsync_worker.chief.saved_files import CheckpointList
+from backupsync_worker.chief.files.saved_files import CheckpointList
 
 MARKER: Final = "backupsync.json"
 

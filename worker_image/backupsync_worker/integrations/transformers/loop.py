@@ -22,7 +22,7 @@ from transformers.trainer_utils import has_length
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch, replaced
 from backupsync_worker import chief
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.state.source import is_users_class
 from backupsync_worker.chief.state.sums import encode_sums
 from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state

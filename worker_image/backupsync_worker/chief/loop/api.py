@@ -11,19 +11,19 @@ from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch
-from backupsync_worker.chief.data import TrainingData
+from backupsync_worker.chief.files.worker_files import WORKER_FILES
 from backupsync_worker.chief.generators import GENERATORS
-from backupsync_worker.chief.loop_checks import WorkerChecks
-from backupsync_worker.chief.loop_state import LOOP
-from backupsync_worker.chief.loop_tracking import Pass
-from backupsync_worker.chief.prepared_loader import PreparedLoader
+from backupsync_worker.chief.loaders.training_data import TrainingData
+from backupsync_worker.chief.loop.checks import WorkerChecks
+from backupsync_worker.chief.loop.prepared_loader import PreparedLoader
+from backupsync_worker.chief.loop.state import LOOP
+from backupsync_worker.chief.loop.tracking import Pass
 from backupsync_worker.chief.process import current_job, role, script_line
 from backupsync_worker.chief.start import check_accumulate, check_model, check_same_model
 from backupsync_worker.chief.state.sums import check_loop_sums, encode_sums
 from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Loss
-from backupsync_worker.chief.worker_files import WORKER_FILES
 from backupsync_worker.session import log_without_session
 from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.training.loss_weights import loss_and_weight

@@ -20,7 +20,7 @@ from torch.utils.data import (
 )
 
 from backupsync.errors import ProgramError
-from backupsync_worker.chief.loader_wrappers import LoaderWrapper, unwrap
+from backupsync_worker.chief.loaders.wrappers import LoaderWrapper, unwrap
 from backupsync_worker.chief.process import script_line
 from backupsync_worker.data.readers import MapReader, Task
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything

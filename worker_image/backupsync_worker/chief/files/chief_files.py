@@ -11,9 +11,9 @@ import safetensors.torch
 import torch
 
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.chief import file_hooks as hooks
+from backupsync_worker.chief.files import hooks
+from backupsync_worker.chief.files.saved_files import SAVED_FILES
 from backupsync_worker.chief.process import must_resume, script_line
-from backupsync_worker.chief.saved_files import SAVED_FILES
 from backupsync_worker.chief.start import current_training
 
 _log = logging.getLogger(__name__)

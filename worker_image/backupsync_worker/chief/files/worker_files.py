@@ -16,8 +16,8 @@ import torch
 
 from backupsync import reasons
 from backupsync.runtime.patches import Function, Patch
-from backupsync_worker.chief.file_hooks import is_path, save_target
-from backupsync_worker.chief.file_overlay import OVERLAY
+from backupsync_worker.chief.files.hooks import is_path, save_target
+from backupsync_worker.chief.files.overlay import OVERLAY
 from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.runtime.program_digests import is_user_file

@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
-from backupsync_worker.chief.loop_checks import WorkerChecks
-from backupsync_worker.chief.loop_tracking import ChiefTracker, Pass, WorkerTracker, tracker_for
+from backupsync_worker.chief.loop.checks import WorkerChecks
+from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass, WorkerTracker, tracker_for
 from backupsync_worker.chief.start import start_training
 from backupsync_worker.chief.training import Training
 

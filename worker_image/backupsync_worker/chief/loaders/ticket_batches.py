@@ -8,8 +8,8 @@ from torch.utils.data import IterableDataset
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.chief.data import Order, TrainingData
-from backupsync_worker.chief.passes import fetch_order
+from backupsync_worker.chief.loaders.passes import fetch_order
+from backupsync_worker.chief.loaders.training_data import Order, TrainingData
 from backupsync_worker.chief.process import script_line
 from backupsync_worker.chief.step_history import Step
 from backupsync_worker.data.batches import Batches

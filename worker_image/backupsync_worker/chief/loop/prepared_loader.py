@@ -15,12 +15,12 @@ from torch.utils.data import DataLoader
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.chief.data import TrainingData
 from backupsync_worker.chief.generators import GENERATORS
-from backupsync_worker.chief.loader_wrappers import inner_loader
-from backupsync_worker.chief.loop_position import call_site, position_of_pass
-from backupsync_worker.chief.loop_state import LOOP
-from backupsync_worker.chief.loop_tracking import Pass
+from backupsync_worker.chief.loaders.training_data import TrainingData
+from backupsync_worker.chief.loaders.wrappers import inner_loader
+from backupsync_worker.chief.loop.position import call_site, position_of_pass
+from backupsync_worker.chief.loop.state import LOOP
+from backupsync_worker.chief.loop.tracking import Pass
 from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
 from backupsync_worker.chief.state.sync import chief_state
 from backupsync_worker.chief.torch_hooks import HOOKS

@@ -12,8 +12,8 @@ import msgspec
 from torch.utils.data import IterableDataset
 
 from backupsync.wire.chief_messages import DataPosition
-from backupsync_worker.chief.data import Order, TrainingData
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
+from backupsync_worker.chief.loaders.training_data import Order, TrainingData
 from backupsync_worker.chief.store import STORE
 
 

@@ -18,9 +18,9 @@ import safetensors.torch
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.patches import Function
-from backupsync_worker.chief import file_hooks as hooks
+from backupsync_worker.chief.files import hooks
+from backupsync_worker.chief.files.saved_files import SAVED_FILES
 from backupsync_worker.chief.process import current_job, run_directory
-from backupsync_worker.chief.saved_files import SAVED_FILES
 
 _LARGEST_COPY: Final = 256 << 20
 """A larger file that is opened for updating stays shared. `numpy.memmap` opens datasets so by default."""

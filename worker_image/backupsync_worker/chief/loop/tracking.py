@@ -10,7 +10,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.chief_training import ChiefTraining
-from backupsync_worker.chief.loop_position import Position, call_site, position_of_step
+from backupsync_worker.chief.loop.position import Position, call_site, position_of_step
 from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.training import Training

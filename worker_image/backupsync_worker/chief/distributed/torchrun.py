@@ -25,9 +25,9 @@ from torch.utils.data import DistributedSampler, Sampler
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
-from backupsync_worker.chief import collectives, ranks
+from backupsync_worker.chief.distributed import collectives, ranks
+from backupsync_worker.chief.distributed.script_source import catches_errors, guarded_calls, script_contains
 from backupsync_worker.chief.process import script_line, world_size
-from backupsync_worker.chief.script_source import catches_errors, guarded_calls, script_contains
 from backupsync_worker.runtime.program_digests import is_user_file
 
 _VARIABLES: Final = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})

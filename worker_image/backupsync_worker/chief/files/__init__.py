@@ -1,0 +1,1 @@
+"""Protects the chief's files, and remembers where it has saved."""

@@ -1,0 +1,1 @@
+"""Turns the script's DataLoader into tickets, and tickets into its batches."""

@@ -1,0 +1,1 @@
+"""`prepare` and `backward`, and how workers follow the chief through a plain loop."""
