@@ -48,10 +48,10 @@ _FOUND_IN: Final = {
     "is_chief": "chief",
     "job_uid": "chief",
     "world_size": "chief",
-    "broadcast": "chief.collectives",
-    "backward": "chief.plain_loop",
-    "logged_metrics": "chief.plain_loop",
-    "prepare": "chief.plain_loop",
+    "broadcast": "chief.distributed.collectives",
+    "backward": "chief.loop.api",
+    "logged_metrics": "chief.loop.api",
+    "prepare": "chief.loop.api",
 }
 
 
