@@ -13,7 +13,8 @@ from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient, Skip, skip_unless_finite
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerState
-from backupsync_worker.training.gradient_task import GradientTask, LocalStepsTask
+from backupsync_worker.training.gradient_task import GradientTask
+from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.loss_weights import WeightedMean
 
 

@@ -1,8 +1,7 @@
-"""Computes and sends the gradient for one ticket, or the parameter difference after local steps."""
+"""Computes and sends the gradient for one ticket."""
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -40,10 +39,8 @@ from backupsync_worker.tensors.accumulation import (
     clip_scale,
     skip_unless_finite,
 )
-from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel
-from backupsync_worker.tensors.local_optimizer import InnerOptimizer, InnerState
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.loss_weights import WeightedMean
 from backupsync_worker.training.slowness_injection import delay_after_backward, delay_before_backward
@@ -389,65 +386,3 @@ class GradientTask:
         self._member.unapplied.append(self.assign.ticket)
         if self._accumulation is not None:
             self._accumulation.abandon()
-
-
-class LocalStepsTask(GradientTask):
-    """Runs `aggregation.localSteps` optimizer steps and sends the parameter difference as its gradient.
-
-    A non-finite gradient ends the task early, and the aggregator refuses the result.
-    """
-
-    def __init__(self, *arguments: Any, optimizer_state: InnerState | None) -> None:
-        """`optimizer_state` is carried between tickets; None resets the optimizer for each ticket."""
-        super().__init__(*arguments)
-        self._optimizer_state = optimizer_state
-
-    def begin(self, flat: FlatModel) -> None:
-        """Prepare the model and save a copy of the received parameters."""
-        super().begin(flat)
-        self._inner = InnerOptimizer(
-            flat, self._training, {} if self._optimizer_state is None else self._optimizer_state
-        )
-        self._losses: list[tuple[float, float]] = []
-        """The loss and weight of each step."""
-        self._weighted = False
-
-    def take(self) -> Any:
-        """Move the next micro-batch to the device and return it; all of them at once may not fit."""
-        return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
-
-    def _push(self, loss: Tensor | Skip, weight: float | None, returns: bool) -> bool:
-        assert self._accumulation is not None, "the gradient computation was used before begin() was called"
-        self._restore_gradients()
-        self._pushed += 1
-        last = self._pushed == self.count
-        steps = last or not self._pushed % self._training.accumulate
-        self._backward(loss, weight, last=steps)
-        if not steps:
-            self._stash_gradients()
-            return False
-        finite = self._step()
-        if finite and not last:
-            return False
-        if not finite and self._optimizer_state is not None:
-            self._optimizer_state.clear()  # bad momentum would spoil the next ticket too
-        self._delay(before_backward=True)
-        self._delay(before_backward=False)
-        self._inner.store_difference()
-        computed, total = self._accumulation.finish_steps(), sum(share for _, share in self._losses)
-        mean = math.fsum(each * share for each, share in self._losses) / (total or 1) if finite else math.nan
-        self._member.enter("push")
-        self._commit(replace(computed, loss=mean), returns)
-        return True
-
-    def _step(self) -> bool:
-        assert self._accumulation is not None
-        assert self.assign.rates, "the aggregator sent no learning rates for the local steps"
-        rates = self.assign.rates[len(self._losses)]
-        loss, examples = self._accumulation.close_step()
-        self._losses.append((loss, self._weights.total if self._weights else examples))
-        self._weighted, self._weights = self._weights is not None, None
-        return self._inner.step(rates) and math.isfinite(loss)
-
-    def _weight(self) -> float | UnsetType:
-        return sum(share for _, share in self._losses) if self._weighted else UNSET

@@ -38,7 +38,8 @@ from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerState
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
-from backupsync_worker.training.gradient_task import GradientTask, LocalStepsTask
+from backupsync_worker.training.gradient_task import GradientTask
+from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
 from backupsync_worker.training.ticket_setup import TicketSetup
 
