@@ -4,7 +4,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, NoReturn, TypeVar
 
 import zmq
@@ -24,6 +24,7 @@ _LOST: Final = (
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 _TO_READ: Final = int(zmq.POLLIN)  # enum operators are slower than the check itself
+_MORE_FOLLOWS: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
 _HANDSHAKE_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 _NEVER_MS: Final = 24 * 60 * 60 * 1000
 SLICE: Final = 0.1
@@ -93,11 +94,11 @@ class Link(Generic[M]):
             while True:
                 self._check_open()
                 try:
-                    self._socket.send_multipart(frames, zmq.DONTWAIT, copy=False)
+                    send_frames(self._socket, frames)
                     break
                 except zmq.Again:
                     self._wait_until_writable(deadline)
-            self.sent_bytes += sum(len(frame) for frame in frames)
+            self.sent_bytes += sum(map(len, frames))
 
     def try_send(self, message: Message) -> bool:
         """Send `message` unless the link is busy or its buffer is full; return whether it was sent."""
@@ -128,7 +129,7 @@ class Link(Generic[M]):
                         self._lose(self._ending)
                     return None
             self.last_received = time.monotonic()
-            self.received_bytes += sum(len(frame) for frame in frames)
+            self.received_bytes += sum(map(len, frames))
             try:
                 return decode(frames, self._max_payload, self._decoder)
             except FrameError as error:
@@ -166,7 +167,10 @@ class Link(Generic[M]):
     def _take(self) -> list[Buffer] | None:
         if not _readable(self._socket):
             return None
-        return [frame.buffer for frame in self._socket.recv_multipart(zmq.DONTWAIT, copy=False)]
+        frames = [self._socket.recv(zmq.DONTWAIT, copy=False)]
+        while frames[-1].more:
+            frames.append(self._socket.recv(zmq.DONTWAIT, copy=False))
+        return [frame.buffer for frame in frames]
 
     def _read_monitor(self) -> None:
         """Check the socket monitor for a disconnect."""
@@ -187,6 +191,13 @@ class Link(Generic[M]):
         if time.monotonic() > deadline:
             self._lose(f"{self._name} accepted no data for {self._timeout:g} s")
         self._socket.poll(round(SLICE * 1000), zmq.POLLOUT)
+
+
+def send_frames(socket: "zmq.Socket[bytes]", frames: Sequence[Buffer | zmq.Frame]) -> None:
+    """Queue a message without waiting or copying large frames. This is faster than `send_multipart`."""
+    for frame in frames[:-1]:
+        socket.send(frame, _MORE_FOLLOWS, copy=False)
+    socket.send(frames[-1], zmq.DONTWAIT, copy=False)
 
 
 def _readable(socket: "zmq.Socket[bytes]") -> bool:

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
@@ -65,16 +66,21 @@ class Claims:
     def highest_claim(self) -> int:
         """Return the highest epoch ever claimed, or 0. Raises CheckpointError."""
         try:
-            names = [file.name for file in self._folder.iterdir()] if self._folder.exists() else []
+            names = os.listdir(self._folder)  # noqa: PTH208 -- names only, before every update
+        except (FileNotFoundError, NotADirectoryError):
+            return 0
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be read: {error.strerror}") from error
         return highest_claim(names)
 
     def owner(self) -> str | None:
         """Return the owner of the highest claim, or None if it is unknown."""
+        return self._owner_of(self.highest())
+
+    def _owner_of(self, epoch: int) -> str | None:
         try:
-            file = self._folder / claim_file(self.highest())
-            owner = json.loads(file.read_bytes()).get("owner")
+            with FileIO(f"{self._folder}/{claim_file(epoch)}") as file:
+                owner = json.loads(file.readall()).get("owner")
         except (OSError, ValueError, AttributeError):
             return None
         return owner if isinstance(owner, str) else None
@@ -109,7 +115,7 @@ class Claims:
                 "it may not write checkpoints"
             )
         # Another run may have emptied the directory and reused the same numbers.
-        if self.owner() not in (self._owner, None):
+        if self._owner_of(highest) not in (self._owner, None):
             raise self._fenced(self.epoch, highest)
 
     highest, verify = highest_claim, verify_claim  # their former names

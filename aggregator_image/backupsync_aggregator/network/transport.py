@@ -23,6 +23,7 @@ from backupsync.wire.messages import (
     WeightsHeader,
 )
 from backupsync.wire.schema import chunks
+from backupsync.zmq_client import send_frames
 from backupsync_aggregator.network.connection_limits import SEND_LIMIT, ConnectionLimiter
 from backupsync_aggregator.network.peers import Peer
 from backupsync_aggregator.tensors.compression import SentChunk
@@ -74,8 +75,10 @@ class Link:
         except zmq.Again:
             return None
         frames: list[zmq.Frame] = []
-        while self.socket.getsockopt(zmq.RCVMORE):
+        more = True  # at least one frame follows a route
+        while more:
             frame = self.socket.recv(copy=False)
+            more = frame.more
             self.received_bytes += len(frame)
             if len(frames) < _MESSAGE_PARTS:
                 frames.append(frame)
@@ -84,7 +87,7 @@ class Link:
     def send(self, route: bytes, frames: Sequence[Part]) -> None:
         """Queue one message without copying large parts. Raises PeerUnreachable, and then queues nothing."""
         try:
-            self.socket.send_multipart([route, *frames], zmq.DONTWAIT, copy=False)
+            send_frames(self.socket, [route, *frames])
         except zmq.Again:
             raise PeerUnreachable("it stopped reading, and its send queue is full") from None
         except zmq.ZMQError as error:
