@@ -9,6 +9,7 @@ import fcntl
 import itertools
 import mmap
 import os
+import posix
 import weakref
 from typing import Final
 
@@ -82,7 +83,7 @@ def map_readable(region: Region) -> ReadOnlyMapping:
 
 
 def _open(region: Region, flags: int) -> int:
-    descriptor = os.open(region.path, flags | os.O_CLOEXEC)
+    descriptor = posix.open(region.path, flags | os.O_CLOEXEC)  # a job with a chief intercepts os.open
     if (size := os.fstat(descriptor).st_size) != region.size:
         os.close(descriptor)
         raise OSError(

@@ -47,6 +47,7 @@ def test_a_region_of_another_size_or_that_is_gone_is_refused(memory):
 
 
 def test_it_lives_exactly_as_long_as_it_is_in_use():
+    gc.collect()  # the garbage of earlier tests may hold descriptors
     before = len(list(Path("/proc/self/fd").iterdir()))
     memory = SharedMemory(4096)
     memory.data[:1] = b"a"

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
 from backupsync.wire.schema import ITEM_BYTES
@@ -92,14 +92,24 @@ def bytes_of(tensor: Tensor) -> Bytes:
     return tensor.detach().view(-1).view(torch.uint8).numpy()
 
 
-def _copy(target: int, source: int, size: int) -> None:
+def is_plain(value: object) -> bool:
+    """Return whether `value` is a CPU tensor whose values are the `nbytes` bytes at its address."""
+    if type(value) is not Tensor and type(value) is not nn.Parameter:
+        return False
+    special = value.is_nested or value.is_quantized or value.is_conj() or value.is_neg()
+    return value.is_cpu and value.layout is torch.strided and not special and value.is_contiguous()
+
+
+def copy_memory(target: int, source: int, size: int) -> None:
     """Copy bytes with the C library, which unlike torch can bypass the cache.
 
     That is five times slower if the target's page offset is less than a kilobyte after the source's (4K
     aliasing). In that case, copy in pieces small enough to go through the cache.
     """
-    close = 0 < (target - source) % _PAGE < _TOO_CLOSE
-    step = _LARGE // 2 if close else size
+    step = _LARGE // 2
+    if size <= step or not 0 < (target - source) % _PAGE < _TOO_CLOSE:
+        ctypes.memmove(target, source, size)
+        return
     for at in range(0, size, step):
         ctypes.memmove(target + at, source + at, min(step, size - at))
 
@@ -123,7 +133,7 @@ class HostCopier:
         """Copy `source` to `target`, casting if their dtypes differ."""
         alike = source.dtype is target.dtype and source.shape == target.shape
         if alike and source.nbytes >= _LARGE and source.is_contiguous() and target.is_contiguous():
-            _copy(target.data_ptr(), source.data_ptr(), source.nbytes)
+            copy_memory(target.data_ptr(), source.data_ptr(), source.nbytes)
         else:
             target.copy_(source)
 

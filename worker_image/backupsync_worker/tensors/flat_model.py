@@ -93,6 +93,8 @@ class FlatModel(ModelLayout):
         flat = self._read(slots)
         changed = whole or len(flat) < _LARGE
         for slot in slots:
+            if changed and slot.entry.role == "buffer":
+                continue
             value, before = slot_view(flat, slot), self.clean[slot.entry.name]
             if slot.entry.role != "buffer":
                 value.masked_fill_(value == before.to(value.device), float("nan"))

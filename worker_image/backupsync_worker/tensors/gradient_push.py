@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import compress, groupby
 from mmap import mmap
 from typing import Any, Final
 
@@ -153,6 +153,8 @@ class GradientPush:
     def finish(self) -> GradientSummary:
         """Emit the remaining gradients, set all to None, and return a summary. Raises ProgramError."""
         absent = []
+        if self._shared is not None:
+            self._take_small()
         for index in [index for index, taken in enumerate(self._taken) if not taken]:
             parameter = self._parameters[index]
             if parameter.grad is None:
@@ -251,6 +253,21 @@ class GradientPush:
         self._mark_final(index)
         if self._ready:
             self._drain(wait=False)
+
+    def _take_small(self) -> None:
+        """Write the small gradients to shared memory, with two calls of torch for all of them."""
+        found = {
+            index: grad
+            for index, parameter in compress(enumerate(self._parameters), self._small)
+            if (grad := parameter.grad) is not None and grad.layout is torch.strided and grad.nbytes < _SMALL
+        }
+        if not (gradients := list(found.values())):
+            return
+        torch._foreach_copy_([self._places[index] for index in found], gradients)
+        norms = torch._foreach_norm(gradients, 2, dtype=self._wide)
+        for index, norm in zip(found, norms, strict=True):
+            self._host_norms[index], self._taken[index] = norm.item(), True
+            self._parameters[index].grad = None
 
     def _measure(self, index: int, grad: Tensor) -> None:
         """Record the gradient's 2-norm."""

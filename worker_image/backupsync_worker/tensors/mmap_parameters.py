@@ -7,7 +7,7 @@ every view of a parameter sees the new values. One that already had a view is lo
 import mmap
 import resource
 from collections.abc import Iterable
-from pathlib import Path
+from io import FileIO
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -85,7 +85,7 @@ class MappedParameters:
         self._faults = faults
         count = -(-len(self._range) // mmap.PAGESIZE)
         try:
-            with Path("/proc/self/pagemap").open("rb", buffering=0) as pages:
+            with FileIO("/proc/self/pagemap") as pages:  # unlike open(), it bypasses a worker's file hooks
                 pages.seek(self._begin // mmap.PAGESIZE * _ENTRY.itemsize)
                 entries = np.frombuffer(pages.read(count * _ENTRY.itemsize), _ENTRY)
         except OSError:  # the kernel has no page map

@@ -6,6 +6,7 @@ temporary GPU memory do not grow with the model.
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.schema import ALIGNMENT
-from backupsync_worker.tensors.device import Bytes, HostCopier
+from backupsync_worker.tensors.device import Bytes, copy_memory, is_plain
 from backupsync_worker.tensors.tensor_memory import fill
 
 BUFFER_BYTES: Final = (1 << 24) - ALIGNMENT
@@ -57,13 +58,23 @@ def upload(source: ChunkedArray[Bytes], regions: Iterable[Region], buffer_bytes:
 
 def download(regions: Iterable[Region], flat: Tensor, buffer_bytes: int = BUFFER_BYTES) -> None:
     """Copy the tensors into `flat`, a 1-D array of bytes on the CPU. It is complete when this returns."""
-    copier = HostCopier()
-    for group in _groups(regions, buffer_bytes):
-        if not group[0].tensor.is_cpu:
-            _download_group(group, flat)
+    for on_cpu, run in groupby(regions, lambda region: region.tensor.is_cpu):
+        if on_cpu:
+            _download_from_cpu(run, flat)
             continue
-        for region in group:
-            copier.copy(region.view(flat), region.tensor)
+        for group in _groups(run, buffer_bytes):
+            _download_group(group, flat)
+
+
+def _download_from_cpu(regions: Iterable[Region], flat: Tensor) -> None:
+    """Copy by address where possible, because a view of `flat` costs more than copying a small tensor."""
+    address, length = flat.data_ptr(), flat.nbytes
+    for region in regions:
+        tensor, offset, dtype = region
+        if is_plain(tensor) and tensor.dtype is dtype and offset < offset + tensor.nbytes <= length:
+            copy_memory(address + offset, tensor.data_ptr(), tensor.nbytes)
+        elif tensor.numel():
+            region.view(flat).copy_(tensor.detach())
 
 
 def _upload_group(source: ChunkedArray[Bytes], group: Sequence[Region]) -> None:
