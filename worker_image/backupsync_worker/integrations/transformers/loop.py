@@ -84,7 +84,7 @@ class TrainingLoop(ABC):
         return self._training.step(partial(self._forward, model), step=self._trainer.state.global_step)
 
     def _forward(self, model: Any, batch: Any) -> chief.Loss:
-        with as_single_process(), statistics.collect(self._trainer, batch) as found:
+        with as_single_process(), statistics.collect(self._trainer, batch, self._flos) as found:
             with worker_state().forward_pass(scan=False) as changes:
                 loss, weight = weighted_loss(self._trainer, self._original, model, batch)
             found.sums = encode_sums(changes)
@@ -119,6 +119,7 @@ class TrainingLoop(ABC):
 
     def _start(self) -> None:
         trainer = self._trainer
+        self._flos = statistics.FlosCounter(trainer)
         self._training = chief.start_training(
             trainer.model,
             self._loader,

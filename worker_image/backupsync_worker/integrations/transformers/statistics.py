@@ -4,11 +4,14 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from statistics import fmean
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+from torch import Tensor
 
 from backupsync.runtime.patches import Patch
+
+_LIBRARIES: Final = ("transformers.", "backupsync_worker.")
 
 
 class Statistics(msgspec.Struct, omit_defaults=True):
@@ -24,10 +27,30 @@ class Statistics(msgspec.Struct, omit_defaults=True):
     """What it has added to attributes of the model or the Trainer."""
 
 
+class FlosCounter:
+    """Calls `floating_point_ops`. The Trainer's own counts all parameters each time, so it is cached."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        owners = (trainer, *type(trainer).__mro__, trainer.model, *type(trainer.model).__mro__)
+        methods = filter(None, (vars(owner).get("floating_point_ops") for owner in owners))
+        self._is_default = all(str(method.__module__).startswith(_LIBRARIES) for method in methods)
+        self._by_size: dict[int, float] = {}
+
+    def count(self, batch: Any) -> float:
+        """Return the floating-point operations of a micro-batch."""
+        inputs = batch.get(main_input_name(self._trainer)) if isinstance(batch, Mapping) else None
+        if not (self._is_default and isinstance(inputs, Tensor)):
+            return float(self._trainer.floating_point_ops(batch))
+        if (size := inputs.numel()) not in self._by_size:
+            self._by_size[size] = float(self._trainer.floating_point_ops(batch))
+        return self._by_size[size]
+
+
 @contextmanager
-def collect(trainer: Any, batch: Any) -> Iterator[Statistics]:
+def collect(trainer: Any, batch: Any, flos: FlosCounter) -> Iterator[Statistics]:
     """Collect the statistics of the micro-batch that is computed inside the block."""
-    found = Statistics(float(trainer.floating_point_ops(batch)), _input_tokens(trainer, batch))
+    found = Statistics(flos.count(batch), _input_tokens(trainer, batch))
     tokens_before = getattr(trainer, "_total_train_tokens", 0)
 
     def log(logs: Mapping[str, Any], *_: Any, **__: Any) -> None:
