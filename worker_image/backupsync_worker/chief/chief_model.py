@@ -64,6 +64,8 @@ class ChiefModel(ModelLayout):
     def update_roles(self) -> bool:
         """Follow what the script has unfrozen, written or reshaped; return whether the schema changed."""
         self._local.check(thorough=False)
+        if len(self.trainable) == len(self.schema.entries):
+            return False
         current = {slot.entry.name: self.tensors(slot)[0] for slot in self.schema.frozen}
         suspects = self._detector.written([current[name] for name in self._frozen if name in current])
         found = fingerprints({name: current[name] for name in suspects})

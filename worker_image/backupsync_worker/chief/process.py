@@ -123,7 +123,9 @@ def _is_script(filename: str) -> bool:
 def script_line(start: FrameType | None = None) -> str:
     """Name the line of the user's code that has led to `start` or this call, as in `train.py, line 12`."""
     frame = next(script_frames(start), None)
-    return "the script" if frame is None else f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"
+    if frame is None:
+        return "the script"
+    return f"{frame.f_code.co_filename.rpartition('/')[2]}, line {frame.f_lineno}"
 
 
 def notice(reason: reasons.Reason, fact: str, remedy: str) -> None:

@@ -57,6 +57,8 @@ class StepHistory:
     def __init__(self) -> None:
         self._recent: _Recent | None = None
         self._blocks: dict[int, list[msgspec.Raw]] = {}
+        self._last: tuple[int, Step] | None = None
+        """The record that was read last. A worker reads it many times in a step."""
 
     @property
     def may_resume(self) -> bool:
@@ -82,11 +84,14 @@ class StepHistory:
         """Take the records that came with a ticket."""
         if _KEY in published:
             self._recent = msgspec.msgpack.decode(published[_KEY], type=_Recent)
+            self._last = None
             self._blocks = {at: old for at, old in self._blocks.items() if at == self._recent.block - 1}
             self._blocks[self._recent.block] = self._recent.steps
 
     def step(self, number: int) -> Step | None:
         """Return a step's record; None if it is from before the chief's first step, or the chief is old."""
+        if self._last is not None and self._last[0] == number:
+            return self._last[1]
         if self._recent is None or number < self._recent.first_step:
             return None
         block, index = divmod(number - self._recent.first_step, _BLOCK)
@@ -95,7 +100,10 @@ class StepHistory:
             if (stored := STORE.get(f"{_KEY}/{block}")) is not None:
                 self._blocks[block] = msgspec.msgpack.decode(zlib.decompress(stored), type=list[msgspec.Raw])
         steps = self._blocks.get(block, [])
-        return msgspec.msgpack.decode(steps[index], type=Step) if index < len(steps) else None
+        if index >= len(steps):
+            return None
+        self._last = number, msgspec.msgpack.decode(steps[index], type=Step)
+        return self._last[1]
 
     def loss(self, number: int) -> float | None:
         """Return the loss of a step, or None if it is not complete.

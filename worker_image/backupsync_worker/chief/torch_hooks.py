@@ -112,12 +112,13 @@ class TorchHooks:
 
     def learning_rate(self) -> float | None:
         """Return the rate of the first parameter group of the model's newest optimizer, if it has one."""
-        rates = (one.param_groups[0].get("lr") for one in reversed(self._own_optimizers()))
-        rate = next(rates, None)
-        return None if rate is None else float(rate)
+        for reference in reversed(self._optimizers):
+            if (optimizer := reference()) and self._trains_model(optimizer):
+                rate = optimizer.param_groups[0].get("lr")
+                return None if rate is None else float(rate)
+        return None
 
     def _own_optimizers(self) -> list[Optimizer]:
-        self._optimizers = [reference for reference in self._optimizers if reference() is not None]
         return [one for reference in self._optimizers if (one := reference()) and self._trains_model(one)]
 
     def _trains_model(self, optimizer: Optimizer) -> bool:
@@ -126,6 +127,7 @@ class TorchHooks:
     def _on_optimizer(self, optimizer: Optimizer) -> None:
         if self._trains_model(optimizer):
             _refuse_line_search(optimizer)
+        self._optimizers = [reference for reference in self._optimizers if reference() is not None]
         self._optimizers.append(weakref.ref(optimizer))
 
         @functools.wraps(type(optimizer).step)

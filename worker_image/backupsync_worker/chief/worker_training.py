@@ -164,7 +164,7 @@ class WorkerTraining(Training):
 
     def _read(self, task: GradientTask) -> bool:
         """Read a ticket's mini-batch. If that cannot be done, give the ticket back and return False."""
-        if self.data is None:
+        if self.data is None or self._reader.has_read(task, self.data):
             return True
         with self._own_code():
             return self._reader.read(task, self.data, self.history.step(task.assign.iteration))

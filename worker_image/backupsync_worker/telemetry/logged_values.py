@@ -118,6 +118,8 @@ class LoggedValues:
 
     def _mean(self, parts: list[WeightedValues]) -> dict[str, float]:
         """Average the finite values. A metric with none stays NaN, and the aggregator reports it."""
+        if not any(part.values for part in parts):
+            return {}
         weights = [part.weight for part in parts]
         every = mean_of([part.values for part in parts], weights)
         if odd := [name for name, value in every.items() if not math.isfinite(value)]:
@@ -138,4 +140,4 @@ def _finite(values: dict[str, float]) -> dict[str, float]:
 
 
 def _newest(values: dict[str, float]) -> dict[str, float]:
-    return dict(list(values.items())[-MAX_METRICS:])
+    return values if len(values) <= MAX_METRICS else dict(list(values.items())[-MAX_METRICS:])

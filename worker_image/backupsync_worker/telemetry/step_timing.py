@@ -96,8 +96,10 @@ class RunQueue:
             self._scan_threads()
         total = 0
         for descriptor in self._open.values():
-            with suppress(OSError, IndexError, ValueError):  # a thread may have ended meanwhile
+            try:
                 total += int(os.pread(descriptor, _READ_BYTES, 0).split()[1])
+            except (OSError, IndexError, ValueError):  # a thread may have ended meanwhile
+                continue
         return total / 1e9
 
     def _scan_threads(self) -> None:
@@ -118,7 +120,7 @@ def _throttled_seconds() -> float:
     if (path := _cpu_stat()) is None:
         return 0.0
     try:
-        values = dict(line.split() for line in os.pread(_opened(path), _READ_BYTES, 0).splitlines())
+        values = dict(map(bytes.split, os.pread(_opened(path), _READ_BYTES, 0).splitlines()))
         if b"throttled_usec" in values:
             return int(values[b"throttled_usec"]) / 1e6
         return int(values.get(b"throttled_time", 0)) / 1e9

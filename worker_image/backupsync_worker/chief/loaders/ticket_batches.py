@@ -8,6 +8,7 @@ from torch.utils.data import IterableDataset
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
+from backupsync.wire.messages import Assign
 from backupsync_worker.chief.loaders.passes import fetch_order
 from backupsync_worker.chief.loaders.training_data import Order, TrainingData
 from backupsync_worker.chief.process import script_line
@@ -91,12 +92,18 @@ class TicketReader:
         """Whether the script may have changed its dataset since the loader processes started."""
         self._dataset: Any = None
         self._pass: int | None = None
+        self._last: Assign | None = None
+        """The ticket that was last read from the open data."""
         self._has_read = False
+
+    def has_read(self, task: GradientTask, data: TrainingData) -> bool:
+        """Return whether the task has its mini-batch, and the data has not changed since."""
+        is_current = task.assign is self._last and data.dataset is self._dataset and not self.outdated
+        return is_current or task.pushed > 0
 
     def read(self, task: GradientTask, data: TrainingData, step: Step | None) -> bool:
         """Read the task's mini-batch. If that cannot be done, give the ticket back and return False."""
-        if task.pushed:
-            return True
+        self._last = None
         if not self._follow(data, step):
             self._steps.interrupt()
             return False
@@ -106,7 +113,7 @@ class TicketReader:
             task.over = True
             self._steps.end_step()
             return False
-        self._has_read = True
+        self._last, self._has_read = task.assign, True
         return True
 
     def _follow(self, data: TrainingData, step: Step | None) -> bool:

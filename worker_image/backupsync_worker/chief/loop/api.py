@@ -139,7 +139,7 @@ def backward(
         assert checks is not None, "the chief ran a forward pass"
         with worker_state().forward_pass(scan=training.accumulate > 1) as changes:
             loss = checks.run(forward, training)
-        return loss._replace(output=encode_sums(changes))
+        return loss._replace(output=encode_sums(changes)) if changes else loss
 
     training.skip_if_failed()
     takes_part = tracker.enter_step(current)
@@ -149,7 +149,7 @@ def backward(
         return torch.tensor(training.history.loss(training.steps_done - 1) or 0.0)
     if checks is None and current is not None and not training.stepped:
         check_loop_sums()
-    own_state().variables.forward = forward
+    (chief_state() if checks is None else worker_state()).variables.forward = forward
     has_placeholder = checks is not None and current is not None and not current.has_ticket_batch
     result = training.micro_step(_NOT_THE_TICKET if has_placeholder else compute, step)
     if result.outputs and not training.micro_batch:

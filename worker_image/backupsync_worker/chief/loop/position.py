@@ -26,6 +26,8 @@ class Position(NamedTuple):
 
     def differences(self, other: "Position") -> set[str]:
         """Return the names of the fields that differ."""
+        if self == other:
+            return set()
         return {name for name, own, its in zip(self._fields, self, other, strict=True) if own != its}
 
 

@@ -20,11 +20,12 @@ from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.loaders.wrappers import inner_loader
 from backupsync_worker.chief.loop.position import call_site, position_of_pass
 from backupsync_worker.chief.loop.state import LOOP
-from backupsync_worker.chief.loop.tracking import Pass
+from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass
 from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
 from backupsync_worker.chief.state.sync import chief_state
 from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.chief.training import Training
+from backupsync_worker.tensors.device import is_plain
 
 _EXAMPLES: Final = 8
 
@@ -140,7 +141,7 @@ class PreparedLoader:
                 "all inputs, or start the script with --ddp"
             )
         assert LOOP.tracker is not None
-        if is_chief() and not training.micro_batch:
+        if isinstance(LOOP.tracker, ChiefTracker) and not training.micro_batch:
             chief_state().before_batch()
         placeholder = self._placeholder
         placeholder.settle(LOOP.backward_calls)
@@ -184,7 +185,24 @@ class _Placeholder:
     def offer(self, batch: Any) -> Any:
         """Return a copy of the batch for the script."""
         self._offered = [batch]
+        return copy_batch(batch)
+
+
+def copy_batch(batch: Any) -> Any:
+    """Like `copy.deepcopy`, but faster for a tensor, or a list, tuple or dict of unrelated tensors."""
+    kind = type(batch)
+    items = batch.values() if kind is dict else batch if kind in (list, tuple) else [batch]
+    storages = {one.untyped_storage().data_ptr() for one in items if _can_clone(one)}
+    if len(storages) < len(items):
         return copy.deepcopy(batch)
+    copies = [one.clone() for one in items]
+    if kind is dict:
+        return dict(zip(batch, copies, strict=True))
+    return kind(copies) if kind in (list, tuple) else copies[0]
+
+
+def _can_clone(value: Any) -> bool:
+    return type(value) is torch.Tensor and is_plain(value) and not (value.requires_grad or vars(value))
 
 
 def patch_cycle() -> None:

@@ -77,6 +77,8 @@ class Owner:
         self.seen: dict[Any, Seen] = {}
         self.kind: type = parent.kind if parent and self.members is value else type(value)
         """The class of the nearest object, whose methods use the members."""
+        is_object = self.members is not value
+        self._only_assigned = is_object and not _is_transparent(self.kind) and path[0] != "registered"
         is_module = isinstance(value, nn.Module)
         self.depth: int = 0 if parent is None or is_module else parent.depth + 1
 
@@ -84,7 +86,10 @@ class Owner:
         """Return the members that may matter to training."""
         if not isinstance(self.members, dict):
             return dict(enumerate(self.members[:MAX_ITEMS]))
-        items = [item for item in list(dict.items(self.members)) if type(item[1]) not in weakref.ProxyTypes]
+        items = list(dict.items(self.members))
+        if self._only_assigned:
+            items = [item for item in items if item[0] in SOURCE.assigned or item[0] == "args"]
+        items = [item for item in items if type(item[1]) not in weakref.ProxyTypes]
         if self.path[-1:] == ("_buffers",) and self.parent:  # the others are sent with the parameters
             local = self.parent.value._non_persistent_buffers_set
             return {name: value for name, value in items if name in local and name in SOURCE.read}
@@ -97,8 +102,8 @@ class Owner:
             return bool(value if name == "_modules" else self.value._non_persistent_buffers_set)
         if name in _INTERNAL:
             return False
-        if not _is_transparent(self.kind) and self.path[0] != "registered":
-            return (name in SOURCE.assigned or name == "args") and name not in _OF_A_TRAINER
+        if self._only_assigned:
+            return name not in _OF_A_TRAINER
         return name[:1] != "_" or type(value) in PLAIN or name in SOURCE.read or name == "_hparams"
 
     def is_plain_layer(self) -> bool:
@@ -167,6 +172,8 @@ class Attributes:
             if len(owner.view) != len(owner.values) or any(map(operator.is_not, owner.view, owner.values))
         ]
         changed += [owner for owner, old in self._mutable.values() if not has_version(old.value, old.version)]
+        if not changed:
+            return []
         outermost_first = sorted(dict.fromkeys(changed), key=lambda owner: len(owner.path))
         return [change for owner in outermost_first for change in self.update(owner)]
 

@@ -161,7 +161,8 @@ class ChiefState(State):
                 self._compared[path] = change
 
     def _on_changes(self, changes: list[Change], after_batch: int | None = None) -> None:
-        changes = list(filter(self._is_shared, changes))
+        if not (changes := list(filter(self._is_shared, changes))):
+            return
         unsent = {change.path for change in changes if not self._can_send(change)}
         incomplete = {path[:-1] for path in unsent}
         for change in changes:
@@ -303,7 +304,8 @@ class WorkerState(State):
             else nullcontext()
         ):
             yield changes
-        found = self.attributes.scan()
+        if not (found := self.attributes.scan()):
+            return
         self._on_changes(
             [one for one in found if is_users_class(one.owner.kind) or is_added(one) or len(one.path) == 2]
         )
@@ -317,6 +319,8 @@ class WorkerState(State):
         return own
 
     def _due(self) -> list[Entry]:
+        if not self._pending:
+            return []
         entries = self._table.entries
         self._pending = {path for path in self._pending if path in entries}
         return [entries[path] for path in sorted(self._pending, key=len)]

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
+from operator import is_
 from types import FunctionType
 from typing import Any, Final
 
@@ -72,9 +73,11 @@ def version_of(value: Any) -> Any:
 
 def has_version(value: Any, version: Any) -> bool:
     """Return whether `value` is as it was when `version_of` returned `version`."""
+    if type(value) is Tensor and version is not None:
+        return bool(value._version == version)
     now = version_of(value)
     if isinstance(now, tuple):  # == would compare the elements of tensors
-        return now[0] == version[0] and list(map(id, now[1])) == list(map(id, version[1]))
+        return now[0] == version[0] and all(map(is_, now[1], version[1]))
     return bool(now == version)
 
 
