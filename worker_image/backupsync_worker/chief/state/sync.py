@@ -203,7 +203,8 @@ class ChiefState(State):
         if isinstance(value, dict):
             return change.path in self.attributes.owners and change.key not in ("_modules", "_buffers")
         is_member = isinstance(change.owner.members, dict) and change.owner.path[-1:] != ("_modules",)
-        return (is_member and value is MISSING) or is_simple(value) or _is_split(change)
+        is_deleted = is_member and change.key not in change.owner.members  # and not just no longer watched
+        return is_deleted or is_simple(value) or _is_split(change)
 
     def _send(self, change: Change, after_batch: int | None = None) -> None:
         path, value = change.path, change.value
