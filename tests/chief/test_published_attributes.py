@@ -149,6 +149,8 @@ def test_a_metric_that_stays_on_the_worker_is_named(notices):
     [
         ("running / len(loader.dataset)", True),
         ("running / dataset_sizes[phase]", True),
+        ("meter.sum / len(loader.dataset)", True),
+        ("meter.sum / meter.count", False),
         ("running / examples_seen", False),
         ("running / (len(loader) * 8)", False),
         ("running * world_size() / len(data)", False),
@@ -156,7 +158,8 @@ def test_a_metric_that_stays_on_the_worker_is_named(notices):
 )
 def test_a_loops_sum_needs_its_own_count(tmp_path, result, wrong):
     path = tmp_path / "train.py"
-    path.write_text(f"for x in loader:\n running += loss * x.size(0)\n examples_seen += len(x)\n{result}\n")
+    body = "running += loss * x.size(0); examples_seen += len(x); meter.update(loss, len(x))"
+    path.write_text(f"for x in loader:\n {body}\n{result}\n")
     tree = SOURCE.add(str(path))
     found = divided_by_all_examples(tree.body[0], tree)
     assert (found is not None and ast.unparse(found[1]) in result) == wrong

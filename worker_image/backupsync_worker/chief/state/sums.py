@@ -209,6 +209,8 @@ def divided_by_all_examples(loop: ast.stmt, scope: ast.AST) -> tuple[str, ast.ex
                 sums.append((target, value))
             case ast.Assign([target], ast.BinOp(left, ast.Add(), value)) if name_of(left) == name_of(target):
                 sums.append((target, value))
+            case ast.Call(ast.Attribute(meter, "update"), [value, count]):  # an AverageMeter
+                sums.append((meter, ast.BinOp(value, ast.Mult(), count)))
     counted = {name for target, _ in sums for name in name_of(target)}
     nodes = set(_outside_functions(scope))
     for target, value in sums:
