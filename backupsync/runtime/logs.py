@@ -125,3 +125,14 @@ def configure(log_format: str, role: str, *, level: int = logging.INFO, **fields
     root.addHandler(handler)
     root.setLevel(level)
     logging.captureWarnings(True)
+
+
+def release_root_logger() -> None:
+    """Move our handler to our own loggers, so that a script can configure logging as it does alone."""
+    root = logging.getLogger()
+    for logger in map(logging.getLogger, ("backupsync", "backupsync_worker")):
+        logger.handlers, logger.propagate = list(root.handlers), False
+        logger.setLevel(root.level)
+    root.handlers.clear()
+    root.setLevel(logging.WARNING)
+    logging.captureWarnings(False)

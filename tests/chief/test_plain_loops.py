@@ -232,3 +232,30 @@ def test_local_frozen_parameters_of_the_chief_are_compared_with_the_workers(scri
     """
     scripts.train(script, frozenParameters="Local")
     assert ("FrozenParametersDiffer" in scripts.warnings) == only_the_chief
+
+
+def test_the_script_configures_its_own_logging(scripts):
+    message = scripts.failure("""
+        import logging
+        logging.basicConfig(filename="train.log", level=logging.INFO, format="own %(message)s")
+        if is_chief():
+            logging.info("line")
+            prepare(nn.DataParallel(model))
+        backupsync.broadcast(None)
+    """)
+    assert (scripts.job.directory / "train.log").read_text() == "own line\n"
+    assert "DataParallel" in message
+
+
+def test_a_private_attribute_that_the_chief_fills_stays_on_the_workers(scripts):
+    """Lightning keeps its table of metrics in such an attribute."""
+    losses = scripts.train("""
+        name, losses = "".join(["_", "table"]), []
+        setattr(model, name, None)
+        for x, y in prepare(model, DataLoader(data, 16))[1]:
+            losses.append(backward(lambda: 0 * model(x).sum() + hasattr(model, name)).item())
+            if is_chief():
+                setattr(model, name, {1: object()})
+        torch.save(losses, "result.pt")
+    """)
+    assert losses == [1, 1]

@@ -98,6 +98,7 @@ def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: Loc
         seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
     path = _prepare_script(launch, spec.program)
     MISSING_JOIN_CHECK.watch(path, HOW_TO_JOIN)
+    logs.release_root_logger()
     with advising_module(path):
         return run_with_chief(launch, spec, partial(run_as_main, path, spec.program.module))
 

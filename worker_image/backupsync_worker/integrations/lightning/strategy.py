@@ -1,7 +1,6 @@
 """The strategy, which passes Lightning's calls on to the chief's or the worker's part of `fit()`."""
 
 import inspect
-import logging
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -53,7 +52,6 @@ class StrategyMixin(_Base):  # type: ignore[misc]
         self.world_size = self.num_nodes = chief.world_size()
         self.global_rank = 0 if self._role == "chief" else 1
         self._lightning.utilities.rank_zero_only.rank = self.global_rank
-        logging.getLogger("lightning").handlers.clear()  # The job's own handler prints the same lines.
         self._launcher = _Launcher(self._launch)
 
     @property
