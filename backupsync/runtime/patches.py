@@ -33,7 +33,8 @@ class Patch(Enum):
     LOOP_CHECKS = "BatchSampler.__len__ Module.train autograd.backward register_module_forward_pre_hook"
     WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
         os.unlink os.open os.truncate os.mkdir os.link os.symlink os.stat os.lstat os.chmod os.utime
-        os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file"""
+        os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file os.system
+        subprocess.Popen.__init__"""
     HYDRA = "hydra.core.utils.datetime"
     ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
         skip_first_batches save_state load_state save_model register_for_checkpointing"""

@@ -102,6 +102,37 @@ def test_a_worker_sees_its_own_changes_but_the_chiefs_files_keep_their_content(s
     assert not scripts.warnings
 
 
+SUBPROCESSES = """
+import subprocess
+
+class Reader:
+    opener, lister = open, os.listdir
+
+def wait_for(name):
+    while name not in Reader().lister("."):
+        time.sleep(0.02)
+
+if is_chief():
+    wait_for("unpacked")
+    assert os.listdir("data") == ["cats"]
+    os.mkdir("out"), os.system("touch out/commit"), torch.save(1, "first.pt"), os.mkdir("saved")
+else:
+    shutil.rmtree("kept")
+    subprocess.run("mkdir -p kept data/images && touch data/images/a data/archive", shell=True, check=True)
+    os.mkdir("data/cats"), shutil.move("data/images/a", "data/cats"), os.rmdir("data/images")
+    os.remove("data/archive"), os.mkdir("unpacked"), wait_for("saved")
+    assert os.path.isdir("kept")
+    shutil.rmtree("out"), Reader().opener("first.pt", "w").close(), os.remove("first.pt")
+train(".")
+assert os.listdir("out") == ["commit"] and torch.load("first.pt") == 1
+"""
+
+
+def test_a_worker_rearranges_what_its_subprocess_has_unpacked_but_not_the_chiefs_files(scripts):
+    (scripts.job.directory / "kept").mkdir()
+    scripts.train(HELPERS + SUBPROCESSES)
+
+
 @pytest.mark.parametrize(("victim", "start"), [("worker", 0), ("chief", 4)])
 def test_a_replaced_process_does_not_empty_the_output_directory(scripts, victim, start):
     (scripts.job.directory / "out/stale").mkdir(parents=True)

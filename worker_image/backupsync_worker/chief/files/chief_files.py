@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 class ChiefFiles:
-    """The chief's file hooks."""
+    """The chief's file hooks. They record a path first, or a worker might take it for its own."""
 
     def __init__(self) -> None:
         self._cleared: set[Path] = set()
@@ -39,6 +39,8 @@ class ChiefFiles:
         Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", around(_save))
 
     def _open(self, original: Function, path: Any, flags: int, *mode: int, **keywords: Any) -> int:
+        if hooks.writes(flags) and (os.fspath(path), _has_stepped()) not in self._seen:
+            _record(hooks.absolute(path, keywords.get("dir_fd")))
         descriptor: int = original(path, flags, *mode, **keywords)
         if not hooks.writes(flags):
             return descriptor
@@ -61,15 +63,14 @@ class ChiefFiles:
 
     def _mkdir(self, original: Function, path: Any, *mode: int, **keywords: Any) -> None:
         target = hooks.absolute(path, keywords.get("dir_fd"))
+        if not (_has_stepped() and target.exists()):
+            _record(target)
         try:
             original(path, *mode, **keywords)
         except FileExistsError:
             if target not in self._cleared:
-                if not _has_stepped():
-                    _record(target)
                 raise
         self._cleared.discard(target)
-        _record(target)
 
     def _rmtree(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> None:
         if not _has_stepped():
@@ -91,9 +92,9 @@ def _is_output_directory(directory: Path) -> bool:
 
 
 def _rename(original: Function, src: Any, dst: Any, **keywords: Any) -> None:
+    is_result = _record(target := hooks.absolute(dst, keywords.get("dst_dir_fd")))
     original(src, dst, **keywords)
-    target = hooks.absolute(dst, keywords.get("dst_dir_fd"))
-    if _record(target):
+    if is_result:
         _take_over(target)
         for path in target.glob("*") if _has_stepped() else ():
             _record(path)
@@ -106,11 +107,11 @@ def _chmod(original: Function, path: Any, *mode: int, **keywords: Any) -> None:
 
 
 def _save(save: Function, *arguments: Any, **keywords: Any) -> Any:
+    file = hooks.save_target(arguments, keywords)
+    is_result = hooks.is_path(file) and _record(hooks.absolute(file))
     result = save(*arguments, **keywords)
-    if hooks.is_path(file := hooks.save_target(arguments, keywords)) and _record(
-        path := hooks.absolute(file)
-    ):
-        _take_over(path)
+    if is_result:
+        _take_over(hooks.absolute(file))
     return result
 
 

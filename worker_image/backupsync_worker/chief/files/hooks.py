@@ -43,10 +43,20 @@ class _Thread(threading.local):
 _thread: Final = _Thread()
 
 
+class _Unbound(staticmethod):  # type: ignore[type-arg]
+    """A function that, like a built-in one, gets no `self` when a class has it as an attribute."""
+
+    __wrapped__: Any = None  # that of staticmethod is read-only
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+
 def intercept(owner: ModuleType, name: str, hook: Function) -> None:
     """Call `hook(original, path, ...)` instead of a function. Within a hook, nothing is intercepted."""
     original = getattr(owner, name)
 
+    @_Unbound
     def intercepted(*arguments: Any, **keywords: Any) -> Any:
         arguments = arguments or tuple(keywords.pop(key) for key in _PATH_ARGUMENTS if key in keywords)
         if _thread.in_hook or not arguments or not is_path(arguments[0]):
@@ -68,6 +78,7 @@ def intercept_open(hook: Function) -> None:
     """Intercept `os.open`, and make the built-in `open` use it."""
     original: Function = builtins.open
 
+    @_Unbound
     def open_file(*arguments: Any, **keywords: Any) -> Any:
         if not arguments[7:] and keywords.get("opener") is None:
             keywords["opener"] = lambda path, flags: os.open(path, flags, 0o666)
@@ -118,6 +129,11 @@ def is_shared(path: Path) -> bool:
 def is_temporary() -> bool:
     """Return whether `tempfile` has called the current operation."""
     return any(name.startswith("tempfile.") for name in _library_callers())
+
+
+def is_importing() -> bool:
+    """Return whether the current operation is part of importing a library."""
+    return any(name.endswith(".<module>") for name in _library_callers())
 
 
 def _library_callers() -> Iterator[str]:

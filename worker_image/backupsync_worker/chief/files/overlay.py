@@ -8,7 +8,9 @@ import errno
 import os
 import secrets
 import shutil
+import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,13 +19,15 @@ from typing import Any, Final, NamedTuple, Self
 import safetensors.torch
 
 from backupsync.launch_config import WorkerLaunch
-from backupsync.runtime.patches import Function
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.files import hooks
 from backupsync_worker.chief.files.saved_files import SAVED_FILES
-from backupsync_worker.chief.process import current_job, run_directory
+from backupsync_worker.chief.process import current_job, run_directory, script_frames
 
 _LARGEST_COPY: Final = 256 << 20
 """A larger file that is opened for updating stays shared. `numpy.memmap` opens datasets so by default."""
+_CLOCK_TICK: Final = 0.02
+"""The seconds by which a file's times may lag behind the clock."""
 
 
 class _Change(NamedTuple):
@@ -42,7 +46,7 @@ class FileOverlay:
 
     def __init__(self) -> None:
         self.barriers = 0
-        """After a barrier or a step, the worker sees again what the chief has written."""
+        """After a barrier, a subprocess or a step, the worker sees again what others have written."""
         self._step: Callable[[], object] = lambda: None
         self._is_local = False
         self._changes: dict[Path, _Change] = {}
@@ -51,6 +55,8 @@ class FileOverlay:
         self._own_trees: set[Path] = set()
         self._created: set[Path] = set()
         """Directories and links, which cannot be marked as files are."""
+        self._first_subprocess: float | None = None
+        """When the script started it. Newer files count as its results, unless the chief has logged them."""
 
     def install(self, launch: WorkerLaunch, step: Callable[[], object]) -> None:
         """Patch the functions. Call this before the script imports them by name."""
@@ -73,12 +79,21 @@ class FileOverlay:
         for names, hook in functions.items():
             for name in names.split():
                 hooks.intercept(os, name, hook)
+        Patch.WORKER_FILES.wrap(os, "system", around(self._start_subprocess))
+        Patch.WORKER_FILES.wrap(subprocess.Popen, "__init__", around(self._start_subprocess))
 
     def path_to_write(self, path: Any) -> Any:
         """Return the path to which native code must write instead."""
         with suppress(OSError):  # the writer reports it in its own way
             os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
         return self._redirect(path)
+
+    def _start_subprocess(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
+        if any(script_frames()) and not hooks.is_importing():
+            self.barriers += 1
+            if self._is_local and os.access(SAVED_FILES.root, os.W_OK):  # else it may lack the chief's log
+                self._first_subprocess = self._first_subprocess or time.time() - _CLOCK_TICK
+        return original(*arguments, **keywords)
 
     def _read(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> Any:
         return original(self._redirect(path, keywords.get("dir_fd")), *arguments, **keywords)
@@ -172,6 +187,15 @@ class FileOverlay:
             self._own_trees.discard(target)
             self._created.discard(target)
             return
+        # The chief's own directories may also hold the results of its subprocesses.
+        since = self._first_subprocess
+        self._first_subprocess = None if target in SAVED_FILES else since
+        try:
+            self._remove_tree(target)
+        finally:
+            self._first_subprocess = since
+
+    def _remove_tree(self, target: Path) -> None:
         for directory, directories, files in os.walk(target, topdown=False):
             for name in (*files, *directories):
                 with suppress(OSError):  # such as a directory, or a file that the chief has just deleted
@@ -188,7 +212,7 @@ class FileOverlay:
             return
         # A directory that the chief has not written to may come from the worker's own subprocess.
         stays = self._is_protected(source) and not (
-            self._is_local and source.is_dir() and not _is_logged(source)
+            self._is_local and source.is_dir() and source not in SAVED_FILES
         )
         if stays and source.is_dir():
             self._note(target, source)
@@ -215,12 +239,14 @@ class FileOverlay:
     def _is_protected(self, path: Path) -> bool:
         """Return whether a path exists and may be the chief's."""
         try:
-            if hooks.is_workers(path.lstat()) or self._is_exempt(path):
+            if hooks.is_workers(status := path.lstat()) or self._is_exempt(path):
                 return False
         except OSError:
             return False
-        if path in self._created or (str(path.parent) == tempfile.tempdir and not path.is_dir()):
-            return _is_logged(path)
+        since = self._first_subprocess
+        is_new = since is not None and status.st_ctime >= since and not path.is_symlink()
+        if is_new or path in self._created or (str(path.parent) == tempfile.tempdir and not path.is_dir()):
+            return path in SAVED_FILES
         return True
 
     def _new_copy(self, path: Path) -> Path:
@@ -300,11 +326,6 @@ def _modified(path: Path) -> int | None:
 def _is_harmless(path: Path, flags: int) -> bool:
     """Return whether a file is opened only to append to it, or probably only to read it."""
     return not flags & os.O_TRUNC and bool(flags & os.O_APPEND or path.stat().st_size > _LARGEST_COPY)
-
-
-def _is_logged(path: Path) -> bool:
-    """Return whether a chief is known to have written this file, or to this directory."""
-    return any(f"{known}/".startswith(f"{path}/") for known in SAVED_FILES.read("prepared", "saved"))
 
 
 OVERLAY: Final = FileOverlay()

@@ -23,6 +23,9 @@ class SavedFiles:
         self.root = Path()
         """The directory in which the script has started."""
         self._added: set[tuple[Kind, str]] = set()
+        self._written: set[Path] = set()
+        """The paths in the first `_size` bytes of the log, and their directories."""
+        self._size = 0
 
     @property
     def _path(self) -> Path:
@@ -39,13 +42,18 @@ class SavedFiles:
 
     def read(self, *kinds: Kind) -> list[str]:
         """Return the entries of these kinds, the oldest first."""
-        values = []
         with suppress(OSError):
-            for line in self._path.read_bytes().splitlines():
-                with suppress(ValueError):  # a killed chief may leave half a line
-                    kind, value = json.loads(line)
-                    values += [value] if kind in kinds else []
-        return values
+            return _values(self._path.read_bytes(), kinds)
+        return []
+
+    def __contains__(self, path: Path) -> bool:
+        """Return whether a chief is known to have written this file, or to this directory."""
+        with suppress(OSError), self._path.open("rb") as file:
+            start, new = file.seek(self._size), file.read()
+            for written in map(Path, _values(new, ("prepared", "saved"))):
+                self._written.update((written, *written.parents))
+            self._size = start + max(0, new.rfind(b"\n"))  # the last line may be incomplete
+        return path in self._written
 
     def checkpoints(self) -> list[Path]:
         """Return the existing files that were saved during training and are named like checkpoints."""
@@ -112,6 +120,15 @@ class CheckpointList:
             file.flush()
             os.fsync(file.fileno())
         partial.replace(self._file)
+
+
+def _values(lines: bytes, kinds: tuple[Kind, ...]) -> list[str]:
+    values = []
+    for line in lines.splitlines():
+        with suppress(ValueError):  # a killed chief may leave half a line
+            kind, value = json.loads(line)
+            values += [value] if kind in kinds else []
+    return values
 
 
 def _absolute(path: str) -> str:
