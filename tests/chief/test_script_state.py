@@ -258,3 +258,43 @@ torch.save([model.weight.item(), *map(float, trainer.callback_metrics.values())]
 def test_lightnings_changes_and_sums_arrive(scripts):
     assert scripts.train(CURRICULUM + LIGHTNING, workers=2) == pytest.approx([4, 64, 64, 64])
     assert scripts.warnings <= {"SameMiniBatches"}
+
+
+def test_a_cache_stays_in_its_process_whichever_method_fills_it(scripts):
+    script = """
+        class Reader:
+            descriptor = None
+
+            def read(self, index):
+                if self.descriptor is None:
+                    self.descriptor = os.open(__file__, os.O_RDONLY)
+                return os.pread(self.descriptor, 1, index)[0] / 100
+
+        class Examples(TensorDataset):
+            def __getitem__(self, index):
+                return self.tensors[0][index] * self.reader.read(index)
+
+        class Model(nn.Linear):
+            length = 0
+
+            def loss(self, x):
+                if self.length != len(x):
+                    self.length, self.table = len(x), torch.ones(len(x), 3000)
+                return self(x + self.table[:, :3]).abs().mean()
+
+        data = Examples(*data.tensors)
+        data.reader = Reader()
+        model, loader = prepare(Model(3, 1), DataLoader(data, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        for epoch in range(4):
+            if epoch == 3 and not is_chief() and not os.path.exists("crashed"):
+                os.mkdir("crashed"), os._exit(1)
+            for x in loader:
+                optimizer.zero_grad()
+                backward(lambda: model.loss(x))
+                optimizer.step()
+        torch.save(model.state_dict(), "result.pt")
+        """
+    expected = scripts.alone(script)
+    torch.testing.assert_close(scripts.train(script), expected)
+    assert scripts.warnings == set()

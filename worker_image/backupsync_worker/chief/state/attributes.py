@@ -7,13 +7,21 @@ from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from itertools import compress
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from backupsync_worker.chief.state.source import SOURCE, is_users_class, written_per_batch
+from backupsync_worker.chief.state.source import (
+    PER_BATCH,
+    SOURCE,
+    batch_methods,
+    called_on,
+    is_users_class,
+    written_per_batch,
+)
 from backupsync_worker.chief.state.values import (
     MAX_ITEMS,
     PLAIN,
@@ -112,9 +120,19 @@ class Owner:
             return self.path[-1:] == ("_modules",)
         return all(is_constant(value) for name, value in self.members.items() if name not in _INTERNAL)
 
+    def batch_methods(self) -> tuple[FunctionType, ...]:
+        """Return the user's methods of the nearest object that run for each batch, whoever calls them."""
+        if self.parent is None or not is_users_class(self.kind):
+            return ()
+        outer = self.parent.batch_methods()
+        if self.members is self.value:
+            return outer
+        name = next(key for key in reversed(self.path) if isinstance(key, str))
+        return batch_methods(self.kind, (*PER_BATCH, *called_on(name, outer), *SOURCE.called[self.kind]))
+
     def is_cache(self, key: Any) -> bool:
         """Return whether each process may set this member for itself, when it reads or computes a batch."""
-        if key in (written := written_per_batch(self.kind)):
+        if key in (written := written_per_batch(self.batch_methods())):
             value = self.seen.get(key, _ABSENT).value
             if self.path[0] in DATA or not (type(value) in PLAIN or (is_dense(value) and not value.ndim)):
                 return True

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync_worker.runtime.program_digests import is_user_file
 
-_PER_BATCH: Final = (
+PER_BATCH: Final = (
     *("forward", "training_step", "compute_loss"),
     *("__call__", "__getitem__", "__getitems__", "__iter__", "__next__"),
 )
@@ -24,7 +24,7 @@ _MUTATING: Final = (
     _ADDING | _COLLECTING | {"pop", "popleft", "clear", "setdefault", "insert", "remove", "copy_"}
 )
 _PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
-_TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
+TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 _ROLE: Final = re.compile(r"(not )?[\w.]*(is_chief|main_process|rank|process_index|_zero)(\(\))?( [=!]= 0)?")
 _REDUCES: Final = re.compile(r"reduce_fx=\S*sum|all_gather|accelerator\.gather|reduce\(")
 
@@ -73,6 +73,8 @@ class Source:
         self.divisors: dict[str, list[ast.expr]] = defaultdict(list)
         self.ratios: dict[str, tuple[str, str]] = {}
         """The operands of each assignment such as `self.avg = self.sum / self.count`."""
+        self.called: dict[type, set[str]] = defaultdict(set)
+        """The methods of each class that a forward pass calls through a variable."""
 
     def add(self, filename: str) -> ast.Module:
         """Read a file once, and return its tree, which is empty if there is no valid source."""
@@ -118,7 +120,7 @@ class Source:
                 self.added.update(name_of(target))
             case ast.For(target):
                 self.loop_variables.update(names_of(target))
-            case ast.If(test) if _TESTS_ROLE.search(ast.unparse(test)):
+            case ast.If(test) if TESTS_ROLE.search(ast.unparse(test)):
                 targets = (one.targets[0] for one in ast.walk(node) if isinstance(one, ast.Assign))
                 self.conditional.update(name for one in targets for name in name_of(one))
             case ast.Assign([target], value):
@@ -163,7 +165,7 @@ def _reduced(function: ast.FunctionDef, lines: list[str]) -> Iterator[str]:
 
 def _restarted(function: ast.FunctionDef) -> Iterator[str]:
     added = {chain_of(node.target) for node in ast.walk(function) if isinstance(node, ast.AugAssign)}
-    pending = list(function.body) if function.name in _PER_BATCH else []
+    pending = list(function.body) if function.name in PER_BATCH else []
     while pending:
         match pending.pop():
             case ast.Assign(targets):
@@ -275,7 +277,7 @@ def _written(node: ast.AST) -> Chain:
 
 
 @cache
-def batch_methods(kind: type, first: tuple[str, ...] = _PER_BATCH) -> tuple[FunctionType, ...]:
+def batch_methods(kind: type, first: tuple[str, ...] = PER_BATCH) -> tuple[FunctionType, ...]:
     """Return the user's methods of a class that run for each batch, and those that they call."""
     bases = [vars(base) for base in kind.__mro__ if is_users_class(base)]
     found, pending = {}, list(first)
@@ -289,6 +291,13 @@ def batch_methods(kind: type, first: tuple[str, ...] = _PER_BATCH) -> tuple[Func
 
 
 @cache
-def written_per_batch(kind: type) -> frozenset[str]:
-    """Return the attributes that a class changes when it reads or computes a batch, such as its caches."""
-    return frozenset().union(*(usage_of(method.__code__).written for method in batch_methods(kind)))
+def written_per_batch(methods: tuple[FunctionType, ...]) -> frozenset[str]:
+    """Return the attributes that a class's `batch_methods` change, such as its caches."""
+    return frozenset().union(*(usage_of(method.__code__).written for method in methods))
+
+
+@cache
+def called_on(name: str, methods: tuple[FunctionType, ...]) -> frozenset[str]:
+    """Return what `methods` use of the attribute `name`, such as `read` for `self.name.read()`."""
+    chains = (chain for method in methods for chain in usage_of(method.__code__).chains)
+    return frozenset(chain[-1] for chain in chains if chain[-2:-1] == (name,))

@@ -297,6 +297,8 @@ class WorkerState(State):
         if scan:
             self._on_changes(self._scan())
         self._compare()
+        if self.variables.forward is not None and not self.variables.names:
+            self.variables.find()  # a new worker must know its caches before the next comparison
         chiefs, compares, self._compares = self._table.variables, self._compares, False
         changes: list[Change] = []
         with (

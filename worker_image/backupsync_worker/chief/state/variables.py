@@ -100,6 +100,8 @@ class Variables:
         is_library = isinstance(value, ModuleType) and not is_users_file(vars(value).get("__file__") or "")
         for name in chain[1:]:
             members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
+            if watched and isinstance(value, nn.Module) and name in value._modules:
+                members = value._modules
             if name not in members:
                 break
             value, used = members[name], used + 1
@@ -107,6 +109,7 @@ class Variables:
         if not watched and not isinstance(value, ModuleType | type) and not is_library:
             found[".".join(chain[:used])] = value
         kind: type = type(value)
+        SOURCE.called[kind].update(chain[used : used + 1])
         return [value, *batch_methods(kind, chain[used : used + 1] or ("forward", "__call__"))]
 
     def on_chief(self) -> dict[str, Fingerprint]:
