@@ -71,6 +71,22 @@ SCRIPTS = {
                 break
         assert epoch == 19
     """,
+    "the chief runs some epochs from another line": """
+        loader, profiler = loader_of(1.0), contextlib.nullcontext() if is_chief() else None
+        def run_epoch(verbose=False):
+            for x, y in loader:
+                train(x, y)
+        for epoch in range(3):
+            if profiler and epoch == 1:
+                with profiler:
+                    run_epoch()
+            else:
+                run_epoch()
+        if is_chief():
+            run_epoch(verbose=True)
+        else:
+            run_epoch()
+    """,
     "two phases share an endless loader": """
         batches = itertools.cycle(loader_of(1.0))
         for factor in (1.0, -2.0):

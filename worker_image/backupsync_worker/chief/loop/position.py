@@ -4,12 +4,14 @@ import ast
 import inspect
 import linecache
 import zlib
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import cache
 from types import FrameType
 from typing import Any, NamedTuple
 
 from backupsync_worker.chief.process import script_frames
+from backupsync_worker.chief.state.source import TESTS_ROLE
 
 
 class Position(NamedTuple):
@@ -72,7 +74,29 @@ def _frames() -> list[FrameType]:
 
 
 def _lines(frames: Iterable[FrameType]) -> int:
-    return _checksum([(frame.f_code.co_name, frame.f_lineno) for frame in frames])
+    return _checksum([(f.f_code.co_name, _common_line(f.f_code.co_filename, f.f_lineno)) for f in frames])
+
+
+@cache
+def _common_line(filename: str, line: int) -> int:
+    """Return one line for a call that both branches of an `if` make, such as with and without a profiler."""
+    for node in ast.walk(_tree(filename)):
+        if isinstance(node, ast.If) and node.orelse and node.lineno < line <= (node.end_lineno or 0):
+            by_role = TESTS_ROLE.search(ast.unparse(node.test)) is not None
+            first, second = (_calls(block, arguments=not by_role) for block in (node.body, node.orelse))
+            for call, lines in second.items():
+                if line in lines and len(first[call]) == len(lines):
+                    return first[call][lines.index(line)]
+    return line
+
+
+def _calls(block: list[ast.stmt], *, arguments: bool) -> dict[str, list[int]]:
+    """Return the lines of each call that is a statement, or whose result is assigned or returned."""
+    lines = defaultdict(list)
+    for node in (node for statement in block for node in ast.walk(statement)):
+        if isinstance(node, ast.Expr | ast.Assign | ast.Return) and isinstance(call := node.value, ast.Call):
+            lines[ast.unparse(call if arguments else call.func)].append(call.lineno)
+    return lines
 
 
 def _checksum(value: Any) -> int:
@@ -92,11 +116,16 @@ def _loops_around(frame: FrameType) -> list[_Loop]:
 @cache
 def _loops_in(filename: str) -> list[_Loop]:
     """Return the loops of a file, inner ones before outer ones."""
+    nodes = ast.walk(_tree(filename))
+    return [_describe(node) for node in nodes if isinstance(node, ast.For | ast.While)][::-1]
+
+
+@cache
+def _tree(filename: str) -> ast.Module:
     try:
-        tree = ast.parse("".join(linecache.getlines(filename)))
+        return ast.parse("".join(linecache.getlines(filename)))
     except (SyntaxError, ValueError):  # it is being edited
-        return []
-    return [_describe(node) for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)][::-1]
+        return ast.Module([], [])
 
 
 def _describe(loop: ast.For | ast.While) -> _Loop:
