@@ -96,10 +96,15 @@ def test_a_ported_script_keeps_its_ranks_sampler_barriers_and_broadcasts(scripts
 
 
 @pytest.mark.slow
-def test_a_script_that_selects_data_by_rank_keeps_all_of_it(scripts):
-    lines = """
+@pytest.mark.parametrize("part", ["rows[rank::size]", "shares.share(rows, rank, size)", "rows[low:high]"])
+def test_a_script_that_selects_data_by_rank_keeps_all_of_it(part, scripts):
+    (scripts.job.directory / "shares.py").write_text("def share(rows, rank, size): return rows[rank::size]")
+    lines = f"""
+import shares
 rank, size, zeros = int(os.getenv("RANK", 0)), int(os.getenv("WORLD_SIZE", 1)), []
-assert len(data.tensors[0][rank::size]) == 32
+rows = data.tensors[0]
+{"low, high = rank * 32 // size, (rank + 1) * 32 // size" if "low" in part else ""}
+assert len({part}) == 32
 result = rank == 0
 """
     assert scripts.train(lines + TRAIN)
@@ -146,6 +151,7 @@ ONE_PROCESS = {
     "if dist.is_initialized(): dist.all_reduce(x); x /= dist.get_world_size()": set(),
     "on = False\nif dist.is_initialized(): on = True; dist.get_rank()\nassert not on": set(),
     "rank = dist.get_rank(); torch.manual_seed(rank); random_split(data, [16, 16]); rank == 0": {RANK},
+    "rank = 2; factors = list(range(rank)); Accelerator().process_index == 0": set(),
     "ddp = os.getenv('WORLD_SIZE'); lr = 0.1 * backupsync.world_size()": set(),
     "total = 2 * Accelerator().num_processes; lr = total / 256": {SIZE},
     "steps = 8 * Accelerator().num_processes\nif not steps: lr = Accelerator().num_processes": set(),

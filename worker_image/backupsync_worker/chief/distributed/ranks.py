@@ -15,7 +15,7 @@ from torch.utils.data import get_worker_info
 
 from backupsync import reasons
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
-from backupsync_worker.chief.distributed.script_source import script_contains
+from backupsync_worker.chief.distributed.script_source import callee_contains, script_contains
 from backupsync_worker.chief.process import (
     current_job,
     is_chief,
@@ -36,8 +36,9 @@ _SELECTS_DATA: Final = "|".join(
     (
         rf"[\w)\]]\[[^\]\n'=]*{_RANK}[^\]\n]*:",  # data[rank::world_size]
         rf"% \S+ [=!]= \S*{_RANK}",  # index % world_size == rank
-        rf"(shard|split|chunk|islice|range)\w*\(.*{_RANK}",
-        rf"(start|offset|position)\w* = .*{_RANK}",
+        rf"(shard|split|chunk|islice|range(?!\([\w.]+\)))\w*\(.*{_RANK}",  # range(rank) is a matrix's rank
+        rf"{_RANK}(\(\))? \+ 1\) \*|\* \(\S*{_RANK}(\(\))? \+ 1\)",  # end = (rank + 1) * share
+        rf"(start|begin|offset|position)\w* = .*{_RANK}",
     )
 )
 
@@ -62,7 +63,11 @@ def shares_machine_with_chief() -> bool:
 
 def selects_data_by_rank() -> bool:
     """Return whether the script would take only a part of its data if it saw several processes."""
-    return script_contains(rf"{_SELECTS_DATA}|Sampler\(.*{_RANK}|num_replicas")
+    return _slices_by_rank() or script_contains(rf"Sampler\(.*{_RANK}|num_replicas")
+
+
+def _slices_by_rank() -> bool:
+    return script_contains(_SELECTS_DATA) or callee_contains(_RANK, _SELECTS_DATA)
 
 
 def rank(expression: str, *, local: bool = False) -> int:
@@ -72,7 +77,7 @@ def rank(expression: str, *, local: bool = False) -> int:
         warn_of_rank(expression, "it selects the GPU", local=local)
         return process
     splits_by_seed = script_contains(rf"seed.*{_RANK}") and script_contains(_SPLITS_AT_RANDOM)
-    if splits_by_seed or script_contains(_SELECTS_DATA):
+    if splits_by_seed or _slices_by_rank():
         warn_of_rank(expression, "the script selects data by rank", local=local)
         return 0
     if script_contains(r"is_initialized|(get|getenv)\('WORLD_SIZE|num_processes > 1"):

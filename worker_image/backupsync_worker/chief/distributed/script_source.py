@@ -9,9 +9,11 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
 from types import FrameType
 
 from backupsync_worker.chief.process import script_frames
+from backupsync_worker.runtime.program_digests import imported_user_files
 
 
 def name_of(node: ast.AST) -> str:
@@ -74,6 +76,27 @@ def source_of(filename: str) -> Source:
 def running_sources() -> set[Source]:
     """Return the script's files that have led to this call."""
     return {source_of(frame.f_code.co_filename) for frame in script_frames()}
+
+
+def all_sources() -> set[Source]:
+    """Return the running files, and the user's modules that have been imported."""
+    folders = {Path(frame.f_code.co_filename).absolute().parent for frame in script_frames()}
+    imported = (path for folder in folders | {Path.cwd()} for path in imported_user_files(folder))
+    return running_sources() | {source_of(str(path)) for path in imported}
+
+
+def callee_contains(argument: str, pattern: str) -> bool:
+    """Return whether a running file passes `argument` to a function or class that matches `pattern`."""
+    return any(_callee_contains(source, argument, pattern) for source in running_sources())
+
+
+@cache
+def _callee_contains(source: Source, argument: str, pattern: str) -> bool:
+    calls = (node for node in source.nodes if isinstance(node, ast.Call))
+    names = {name_of(call) for call in calls if re.search(argument, ast.unparse(call), re.IGNORECASE)}
+    nodes = (node for other in all_sources() for node in other.nodes)
+    callees = (one for one in nodes if isinstance(one, ast.FunctionDef | ast.ClassDef) and one.name in names)
+    return any(re.search(pattern, ast.unparse(callee), re.IGNORECASE) for callee in callees)
 
 
 def script_contains(pattern: str) -> bool:
