@@ -46,6 +46,7 @@ def test_a_job_that_cannot_train_stops_early(setup, update, remedy, scripts):
     [
         ("", f"{UPDATE}; optimizer.step()"),
         slow("", UPDATE),
+        slow("", f"if index < 8: optimizer.zero_grad()\n{' ' * 16}optimizer.step(); optimizer.zero_grad()"),
         slow("", "optimizer.param_groups[0]['lr'] = 0; optimizer.step(); optimizer.zero_grad()"),
         slow("", "if index == 12: optimizer.step(); optimizer.zero_grad()"),
         slow(COPY, "master[0].bias.grad = model[0].bias.grad; model.zero_grad(); optimizer.step()"),

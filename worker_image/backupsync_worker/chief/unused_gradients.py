@@ -4,11 +4,11 @@ A script may use its gradients in many ways, so they count as unused only while 
 tensors are read only until each call of `step()` has had a gradient once.
 """
 
+import ast
 import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final, NoReturn
 
 from torch import Tensor, nn
@@ -16,9 +16,8 @@ from torch.optim import Optimizer
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync_worker.chief.distributed.script_source import running_sources, source_of
-from backupsync_worker.chief.process import notice, script_frames, script_line
-from backupsync_worker.runtime.program_digests import imported_user_files
+from backupsync_worker.chief.distributed.script_source import all_sources, name_of, running_sources
+from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.tensors.tensor_memory import fingerprints
 
 _FEW_STEPS: Final = 5
@@ -108,7 +107,8 @@ class UnusedGradientCheck:
         self._empty[call] += 1
         if self._empty[call] < _FEW_STEPS:
             return
-        if self._steps >= _FEW_STEPS and not self._trained:
+        allowed = _MANY_STEPS if cleared and _may_discard_gradients() else _FEW_STEPS
+        if self._steps >= allowed and not self._trained:
             self._fail(self._suspicion)
         if self._trained:  # the script may mean to discard some gradients
             self._checked.add(call)
@@ -131,7 +131,10 @@ def _has_gradient(parameter: Tensor) -> bool:
 
 
 def _script_mentions(pattern: re.Pattern[str]) -> bool:
-    folders = {Path(frame.f_code.co_filename).absolute().parent for frame in script_frames()}
-    imported = (path for folder in folders | {Path.cwd()} for path in imported_user_files(folder))
-    sources = running_sources() | {source_of(str(path)) for path in imported}
-    return any(pattern.search(source.code) for source in sources)
+    return any(pattern.search(source.code) for source in all_sources())
+
+
+def _may_discard_gradients() -> bool:
+    """Return whether the script clears its gradients only in some steps, such as those with a large norm."""
+    branches = (node for source in running_sources() for node in source.nodes if isinstance(node, ast.If))
+    return any({"zero_grad", "step"} & set(map(name_of, ast.walk(one))) == {"zero_grad"} for one in branches)
