@@ -5,7 +5,7 @@ reaches the code after its last step.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
 import msgspec
@@ -247,7 +247,10 @@ class WorkerTraining(Training):
             loss = forward if isinstance(forward, Skip) else self._forward(forward, task)
             if isinstance(loss, Loss):
                 self._eval_mode.check(loss.value)
-                with torch.autocast(self._device.type, enabled=False):
+                kind = self._device.type
+                with (
+                    torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext()
+                ):
                     steps.backward(loss.value, loss.weight, _encode(loss.output))
             elif task.can_skip:
                 steps.backward(loss)

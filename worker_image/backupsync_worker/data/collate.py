@@ -63,6 +63,8 @@ class Collator:
             own = self.local_rank.share_of(parts)
             return [(part, len(part) if counts else 0, len(examples)) for part, counts in own]
         size = self.step_size or len(examples) or 1
+        if self.parts == self.local_rank.processes == 1 and 0 < len(examples) <= size:
+            return [(examples, len(examples), len(examples))]
         steps = (examples[at : at + size] for at in range(0, len(examples), size))
         return [
             (part, len(part) if counts else 0, len(step))

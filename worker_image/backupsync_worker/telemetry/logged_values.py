@@ -104,6 +104,9 @@ class LoggedValues:
 
     def means(self, logs: Sequence[ProcessLog], *, previous_accepted: bool) -> dict[str, float]:
         """Return the values to send with the gradient, from the `logs` of all processes of the worker."""
+        parts = (each for log in logs for each in (*log.before_push, *log.after_push, *log.outside))
+        if not (self._undelivered or self.late_weights or any(each.values for each in parts)):
+            return {}
         if previous_accepted:
             late = [each for log in logs for each in log.after_push]
             self._undelivered = self._mean(late)
@@ -118,8 +121,6 @@ class LoggedValues:
 
     def _mean(self, parts: list[WeightedValues]) -> dict[str, float]:
         """Average the finite values. A metric with none stays NaN, and the aggregator reports it."""
-        if not any(part.values for part in parts):
-            return {}
         weights = [part.weight for part in parts]
         every = mean_of([part.values for part in parts], weights)
         if odd := [name for name, value in every.items() if not math.isfinite(value)]:
@@ -140,4 +141,4 @@ def _finite(values: dict[str, float]) -> dict[str, float]:
 
 
 def _newest(values: dict[str, float]) -> dict[str, float]:
-    return values if len(values) <= MAX_METRICS else dict(list(values.items())[-MAX_METRICS:])
+    return dict(list(values.items())[-MAX_METRICS:])

@@ -8,7 +8,7 @@ import logging
 import os
 import socket
 import threading
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Literal, get_args
 from wsgiref.simple_server import WSGIServer
@@ -78,6 +78,7 @@ class WorkerMetrics:
         )
         self._sent = self._counter("sent_bytes", "Bytes sent to the aggregator and the shards")
         self._received = self._counter("received_bytes", "Bytes received from the aggregator and the shards")
+        self._gradients_with = cache(self._gradients.labels)
         self._joins = self._counter(
             "joins", "Number of times that the worker has connected to the aggregator, including the first"
         )
@@ -107,7 +108,7 @@ class WorkerMetrics:
 
     def count_outcome(self, outcome: str) -> None:
         """Count a gradient as accepted, dropped or refused."""
-        self._gradients.labels(outcome).inc()
+        self._gradients_with(outcome).inc()
 
     def logged(self, name: str, value: float) -> None:
         """Export a value that the program logged."""

@@ -21,6 +21,7 @@ from backupsync.runtime.patches import Patch
 
 Stream = str | int
 
+_to_json = functools.lru_cache(typed=True)(json.dumps)
 _scratch: list[np.random.MT19937] = []
 """Spare NumPy generators; creating one costs more than everything else here."""
 
@@ -89,7 +90,9 @@ def save_rng_state() -> Callable[[], None]:
 
 
 def _digest(seed: int, stream: tuple[Stream, ...]) -> bytes:
-    return hashlib.sha256(json.dumps([seed, *stream]).encode()).digest()
+    """Hash the JSON list of the arguments. `json.dumps` takes several times as long to write it."""
+    parts = [str(part) if type(part) is int else _to_json(part) for part in (seed, *stream)]
+    return hashlib.sha256(f"[{', '.join(parts)}]".encode()).digest()
 
 
 def _torch_seed(digest: bytes) -> int:

@@ -5,7 +5,7 @@ import hashlib
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import nullcontext
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -56,12 +56,11 @@ class WorkerChecks:
         """Run a forward pass. Raises ProgramError if it depends on parameters that are out of date."""
         self._gaps.append(range(self._gap_start, _next_node_number()))
         calls: list[tuple[nn.Module, tuple[Any, ...]]] = []
-        with ExitStack() as hooks:
-            if self._observes(training):
-                hook = Patch.LOOP_CHECKS.add_hook(
-                    register_module_forward_pre_hook, lambda *call: calls.append(call)
-                )
-                hooks.enter_context(hook)
+        with (
+            Patch.LOOP_CHECKS.add_hook(register_module_forward_pre_hook, lambda *call: calls.append(call))
+            if self._observes(training)
+            else nullcontext()
+        ):
             loss, weight = loss_and_weight(forward())
         self._gap_start, self._passes = _next_node_number(), self._passes + 1
         if calls:
