@@ -298,3 +298,29 @@ def test_a_cache_stays_in_its_process_whichever_method_fills_it(scripts):
     expected = scripts.alone(script)
     torch.testing.assert_close(scripts.train(script), expected)
     assert scripts.warnings == set()
+
+
+def test_a_worker_keeps_its_own_values_even_if_they_have_not_changed(scripts):
+    scripts.train("""
+        def set_task(task):
+            model.task = task
+
+        model, loader = prepare(model, [2, 1, 1, 1])
+        model.process = os.getpid()
+        model.size = model.task = model.factor = 1
+        for size in loader:
+            model.size = size
+            set_task(size)
+            if size == 2:
+                model.factor = 2
+
+            def forward():
+                assert (model.size, model.task, model.factor, model.process) == (*[size] * 3, os.getpid())
+                return model(torch.randn(3)).sum()
+
+            backward(forward)
+            optimizer.step()
+            model.size = model.task = model.factor = 1
+        torch.save(None, "result.pt")
+        """)
+    assert scripts.warnings == set()

@@ -6,7 +6,7 @@ import linecache
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -26,6 +26,7 @@ _MUTATING: Final = (
 _PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
 TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 _ROLE: Final = re.compile(r"(not )?[\w.]*(is_chief|main_process|rank|process_index|_zero)(\(\))?( [=!]= 0)?")
+_LOCAL: Final = re.compile(r"\b(getpid|gethostname|mkdtemp|os\.open|fileno|current_device)\(")
 _REDUCES: Final = re.compile(r"reduce_fx=\S*sum|all_gather|accelerator\.gather|reduce\(")
 
 Chain = tuple[str, ...]
@@ -66,7 +67,7 @@ class Source:
         self.per_process: set[str] = set()
         """Computed from the time, the rank or a random number."""
         self.roles: set[str] = set()
-        """Attributes that hold a rank, or say whether this is the main process."""
+        """Attributes that are valid in only one process, such as its rank or its temporary directory."""
         self.conditional: set[str] = set()
         """Assigned in an `if` statement that tests for the chief."""
         self.loop_variables: set[str] = set()
@@ -130,7 +131,7 @@ class Source:
         chain = chain_of(target)
         if _PER_PROCESS.search(ast.unparse(value)):
             self.per_process.update(chain[-1:])
-        if _ROLE.fullmatch(ast.unparse(value)):
+        if _ROLE.fullmatch(ast.unparse(value)) or _LOCAL.search(ast.unparse(value)):
             self.roles.update(_attribute_of(target))
         match value:
             case ast.BinOp(left, ast.Add(), right) if chain in (chain_of(left), chain_of(right)):
@@ -144,6 +145,48 @@ class Source:
 
 
 SOURCE: Final = Source()
+
+
+@cache
+def set_from_batch(trees: tuple[ast.Module, ...]) -> frozenset[str]:
+    """Return the attributes that every process computes from a loop's items, also in functions it calls."""
+    nodes = [node for tree in trees for node in ast.walk(tree)]
+    found: set[str] = set()
+    called: set[str] = set()
+    for node in nodes:
+        if isinstance(node, ast.For) and names_of(node.iter).isdisjoint({"range", "trange"}):
+            item = node.target
+            if isinstance(item, ast.Tuple) and "enumerate" in names_of(node.iter):
+                item = item.elts[-1]
+            found.update(_dependent(node.body, names_of(item), called))
+    functions = {node for node in nodes if isinstance(node, ast.FunctionDef)}
+    while reached := {function for function in functions if function.name in called}:
+        functions -= reached
+        for function in reached:
+            found.update(
+                _dependent(function.body, {one.arg for one in function.args.args} - {"self"}, called)
+            )
+    return frozenset(found)
+
+
+def _dependent(
+    nodes: Iterable[ast.AST], variables: set[str], called: set[str], *, always: bool = False
+) -> Iterator[str]:
+    """Yield the attributes that depend on `variables`, and add the variables and calls that do."""
+    for node in nodes:
+        decides = False
+        match node:
+            case ast.If(test):
+                if TESTS_ROLE.search(ast.unparse(test)):
+                    continue
+                decides = bool(variables & names_of(test))
+            case ast.Assign(targets, value) if always or variables & names_of(value):
+                for target in (one for whole in targets for one in getattr(whole, "elts", [whole])):
+                    variables.update(name_of(target))
+                    yield from _attribute_of(target)
+            case ast.Call(function) if always or variables & names_of(node):
+                called.update(name_of(function))
+        yield from _dependent(ast.iter_child_nodes(node), variables, called, always=always or decides)
 
 
 def _counters(body: list[ast.stmt]) -> Iterator[str]:

@@ -32,7 +32,7 @@ from backupsync_worker.chief.state.attributes import (
     is_added,
     source_names,
 )
-from backupsync_worker.chief.state.source import SOURCE, is_users_class
+from backupsync_worker.chief.state.source import SOURCE, is_users_class, set_from_batch
 from backupsync_worker.chief.state.sums import add_sums
 from backupsync_worker.chief.state.table import Entry, Table
 from backupsync_worker.chief.state.values import PLAIN, fingerprint, is_dense, is_metric, is_simple, matches
@@ -284,6 +284,8 @@ class WorkerState(State):
         for entry in self._due():
             path = entry.path
             is_own = path in own or self._own[path] > 1 or entry.after_batch == step == first_step
+            if not is_own and entry.after_batch == step:  # a scan misses a value that is assigned again
+                is_own = path[-1] in set_from_batch(tuple(SOURCE.files.values()))
             continues = path[0] == "registered" or path[-1] in SOURCE.added or path[-1] in SOURCE.updated
             if not is_own or (continues and self._applied_at != step):
                 self._pending.discard(path)
