@@ -197,6 +197,23 @@ def test_continue_skips_a_broken_batch(broken, scripts):
     torch.testing.assert_close(scripts.train(lines), expected)
 
 
+def test_break_skips_a_short_last_batch(scripts):
+    lines = """
+        model, loader = prepare(model, DataLoader(data, 10))
+        for epoch in range(3):
+            for x, y in loader:
+                if len(x) < 10:
+                    break
+                optimizer.zero_grad()
+                backward(lambda: mse_loss(model(x), y + epoch))
+                optimizer.step()
+        if is_chief():
+            torch.save(model.state_dict(), "result.pt")
+    """
+    expected = scripts.alone(lines)
+    torch.testing.assert_close(scripts.train(lines), expected)
+
+
 def test_a_worker_without_a_loader_may_skip_any_step(scripts):
     lines = """
         prepare(model)

@@ -20,7 +20,7 @@ from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.loaders.wrappers import inner_loader
 from backupsync_worker.chief.loop.position import call_site, position_of_pass
 from backupsync_worker.chief.loop.state import LOOP
-from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass
+from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass, WorkerTracker
 from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
 from backupsync_worker.chief.state.sync import chief_state
 from backupsync_worker.chief.torch_hooks import HOOKS
@@ -105,6 +105,8 @@ class PreparedLoader:
                 yield batch
         finally:
             current.ended = True
+            if isinstance(tracker, WorkerTracker):
+                tracker.after_pass(current)
         if wrapper is not None:
             wrapper.end_pass()
         if is_chief() and LOOP.backward_calls == calls and current.taken > training.accumulate:

@@ -15,6 +15,7 @@ from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.training import Training
 from backupsync_worker.chief.worker_training import WorkerTraining
+from backupsync_worker.tensors.accumulation import Skip
 
 DECIDE_TOGETHER: Final = (
     "let every process take the chief's decision, as in `if backupsync.broadcast(stop): break`, or start the "
@@ -206,6 +207,14 @@ class WorkerTracker:
             )
             if not behind:
                 self._join(current, step)
+
+    def after_pass(self, current: Pass) -> None:
+        """Skip the last batch of a pass if the script has refused it with `break`, perhaps as too short."""
+        training = self._training
+        if current.taken and current.has_ticket_batch and current.index == current.length:
+            step = training.history.step(training.steps_done)
+            if step is not None and step.pass_number == current.number:
+                training.failure = training.failure or Skip("the loop ended without calling backward()")
 
     def after_script(self) -> None:
         """Skip the last steps of a counted loop, which the script may have left with `continue`."""
