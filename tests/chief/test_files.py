@@ -268,3 +268,26 @@ assert list(load_file("tensors")) == ["chief"]
 """
     scripts.train(HELPERS + lines, workers=2)
     assert "exited with code 70" not in scripts.job.output
+
+
+def test_every_process_may_create_the_same_directory_unless_it_has_earlier_results(scripts):
+    (scripts.job.directory / "earlier").mkdir()
+    (scripts.job.directory / "earlier" / "model.pt").touch()
+    message = scripts.failure("""
+        import time
+        while is_chief() and not os.path.exists("run/worker first"):
+            time.sleep(0.01)
+        os.makedirs("run/worker first")
+        if is_chief():
+            Path("run/chief first").mkdir()
+        backupsync.broadcast(None)
+        if not is_chief():
+            Path("run/chief first").mkdir()
+            Path("passed").touch()
+        while not os.path.exists("passed"):
+            time.sleep(0.01)
+        os.makedirs("earlier")
+        backupsync.broadcast(None)
+    """)
+    assert "FileExistsError" in message
+    assert "earlier" in message

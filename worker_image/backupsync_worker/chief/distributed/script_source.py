@@ -119,6 +119,15 @@ def _catches_errors(filename: str, line: int) -> bool:
     return any(isinstance(node, ast.Try) and node.handlers for node in source_of(filename).around(line)[:2])
 
 
+def may_catch(frame: FrameType) -> bool:
+    """Return whether a frame's current statement is anywhere inside a `try` or a `suppress`."""
+    return any(
+        (isinstance(node, ast.Try) and node.handlers)
+        or (isinstance(node, ast.With) and any("suppress" in ast.unparse(item) for item in node.items))
+        for node in source_of(frame.f_code.co_filename).around(frame.f_lineno)
+    )
+
+
 def guarded_calls(frame: FrameType, conditions: frozenset[str]) -> frozenset[str]:
     """Name the calls and assignments that depend on one of the `conditions`, which the frame is calling."""
     caller: FrameType | None = frame

@@ -68,7 +68,7 @@ class ChiefFiles:
         try:
             original(path, *mode, **keywords)
         except FileExistsError:
-            if target not in self._cleared:
+            if target not in self._cleared and not _may_be_from_worker(target):
                 raise
         self._cleared.discard(target)
 
@@ -83,6 +83,15 @@ class ChiefFiles:
                 )
                 return
         original(path, *arguments, **keywords)
+
+
+def _may_be_from_worker(directory: Path) -> bool:
+    """Return whether a worker may have reached the script's `mkdir` first: there is no result to protect."""
+    if _has_stepped() or not directory.is_dir() or not hooks.is_unguarded():
+        return False
+    with suppress(OSError):
+        return all(path.is_dir() or hooks.is_workers(path.lstat()) for path in directory.rglob("*"))
+    return False
 
 
 def _is_output_directory(directory: Path) -> bool:

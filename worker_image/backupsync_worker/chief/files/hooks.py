@@ -19,6 +19,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final
 
 from backupsync.runtime.patches import Function, Patch
+from backupsync_worker.chief.distributed.script_source import may_catch
 from backupsync_worker.chief.process import script_frames
 
 WORKER_BIT: Final = stat.S_ISVTX
@@ -134,6 +135,13 @@ def is_temporary() -> bool:
 def is_importing() -> bool:
     """Return whether the current operation is part of importing a library."""
     return any(name.endswith(".<module>") for name in _library_callers())
+
+
+def is_unguarded() -> bool:
+    """Return whether the script itself has called the current operation, and would fail with its error."""
+    frames = list(script_frames())
+    direct = all(name.startswith(("os.", "pathlib.", "backupsync")) for name in _library_callers())
+    return bool(frames) and direct and not any(map(may_catch, frames))
 
 
 def _library_callers() -> Iterator[str]:

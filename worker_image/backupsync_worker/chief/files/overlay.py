@@ -148,7 +148,11 @@ class FileOverlay:
     def _mkdir(self, original: Function, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         path = self._redirect(path, dir_fd)
         target = hooks.absolute(path, dir_fd)
-        self._create(target, lambda: original(path, mode, dir_fd=dir_fd))
+        try:
+            self._create(target, lambda: original(path, mode, dir_fd=dir_fd))
+        except FileExistsError:  # the chief fails if the directory is not from this job
+            if not (target.is_dir() and hooks.is_unguarded()):
+                raise
         if hooks.is_temporary():
             self._own_trees.add(target)
 

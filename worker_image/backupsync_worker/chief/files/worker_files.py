@@ -79,7 +79,8 @@ def missing_file_advice(error: BaseException | None) -> str:
         return ""
     return (
         f"a worker cannot find a file ({type(error).__name__}: {error}); if the chief prepares it, read it "
-        "after a barrier, and on a cluster put it on shared storage, because each pod has its own directory"
+        "after a barrier, pass a name with the time in it through backupsync.broadcast(), and on a cluster "
+        "put it on shared storage, because each pod has its own directory"
     )
 
 
