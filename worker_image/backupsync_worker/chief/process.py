@@ -17,6 +17,7 @@ from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.program_digests import is_user_file
+from backupsync_worker.session import current as current_session
 
 _warned: set[str] = set()
 
@@ -134,3 +135,5 @@ def notice(reason: reasons.Reason, fact: str, remedy: str) -> None:
         _warned.add(reason)
         _log.warning("%s: %s; %s", reason, fact, remedy)
         NOTE_SENDER.send(reason, fact, remedy)
+        if current_session() is not None:  # a job could end before a worker's warning arrives
+            NOTE_SENDER.flush()

@@ -26,6 +26,7 @@ from backupsync_worker.chief.step_history import UNKNOWN_LOSS, Step
 from backupsync_worker.chief.store import STORE
 from backupsync_worker.chief.training import Forward, Loss, StepResult, Training
 from backupsync_worker.connection.membership import RestartRequired
+from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.session import Session, register
 from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -52,6 +53,7 @@ class _ScriptSession(Session):
         loop = self._create_loop(model, None, None)
         STORE.on_wait = self._record_progress
         self._join()
+        NOTE_SENDER.flush()
         return loop
 
     def _create_setup(self, flat: FlatModel) -> DeferredSetup:
