@@ -135,7 +135,7 @@ def test_lightning_and_fabric_wait_and_broadcast(scripts):
 
 def test_a_worker_with_other_data_is_compared_with_the_chief(scripts):
     scripts.train("""
-        model, loader = prepare(model, DataLoader(Subset(data, range(8 if is_chief() else 32)), batch_size=2))
+        model, loader = prepare(model, DataLoader(TensorDataset(*data[: 8 if is_chief() else 32]), 2))
         for x, y in loader:
             backward(lambda: mse_loss(model(x), y))
             optimizer.step()
