@@ -88,6 +88,7 @@ SCRIPTS = {
             run_epoch()
     """,
     "two phases share an endless loader": """
+        assert isinstance(itertools.cycle("ab"), itertools.cycle)
         batches = itertools.cycle(loader_of(1.0))
         for factor in (1.0, -2.0):
             for step in range(20):

@@ -214,9 +214,9 @@ def patch_cycle() -> None:
         def __new__(cls, iterable: Any, /) -> Any:
             if isinstance(iterable, PreparedLoader):
                 return itertools.chain.from_iterable(itertools.repeat(iterable))
-            return super().__new__(cls, iterable) if cls is not cycle else original(iterable)
+            return super().__new__(cls, iterable)
 
-    original = itertools.cycle
+    cycle.__module__, cycle.__qualname__ = "itertools", "cycle"  # where pickle looks for it
     Patch.OWN_LOADER.replace(itertools, "cycle", cycle)
 
 
