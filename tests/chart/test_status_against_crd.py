@@ -57,7 +57,7 @@ MEMORY = JobStatus(
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
-        chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1),
+        chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1, busy_at="train.py, line 7"),
         members=tuple(
             MemberStatus(
                 rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu", skipped_ratio=0.1
