@@ -143,6 +143,10 @@ podLabels: {}
 # -- Annotations of the operator's pods.
 podAnnotations: {}
 
+# -- Let OpenShift assign user and group IDs: the operator's, Prometheus's and new job pods then set no runAsUser,
+# runAsGroup or fsGroup. IDs in a job's own templates are kept.
+openshift: false
+
 # -- Security context of the operator's pods; the default satisfies the restricted Pod Security level.
 podSecurityContext:
   runAsNonRoot: true

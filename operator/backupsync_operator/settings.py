@@ -53,6 +53,8 @@ class Settings(BaseModel):
     """The operator's own image, which also serves as the init container that brings BackupSync into a pod."""
     kueue: bool = False
     """Let Kueue admit the jobs that have a queue label."""
+    openshift: bool = False
+    """Leave the user and group IDs of pods to the cluster."""
     worker_pods: _Pods = PodDefaults()
     """Defaults for worker pods, as a JSON object."""
     aggregator_pods: _Pods = PodDefaults()

@@ -376,6 +376,8 @@ spec:
           value: ''
         - name: BACKUPSYNC_KUEUE
           value: 'false'
+        - name: BACKUPSYNC_OPENSHIFT
+          value: 'false'
         - name: BACKUPSYNC_WORKER_IMAGE
           value: localhost/backupsync-worker:0.1.0
         - name: BACKUPSYNC_AGGREGATOR_IMAGE

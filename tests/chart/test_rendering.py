@@ -353,3 +353,11 @@ def test_the_crd_goes_with_the_release_only_when_asked(everything):
 
 def test_the_crd_is_a_template_so_that_an_upgrade_updates_it(chart):
     assert not (chart / "crds").exists()
+
+
+def test_openshift_removes_the_ids_from_both_deployments_and_reaches_the_operator(helm):
+    rendered = helm.template({"openshift": True, "prometheus": {"bundled": True}})
+    contexts = [one["spec"]["template"]["spec"]["securityContext"] for one in rendered.of("Deployment")]
+    assert contexts == [{"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}] * 2
+    (container,) = rendered.operator()["spec"]["template"]["spec"]["containers"]
+    assert Settings.from_environment({v["name"]: v.get("value", "pod") for v in container["env"]}).openshift

@@ -4,7 +4,7 @@ import pytest
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cluster import ClusterError
-from backupsync_client.cluster.checkpoint_volume import parse_job, reader_pod
+from backupsync_client.cluster.checkpoint_volume import parse_job, reader_pod, temporary_reader
 
 from .cluster_objects import job_object
 
@@ -78,3 +78,26 @@ def test_a_volume_missing_from_the_template_is_reported():
     place = checkpoint_location(parse_job(job), "u")._replace(kind="Template", directory="/elsewhere")
     with pytest.raises(ClusterError, match=r"/elsewhere.*not on any volume"):
         reader_pod(job, place, "x", "image")
+
+
+PODS = "/api/v1/namespaces/team/pods"
+UID_RANGE = {"metadata": {"annotations": {"openshift.io/sa.scc.uid-range": "1000680000/10000"}}}
+OUT_OF_RANGE = {"reason": "Forbidden", "message": ".containers[0].runAsUser: Invalid value: 65532"}
+
+
+@pytest.mark.parametrize(
+    ("responses", "sets_ids"),
+    [
+        ([], [True]),
+        ([("GET", "/api/v1/namespaces/team", 200, UID_RANGE)], [False]),
+        ([("POST", PODS, 403, OUT_OF_RANGE)], [True, False]),
+    ],
+)
+def test_the_ids_are_left_to_a_cluster_that_assigns_them(fake, client, responses, sets_ids):
+    fake.refusals.extend([*responses, ("POST", PODS, 403, {"reason": "Forbidden", "message": "over quota"})])
+    deleted_job = {"metadata": {"name": "digits", "namespace": "team"}, "spec": {}}
+    place, _ = build(checkpoint=CLAIM)
+    reader = temporary_reader(client._connection, deleted_job, place, "image")
+    with pytest.raises(ClusterError, match="over quota"), reader:
+        pass
+    assert ["65532" in str(request.body["spec"]) for request in fake.asked("POST", PODS)] == sets_ids

@@ -64,10 +64,10 @@ def shared_memory(made, role="worker"):
     return [volume["emptyDir"] for volume in made["spec"]["volumes"] if volume["name"] in names]
 
 
-def test_only_a_pod_with_several_processes_gets_shared_memory():
-    several = WITH_CHIEF | {"worker": {"processes": 2}}
-    assert shared_memory(render(WORKER, several)) == [{"medium": "Memory"}]
-    assert shared_memory(render(CHIEF, several), "chief") == shared_memory(render(WORKER)) == []
+def test_every_pod_that_runs_the_program_gets_shared_memory():
+    assert shared_memory(render(WORKER)) == [{"medium": "Memory"}]
+    assert shared_memory(render(CHIEF, WITH_CHIEF), "chief") == [{"medium": "Memory"}]
+    assert shared_memory(render(ReplicaId("aggregator", 0, 1)), "aggregator") == []
 
 
 def test_the_templates_own_shared_memory_is_kept():

@@ -13,6 +13,7 @@ from backupsync_operator.render import Images, pod
 from backupsync_worker.bootstrap import REQUIREMENTS_VARIABLE
 
 DEFAULTS = Images(worker="worker:2", aggregator="aggregator:2", installer="operator:2")
+WITH_CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
 WORKER, AGGREGATOR, CHIEF = ReplicaId("worker", 0, 1), ReplicaId("aggregator", 0, 1), ReplicaId("chief", 0, 1)
 
 
@@ -98,3 +99,20 @@ def test_a_running_job_keeps_its_installer_across_an_operator_upgrade():
     job, running = job_of(resource(own_image())), JobStatus(start_time=1.0, phase="Running")
     assert pinned_images(job, running, {"installer": "operator:1"}, DEFAULTS).installer == "operator:1"
     assert pinned_images(job_of(resource()), running, None, DEFAULTS).installer == ""
+
+
+@pytest.mark.parametrize("role", ["worker", "chief", "aggregator", "shard"])
+def test_on_openshift_no_pod_or_init_container_sets_an_id(role):
+    context = context_of(own_image() | WITH_CHIEF | {"aggregation": {"workers": 2, "shards": 2}})
+    for openshift, expected in ((False, {"runAsUser", "runAsGroup", "fsGroup"}), (True, set())):
+        spec = pod(replace(context, openshift=openshift), ReplicaId(role, 0, 1))["spec"]
+        parts = (spec, *spec["containers"], *spec.get("initContainers", ()))
+        assert {
+            key for part in parts for key, id_ in part["securityContext"].items() if id_ == 65532
+        } == expected
+
+
+def test_on_openshift_a_templates_own_id_is_kept():
+    context = replace(context_of(own_image(securityContext={"runAsUser": 7})), openshift=True)
+    spec = pod(context, WORKER)["spec"]
+    assert {c["securityContext"]["runAsUser"] for c in spec["containers"] + spec["initContainers"]} == {7}

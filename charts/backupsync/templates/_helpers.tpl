@@ -72,6 +72,15 @@ annotations:
 {{- default (printf "%s-key" (include "backupsync.fullname" .)) .Values.keySecret.name -}}
 {{- end -}}
 
+{{/* The security context of the chart's own pods. */}}
+{{- define "backupsync.podSecurityContext" -}}
+{{- $context := default dict .Values.podSecurityContext -}}
+{{- if .Values.openshift -}}
+{{- $context = omit $context "runAsUser" "runAsGroup" "fsGroup" -}}
+{{- end -}}
+{{- toYaml $context -}}
+{{- end -}}
+
 {{/* An image by tag or digest: (list $ IMAGE-VALUES). */}}
 {{- define "backupsync.image" -}}
 {{- $root := index . 0 -}}

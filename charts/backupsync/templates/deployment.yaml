@@ -34,7 +34,7 @@ spec:
       {{- end }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       securityContext:
-        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+        {{- include "backupsync.podSecurityContext" . | nindent 8 }}
       containers:
         - name: operator
           image: {{ include "backupsync.image" (list $ .Values.image) }}
@@ -54,6 +54,8 @@ spec:
             {{- end }}
             - name: BACKUPSYNC_KUEUE
               value: {{ .Values.kueue.enabled | quote }}
+            - name: BACKUPSYNC_OPENSHIFT
+              value: {{ default false .Values.openshift | quote }}
             - name: BACKUPSYNC_WORKER_IMAGE
               value: {{ include "backupsync.image" (list $ .Values.worker.image) | quote }}
             - name: BACKUPSYNC_AGGREGATOR_IMAGE

@@ -73,7 +73,7 @@ spec:
       # Prometheus flushes its in-memory data on shutdown.
       terminationGracePeriodSeconds: 120
       securityContext:
-        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+        {{- include "backupsync.podSecurityContext" . | nindent 8 }}
       containers:
         - name: prometheus
           image: {{ include "backupsync.image" (list $ .Values.prometheus.image) }}

@@ -4,6 +4,7 @@ import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -12,18 +13,19 @@ from backupsync.checkpoints.layout import MODEL, PATTERN
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_uid
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name, pod_name
+from backupsync.kube.security_context import container_security, pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
-from backupsync_client.cluster.errors import ClusterError, Invalid, NotFound, TimedOut, Unreachable
+from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut, Unreachable
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
 from backupsync_client.cluster.types import Run, job_of
 
 CONTAINER: Final = "reader"
-_USER: Final = 65532
+_OPENSHIFT_UID_RANGE: Final = "openshift.io/sa.scc.uid-range"
 _DEADLINE_SECONDS: Final = 3600
 """The pod exits after this long, in case the client is killed."""
 _COPIED_FIELDS: Final = (
@@ -110,14 +112,19 @@ print(json.dumps(listing))
 
 
 def reader_pod(
-    job: Object, place: CheckpointLocation, name: str, image: str, *, writable: bool = False
+    job: Object,
+    place: CheckpointLocation,
+    name: str,
+    image: str,
+    *,
+    writable: bool = False,
+    openshift: bool = False,
 ) -> Object:
     """Build a pod that mounts the checkpoints of the custom resource `job` and sleeps."""
     meta = job["metadata"]
     template, user = _writer(job, place)
     spec: Object = {key: template[key] for key in _COPIED_FIELDS if key in template}
     security = (template.get("securityContext") or {}) | user
-    defaults = {"fsGroup": _USER, "fsGroupChangePolicy": "OnRootMismatch"}
     volume, mount = _volume(job, place)
     if writable:
         volume, mount = _writable(volume), mount | {"readOnly": False}
@@ -127,8 +134,8 @@ def reader_pod(
         "enableServiceLinks": False,
         "activeDeadlineSeconds": _DEADLINE_SECONDS,
         "terminationGracePeriodSeconds": 0,
-        "securityContext": defaults | security,
-        "containers": [_container(image, mount, security)],
+        "securityContext": pod_security(security, openshift=openshift),
+        "containers": [_container(image, mount, container_security({}, security, openshift=openshift))],
         "volumes": [volume],
     }
     return {
@@ -156,17 +163,6 @@ def parse_job(job: Object) -> BackupSyncJob:
 
 
 def _container(image: str, mount: Object, security: Object) -> Object:
-    safe: Object = {
-        "allowPrivilegeEscalation": False,
-        "readOnlyRootFilesystem": True,
-        "capabilities": {"drop": ["ALL"]},
-        "runAsNonRoot": True,
-        "runAsUser": _USER,
-        "runAsGroup": _USER,
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
-    if security.get("runAsUser") == 0:
-        del safe["runAsNonRoot"]
     return {
         "name": CONTAINER,
         "image": image,
@@ -177,7 +173,7 @@ def _container(image: str, mount: Object, security: Object) -> Object:
             "requests": {"cpu": "10m", "memory": "64Mi"},
             "limits": {"cpu": "1", "memory": "512Mi"},
         },
-        "securityContext": {key: value for key, value in safe.items() if key not in security},
+        "securityContext": security,
     }
 
 
@@ -292,8 +288,14 @@ def temporary_reader(
     namespace, name = meta["namespace"], f"{meta['name']}-get-model-{secrets.token_hex(3)}"
     what = f"pod {name} (which reads the checkpoint volume)"
     try:
-        body = reader_pod(job, place, name, image, writable=writable)
-        connection.request("POST", paths.core(namespace, "pods"), what, body=body)
+        build = partial(reader_pod, job, place, name, image, writable=writable)
+        create = partial(connection.request, "POST", paths.core(namespace, "pods"), what)
+        try:
+            create(body=build(openshift=_is_openshift(connection, namespace)))
+        except (Forbidden, Invalid) as error:
+            if "runAsUser" not in str(error) and "fsGroup" not in str(error):
+                raise
+            create(body=build(openshift=True))  # the namespace was unreadable, or another policy assigns IDs
         _await_running(connection, namespace, name, what)
         yield name, CONTAINER
     finally:
@@ -301,6 +303,15 @@ def temporary_reader(
         path = paths.core(namespace, "pods", name)
         with suppress(NotFound, Unreachable):  # it also exits by itself
             with_retries(lambda: connection.request("DELETE", path, what, body=body))
+
+
+def _is_openshift(connection: Connection, namespace: str) -> bool:
+    """Whether OpenShift assigns the IDs. It admits an administrator's pod even with the wrong ones."""
+    try:
+        found = connection.request("GET", f"/api/v1/namespaces/{namespace}", f"namespace {namespace}")
+    except ClusterError:
+        return False
+    return _OPENSHIFT_UID_RANGE in (found["metadata"].get("annotations") or {})
 
 
 def _await_running(connection: Connection, namespace: str, name: str, what: str) -> None:

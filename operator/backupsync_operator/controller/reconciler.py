@@ -275,6 +275,7 @@ class Reconciler:
                 "chief": self._settings.chief_pods,
             },
             pull_policy=self._settings.image_pull_policy,
+            openshift=self._settings.openshift,
             log_format=self._settings.log_format,
             status=memory,
         )

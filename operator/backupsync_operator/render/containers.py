@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.kube.quantities import parse_quantity
+from backupsync.kube.security_context import container_security
 from backupsync.launch_config import (
     HASH_SEED,
     HASH_SEED_VARIABLE,
@@ -39,8 +40,6 @@ _PROGRAM_ROLES: Final = ("worker", "chief")
 _GPU_SHARES: Final = ("nvidia.com/mig-", "nvidia.com/gpu.shared")
 """Prefixes of the resources for MIG instances and time-sliced GPUs."""
 _SHM_PATH: Final = "/dev/shm"  # noqa: S108  a mount point
-USER: Final = 65532
-"""uid and gid of the images' user (the nonroot user of distroless images)."""
 _KEY, _SCRATCH, _TMP, _WARM_START, _SHM = (
     "backupsync-key",
     "backupsync-scratch",
@@ -260,9 +259,9 @@ def complete_container(
     result["env"] = [*(v for v in variables if v["name"] not in given), *own]
     result["ports"] = _ports(context, role, container.get("ports") or [])
     result["volumeMounts"] = _mounts(context, role, container.get("volumeMounts") or [])
-    if _needs_shared_memory(context, role, result["volumeMounts"], pod_spec):
+    if role in _PROGRAM_ROLES and not _has_shared_memory(result["volumeMounts"], pod_spec):
         result["volumeMounts"].append({"name": _SHM, "mountPath": _SHM_PATH})
-    result["securityContext"] = _security(container.get("securityContext") or {}, pod_spec)
+    result["securityContext"] = _security(context, container.get("securityContext") or {}, pod_spec)
     if role in _PROGRAM_ROLES and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
         result.setdefault("workingDir", names.PROGRAM_DIRECTORY)
     if role == "aggregator":  # it detects a frozen worker or shard by their heartbeats
@@ -277,7 +276,7 @@ def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
-    return [installer.init_container(context, main, _security(user, pod_spec))]
+    return [installer.init_container(context, main, _security(context, user, pod_spec))]
 
 
 def _installs(context: JobContext, role: Role) -> bool:
@@ -328,13 +327,9 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
     return [*kept, *ours]
 
 
-def _needs_shared_memory(
-    context: JobContext, role: Role, mounts: list[dict[str, Any]], pod_spec: dict[str, Any]
-) -> bool:
-    """Whether the pod has several processes and only the default 64 MiB of /dev/shm, too little for NCCL."""
-    has_its_own = pod_spec.get("hostIPC") or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
-    several = context.job.spec.worker.process_count > 1 or context.kind.needs_shared_memory
-    return role == "worker" and several and not has_its_own
+def _has_shared_memory(mounts: list[dict[str, Any]], pod_spec: dict[str, Any]) -> bool:
+    """Whether the template replaces the default /dev/shm, whose 64 MiB suit neither DataLoaders nor NCCL."""
+    return bool(pod_spec.get("hostIPC")) or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
 
 
 def _holds_program(mount: dict[str, Any]) -> bool:
@@ -353,22 +348,8 @@ def _ports(context: JobContext, role: Role, given: list[dict[str, Any]]) -> list
     return [*kept, *result]
 
 
-def _security(given: dict[str, Any], pod_spec: dict[str, Any]) -> dict[str, Any]:
-    """Add the settings of the `restricted` Pod Security level that neither container nor pod overrides."""
-    pod = pod_spec.get("securityContext") or {}
-    defaults: dict[str, Any] = {
-        "runAsNonRoot": True,
-        "runAsUser": USER,
-        "runAsGroup": USER,
-        "seccompProfile": {"type": "RuntimeDefault"},
-        "readOnlyRootFilesystem": True,
-        "capabilities": {"drop": ["ALL"]},
-    }
-    if not given.get("privileged"):  # the API rejects this combination
-        defaults["allowPrivilegeEscalation"] = False
-    if {**pod, **given}.get("runAsUser") == 0:
-        del defaults["runAsNonRoot"]
-    return {**{key: value for key, value in defaults.items() if key not in pod}, **given}
+def _security(context: JobContext, given: dict[str, Any], pod_spec: dict[str, Any]) -> dict[str, Any]:
+    return container_security(given, pod_spec.get("securityContext") or {}, openshift=context.openshift)
 
 
 def _probes() -> dict[str, dict[str, Any]]:

@@ -58,6 +58,7 @@ class JobContext:
     images: Images
     defaults: Mapping[Role, PodDefaults] = field(default_factory=lambda: defaultdict(PodDefaults))
     pull_policy: str = "IfNotPresent"
+    openshift: bool = False
     log_format: str = "json"
     status: JobStatus = field(default_factory=JobStatus)
     """The planner's stored state, whose desired state the aggregator is launched with."""

@@ -21,8 +21,6 @@ class JobKind:
     """For each role, the role whose node it prefers."""
     extra_services: tuple[Role, ...] = ()
     worker_ports: ClassVar[dict[str, int]] = {"metrics": names.METRICS_PORT}
-    needs_shared_memory = False
-    """Whether even a worker with one process needs a large /dev/shm."""
 
     def __init__(self, job: BackupSyncJob, namespace: str, place: CheckpointLocation) -> None:
         self._job, self._namespace, self._place = job, namespace, place
@@ -60,7 +58,6 @@ class _DdpJob(JobKind):
     script_role = "worker"
     extra_services = ("worker",)  # gives the pods their DNS names
     worker_ports = JobKind.worker_ports | {"rendezvous": names.RENDEZVOUS_PORT}
-    needs_shared_memory = True  # for the processes of its DataLoader
 
     def complete_launch(self, launch: WorkerLaunch) -> WorkerLaunch:
         rendezvous = names.rendezvous(self._namespace, self._job.metadata.name, launch.attempt)

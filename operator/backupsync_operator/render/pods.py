@@ -9,13 +9,13 @@ import math
 from typing import Any
 
 from backupsync.kube import names
+from backupsync.kube.security_context import pod_security
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import shards
 from backupsync_operator.render.colocation import place_beside
 from backupsync_operator.render.containers import (
-    USER,
     complete_container,
     environment,
     gpus_of,
@@ -78,7 +78,7 @@ def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
     """Return a pod's default security context. An aggregator on a script's volume runs as the same user."""
     shares = role == "aggregator" and role != context.place.role and context.writes_checkpoints(role)
     user = user_of(context.job, context.place.role) if shares else {}
-    return {"fsGroup": USER, "fsGroupChangePolicy": "OnRootMismatch", **user}
+    return pod_security(user, openshift=context.openshift)
 
 
 def _grace_seconds(context: JobContext, role: Role) -> int:

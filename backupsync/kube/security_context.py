@@ -1,0 +1,35 @@
+"""The default security contexts of all pods that the operator and the client create.
+
+They satisfy the `restricted` Pod Security level. OpenShift assigns user and group IDs from a range per
+namespace and rejects all others, so pods for OpenShift set none.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+USER: Final = 65532
+"""uid and gid of the images' user (the nonroot user of distroless images)."""
+
+
+def pod_security(given: Mapping[str, Any], *, openshift: bool) -> dict[str, Any]:
+    """Add the defaults to a pod's security context."""
+    group = {} if openshift else {"fsGroup": USER}
+    return {**group, "fsGroupChangePolicy": "OnRootMismatch", **given}
+
+
+def container_security(
+    given: Mapping[str, Any], pod: Mapping[str, Any], *, openshift: bool
+) -> dict[str, Any]:
+    """Add the defaults that neither a container's security context nor that of its `pod` overrides."""
+    defaults: dict[str, Any] = {
+        "runAsNonRoot": True,
+        **({} if openshift else {"runAsUser": USER, "runAsGroup": USER}),
+        "seccompProfile": {"type": "RuntimeDefault"},
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+    if not given.get("privileged"):  # the API rejects this combination
+        defaults["allowPrivilegeEscalation"] = False
+    if {**pod, **given}.get("runAsUser") == 0:
+        del defaults["runAsNonRoot"]
+    return {**{key: value for key, value in defaults.items() if key not in pod}, **given}
