@@ -43,7 +43,7 @@ serviceAccount: {create: true, name: runner, annotations: {example.com/role: run
 rbac: {create: true, aggregate: true}
 podLabels: {example.com/tier: control}
 podAnnotations: {example.com/scrape: "no"}
-podSecurityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
+podSecurityContext: {runAsNonRoot: true, supplementalGroups: [1000], seccompProfile: {type: RuntimeDefault}}
 securityContext:
   {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, runAsGroup: 1000, capabilities: {drop: [ALL]}}
 resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {cpu: "1", memory: 1Gi}}
@@ -96,3 +96,4 @@ networkPolicy:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   prometheusClients:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: grafana}}
+openshift: true
