@@ -10,7 +10,8 @@ from backupsync.errors import Refused as RefusedError
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, worker_proof
-from backupsync.wire.messages import PROTOCOL, SHARDS, RefusalCode
+from backupsync.wire.frames import FROM_AGGREGATOR
+from backupsync.wire.messages import NOTES, PROTOCOL, SHARDS, Hello, Note, RefusalCode
 from backupsync.zmq_client import Address
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_worker.connection import join
@@ -125,3 +126,20 @@ def test_a_worker_from_before_shards_is_refused_with_the_remedy(monkeypatch):
     with ShardedJob() as job, pytest.raises(RefusedError, match=remedy) as refused:
         job.start()
     assert refused.value.code == RefusalCode.UNSUPPORTED
+
+
+def test_a_warning_sent_with_the_protocol_version_of_notes_is_reported_and_not_refused(job):
+    ids = {"job": "uid", "rank": 0, "attempt": 1, "start": 0, "incarnation": NONCE}
+    hello = Hello(**ids, protocol=NOTES, schema_hash=NONCE, nonce=NONCE)
+
+    def send():
+        link = Client(job.network, None, Address("ipc://workers"), None, 4096, FROM_AGGREGATOR)
+        link.try_send(hello, None)
+        job.network.current.pause(lambda: link.inbox)
+        mac = worker_proof(KEY, hello, link.receive()[0])
+        link.try_send(Note(mac, "SavedOnWorker", "a fact", "a remedy"), None)
+        job.network.current.pause(lambda: job.status.remarks)
+
+    job.exit_code(job.network.start("notes", send).name)
+    assert "SavedOnWorker" in [remark.reason for remark in job.status.remarks]
+    assert not job.status.refusals

@@ -105,8 +105,6 @@ class Handshake:
         """Answer a HELLO with a challenge. Raises Rejected."""
         with _naming_peer(hello):
             challenge = self.auth.challenge(route, hello, now)
-            if self._identity.sharded:
-                admission.check_shard_support(hello)
         self._peers.reopen(route)
         self._sender.send(Peer(route, hello, seen=now), challenge)
 
@@ -194,6 +192,8 @@ class Handshake:
 
     def _admit(self, peer: Peer, proof: wire.Proof, mac: bytes) -> None:
         hello, identity = peer.hello, self._identity
+        if identity.sharded:  # not at the HELLO: one that only precedes a NOTE has an old protocol version
+            admission.check_shard_support(hello)
         current = self._peers.of(peer.member)
         previous_hello = current.hello if current else None
         admission.check_membership(
