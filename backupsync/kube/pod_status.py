@@ -80,6 +80,22 @@ def termination_message(terminated: Status) -> str:
     return strip_module_list(as_text(str(terminated.get("message") or ""))).strip()
 
 
+def node_restarted(pod: Mapping[str, Any], name: str) -> bool:
+    """Whether the container `name`, or an init container before it, ended because its node restarted.
+
+    containerd then reports the reason Unknown. Other runtimes discard the container, which the kubelet
+    reports as ContainerStatusUnknown, as it may for a pod that it has ended itself.
+    """
+    status = pod.get("status") or {}
+    ended = state(container_status(status, name), "terminated")
+    if not ended and status.get("phase") == "Failed":
+        ended = state(newest_init_container(status), "terminated")
+    disrupted = condition(status, "DisruptionTarget").get("status") == "True"
+    if disrupted or status.get("reason") or pod["metadata"].get("deletionTimestamp"):
+        return ended.get("reason") == "Unknown"
+    return ended.get("reason") in ("Unknown", "ContainerStatusUnknown")
+
+
 def unsuitable_image(role: Role, container: Status) -> str:
     """Return the cause and the remedy if a container exited because its image cannot run the job."""
     text = termination_message(state(container, "terminated"))

@@ -14,13 +14,16 @@ from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.descriptions import describe_exit, name_of
 from backupsync.lifecycle.membership import waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import Replica, ReplicaId, Start
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId, Start
 from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
+from backupsync.spec import WireSpec
 
 SILENCE_SECONDS = 30.0
 """Minimum time without a response before a running aggregator is considered hung."""
 POLL_GRACE_SECONDS = 10.0
 """A shorter silence may only mean that a newly started backend has not polled the aggregator yet."""
+_REPORT_SECONDS = 2.0
+"""The pause before the first unanswered poll, and the time to write the status."""
 HANDOVER_SECONDS = 5.0
 """How long a replaced aggregator that writes no checkpoint has to exit."""
 
@@ -35,6 +38,23 @@ def briefly_silent(draft: PlanBuilder) -> bool:
     """Whether the aggregator stopped responding too recently to be reported."""
     since = draft.status.aggregator.history.lost_since
     return draft.aggregator is None and since is not None and draft.waits_until(since + POLL_GRACE_SECONDS)
+
+
+def overdue_seconds(wire: WireSpec) -> float:
+    """Return how long polls may go unanswered, leaving time to report that within `timeoutSeconds`."""
+    return max(wire.timeout_seconds - _REPORT_SECONDS, wire.timeout_seconds / 2)
+
+
+def stopped_responding(draft: PlanBuilder) -> bool:
+    """Whether to report that the running aggregator, which has responded before, no longer does."""
+    replica = draft.replicas.get(draft.aggregator_id)
+    if replica is None or replica.phase != "Running" or replica.stopping or not draft.has_responded:
+        return False
+    return draft.observed.aggregator_overdue or (
+        draft.aggregator is None
+        and draft.status.aggregator.history.lost_since is not None
+        and not briefly_silent(draft)
+    )
 
 
 def durable(draft: PlanBuilder) -> bool:
@@ -157,6 +177,8 @@ def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_exit(replica)
     if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
         failures.fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
+    elif replica.disruption == NODE_RESTARTED:
+        _replace(draft, "was terminated externally", *failures.describe_disruption(replica))
     elif replica.exit is ExitKind.DISRUPTED:
         _replace(draft, f"was terminated externally ({replica.disruption})", detail, "eviction")
     elif replica.exit is ExitKind.SUCCEEDED:

@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.control_api import WAITING_FOR_CHIEF, AggregatorStatus, SplitChoice
-from backupsync.lifecycle.aggregator import briefly_silent
+from backupsync.lifecycle.aggregator import briefly_silent, stopped_responding
 from backupsync.lifecycle.backoff import RESET_RULE
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.lifecycle.pending_pods import (
@@ -25,8 +25,8 @@ _FIX_BEFORE_START: Final = "correct the manifest and apply it again"
 _FIX_AFTER_START: Final = "set spec.runPolicy.suspend to true, correct the template, then set it to false"
 """The API server rejects template edits while a job runs."""
 _UNREACHABLE = (
-    "the aggregator passes its readiness probe, but the operator cannot reach it, so training continues "
-    "unmonitored; check the network and the NetworkPolicies between them"
+    "its last reported readiness probe passed, so either its node is down, or the operator cannot reach it "
+    "and training continues; check the node, the network and the NetworkPolicies"
 )
 _BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count resets after {RESET_RULE}"
 _TRAINING_PHASES = ("Training", "Evaluating")
@@ -146,13 +146,13 @@ def _pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
 def set_ready_with_aggregator(draft: PlanBuilder) -> None:
     """Set Ready for a job that trains through its aggregator."""
     stuck, waiting = _pending(draft)
-    status, agg = draft.status, draft.aggregator
+    agg = draft.aggregator
+    if stopped_responding(draft):
+        return _set_not_responding(draft)
     if agg is None:
         replica = draft.replicas.get(draft.aggregator_id)
         if replica is not None and replica.phase == "Running" and briefly_silent(draft):
             return None  # a newly started backend keeps the condition until its first poll
-        if status.aggregator.history.lost_since is not None and replica is not None and replica.ready:
-            return draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, _UNREACHABLE)
         message = "; ".join(filter(None, ("the aggregator is not responding yet", waiting)))
         return draft.condition("Ready", "False", _root_cause(stuck, reasons.AGGREGATOR_NOT_READY), message)
     if draft.awaits_chief:
@@ -162,6 +162,17 @@ def set_ready_with_aggregator(draft: PlanBuilder) -> None:
     return _set_ready_to_train(draft, agg, stuck, waiting)
 
 
+def _set_not_responding(draft: PlanBuilder) -> None:
+    replica = draft.replicas[draft.aggregator_id]
+    where = f" on node {replica.node}" if replica.node else ""
+    message = f"the aggregator{where} has stopped responding"
+    if replica.ready:
+        draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, f"{message}; {_UNREACHABLE}")
+    else:
+        cause = "" if replica.node_ready else "; its node is unreachable"
+        draft.condition("Ready", "False", reasons.AGGREGATOR_NOT_READY, message + cause)
+
+
 def set_ready_with_ddp(draft: PlanBuilder) -> None:
     """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
     stuck, waiting = _pending(draft)
@@ -169,8 +180,8 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     if draft.kind.cannot_train(draft):
         message = "; ".join(filter(None, (f"training needs all {total} workers to run", waiting)))
         draft.condition("Ready", "False", _root_cause(stuck, reasons.JOINING), message)
-    elif not briefly_silent(draft):
-        alone = "no backward pass is skipped until the aggregator responds" if agg is None else ""
+    elif (silent := stopped_responding(draft)) or not briefly_silent(draft):
+        alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
         message = "; ".join(filter(None, (f"all {total} workers have started", alone, waiting)))
         draft.condition("Ready", "True", reasons.TRAINING, message)
 

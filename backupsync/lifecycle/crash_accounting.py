@@ -11,7 +11,7 @@ from backupsync.lifecycle.backoff import count_progress, with_rank
 from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
+from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _STOPPED_EXIT_CODES: Final = (Exit.SUCCESS, Exit.HUNG, 128 + 9, 128 + 15)
@@ -66,7 +66,8 @@ def _check_stopped_worker(draft: PlanBuilder, rank: int, attempt: int, field: st
     draft.update_history(rank, "worker", **{field: 0})
     if replica is None:
         return
-    if not replica.node_ready and field == "hung_attempt":
+    went_down = not replica.node_ready or replica.disruption == NODE_RESTARTED
+    if went_down and field == "hung_attempt":
         _undo_crash(draft, rank)
     elif field == "late_attempt" and _crashed(replica):
         return  # it crashed before joining, so it did not hang

@@ -11,7 +11,7 @@ from backupsync.lifecycle.aggregator_desired_state import bump_generation
 from backupsync.lifecycle.backoff import RESET_RULE, FailureKind, count_failure, count_progress, with_rank
 from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, name_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
 
 LOST_TIMEOUTS: Final = 3.0
@@ -52,6 +52,8 @@ def hung(replica: Replica, timeout: float) -> Failure:
 
 def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
     """Return the cause and the kind of an external termination."""
+    if replica.disruption == NODE_RESTARTED:
+        return replica.message, "loss"
     message = "; ".join(
         filter(None, (replica.disruption or "deleted", replica.message.strip()[-MESSAGE_LIMIT:]))
     )

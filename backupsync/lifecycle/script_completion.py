@@ -17,7 +17,7 @@ from backupsync.lifecycle.failures import EXIT_GRACE_SECONDS
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.suspension import requested_suspension
-from backupsync.lifecycle.types import MemberIntent, Replica, ScriptWait
+from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ScriptWait
 from backupsync.run_warnings import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
 
@@ -85,6 +85,7 @@ def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica |
     who, state = name_of(id_of(member)), _state(draft)
     if replica is None or replica.phase != "Exited" or replica.exit is ExitKind.DISRUPTED:
         how = (replica and replica.disruption) or "it was deleted, or its node was lost"
+        how = replica.message if replica and how == NODE_RESTARTED else how
         failure = (
             reasons.SCRIPT_INTERRUPTED,
             f"{who} was stopped while running the code after its training loop ({how})",

@@ -91,7 +91,8 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
         # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
         # repeats before the job has got further counts as a crash.
         counts = replica.node_ready and draft.history(shard.index, "shard").losses > 0
-        _replace(draft, shard, "was lost", agg.message, "crash" if counts else "loss", replica.node)
+        what = f"was lost on node {replica.node}" if replica.node else "was lost"
+        _replace(draft, shard, what, agg.message, "crash" if counts else "loss", replica.node)
     else:
         detail = (
             f"it has not connected to the aggregator within {timeout:g} s; check its log and the network, or "

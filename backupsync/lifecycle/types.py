@@ -17,6 +17,8 @@ from backupsync.runtime.exit_codes import ExitKind
 from backupsync.stragglers import Assessment, Samples, StragglerHistory
 
 Role = Literal["aggregator", "chief", "shard", "worker"]
+NODE_RESTARTED = "NodeRestarted"
+"""The `disruption` of a replica whose node went down without warning and is back."""
 
 
 class ReplicaId(Struct, frozen=True, order=True):
@@ -86,6 +88,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     replicas: tuple[Replica, ...] = ()
     aggregator: AggregatorStatus | None = None
     """The running aggregator's latest status, if it responds."""
+    aggregator_overdue: bool = False
+    """It has not responded for `overdue_seconds`, so `aggregator` is old if it is set. Affects only Ready."""
     stop_requested: bool = False
     """The user pressed Ctrl-C."""
     held: str = ""

@@ -82,7 +82,7 @@ WAITING_FOR_SHARDS = groups.READY.declare(
 AGGREGATOR_NOT_READY = groups.READY.declare(
     "AggregatorNotReady",
     "The aggregator's pod does not respond yet: it is being scheduled, pulling its image, or importing "
-    "torch. Or the operator cannot reach port 8080 of pods.",
+    "torch. Or it has stopped responding, or the operator cannot reach port 8080 of pods.",
     remedy="Run `kubectl describe pod NAME-aggregator-EPOCH`. If the pod is Ready and this reason persists, "
     "a [NetworkPolicy](../concepts/security-model.md#on-the-network) or [Istio's strict "
     "mTLS](../how-to/service-mesh.md) is blocking the operator.",
@@ -90,7 +90,9 @@ AGGREGATOR_NOT_READY = groups.READY.declare(
 AGGREGATOR_UNREACHABLE = groups.READY.declare(
     "AggregatorUnreachable",
     "The condition is `Unknown`: the aggregator has stopped responding to the operator, but its kubelet "
-    "reports it as healthy. Training most likely continues, and nothing is replaced.",
+    "last reported it as healthy. This is reported within `wire.timeoutSeconds`. If its node is down, the "
+    "aggregator is replaced as on any [lost node](../how-to/operations.md#lost-nodes). Otherwise training "
+    "most likely continues, and nothing is replaced.",
     remedy="Check NetworkPolicies and the network between the operator and port 8080 of the pod. The status "
     "catches up when the aggregator responds again. If the job ends in the meantime, the operator learns "
     "that from the termination message.",

@@ -180,3 +180,12 @@ def test_a_port_file_of_another_epoch_or_half_written_holds_no_port(tmp_path):
     path.write_text('{"port": 4711, "epoch": 1}')
     assert read_port(path, 1) == 4711
     assert read_port(path, 2) is None
+
+
+def test_the_time_without_a_valid_response_spans_polls_and_ends_with_one(scripted, poller):
+    aggregator = scripted()
+    aggregator.body = b"not a status"
+    polled = poller(aggregator.port)
+    eventually(lambda: polled.unanswered_seconds > 0.5)
+    aggregator.body = None
+    eventually(lambda: polled.unanswered_seconds == 0)

@@ -222,3 +222,20 @@ def test_another_epoch_is_another_aggregator() -> None:
         assert pollers.latest(KEY) is None
 
     run(body)
+
+
+def test_an_aggregator_is_overdue_while_its_request_hangs_and_recovers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("backupsync_operator.controller.aggregator_poller.REQUEST_SECONDS", 600.0)
+
+    async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
+        pollers.watch(KEY, PollTarget("uid-1", 1, "127.0.0.1", TOKEN, overdue_seconds=0.2))
+        await until(lambda: pollers.latest(KEY) == STATUS and not pollers.overdue(KEY))
+        wakes = aggregator.wakes
+        async with aggregator.changed:  # blocks every response
+            await until(lambda: pollers.overdue(KEY))
+            assert (aggregator.wakes > wakes, pollers.latest(KEY)) == (True, STATUS)
+        await until(lambda: not pollers.overdue(KEY))
+
+    run(body)

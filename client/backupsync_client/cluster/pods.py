@@ -59,6 +59,8 @@ def state_of(replica: ReplicaId, pod: Pod) -> PodState:
     ended = "terminated" in state or phase in ("Succeeded", "Failed")
     started = "running" in state or "terminated" in state or bool(container.get("restartCount"))
     problem = "; ".join(_problems(replica, status, started=started))
+    if pod_status.node_restarted(pod, replica.role):
+        problem = f"node {pod['spec'].get('nodeName')} restarted"
     if pod["metadata"].get("deletionTimestamp") and not ended:
         phase = "Terminating"
     elif phase == "Pending" and "running" in state:  # a sidecar has not started

@@ -110,10 +110,18 @@ class StatusPoller:
         self._port: int | None = None
         self._desired: Desired | None = None
         self.latest: AggregatorStatus | None = None
+        self._asked_at: float | None = None
+        """The time of the first request after the latest response."""
         self._closed = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"poll-{epoch}", daemon=True)
         self._thread.start()
+
+    @property
+    def unanswered_seconds(self) -> float:
+        """For how long requests have gone unanswered."""
+        asked_at = self._asked_at
+        return 0.0 if asked_at is None else time.monotonic() - asked_at
 
     def set_desired(self, desired: Desired) -> None:
         """Send this desired state, retrying until it is applied."""
@@ -137,6 +145,7 @@ class StatusPoller:
 
     def _exchange(self, client: AggregatorClient, sent: Desired | None) -> Desired | None:
         desired = self._desired
+        self._asked_at = self._asked_at or time.monotonic()
         try:
             if desired is not None and desired != sent:
                 client.control(desired)
@@ -147,6 +156,7 @@ class StatusPoller:
             return None
         if status.epoch != self.epoch:
             return None
+        self._asked_at = None
         if desired is not None and status.applied < desired.order:
             sent = None
         if status != self.latest:

@@ -14,6 +14,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
+from backupsync.lifecycle.aggregator import overdue_seconds
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.types import (
     Action,
@@ -144,9 +145,11 @@ class Engine:
         for replica in self._processes.tick():
             self._error_output.add(replica)
             self._emit(_exit_event(replica, self._status))
+        unanswered = self._poller.unanswered_seconds if self._poller is not None else 0.0
         observed = Observed(
             replicas=self._processes.replicas(),
             aggregator=self._aggregator_status(),
+            aggregator_overdue=unanswered >= overdue_seconds(self._job.spec.aggregation.wire),
             stop_requested=self._signals.requested,
             samples=self._samples.latest if self._samples is not None else None,
         )

@@ -6,6 +6,7 @@ Each aggregator has its own task outside the workqueue. Training progress alone 
 import asyncio
 import contextlib
 import logging
+import math
 import random
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -34,6 +35,8 @@ class PollTarget(NamedTuple):
     epoch: int
     host: str
     token: str
+    overdue_seconds: float = math.inf
+    """How long requests may go unanswered before that is reported."""
 
 
 class AggregatorPollers:
@@ -75,6 +78,11 @@ class AggregatorPollers:
         poller = self._pollers.get(key)
         return None if poller is None else poller.latest
 
+    def overdue(self, key: Key) -> bool:
+        """Whether requests have gone unanswered for the target's `overdue_seconds`."""
+        poller = self._pollers.get(key)
+        return poller is not None and poller.overdue
+
     def send(self, key: Key, desired: Desired) -> None:
         """Send the desired state, retrying until it is applied."""
         poller = self._pollers.get(key)
@@ -112,8 +120,12 @@ class _Poller:
         self._desired: Desired | None = None
         self._sent: Desired | None = None
         self._missed = 0
+        self.overdue = False
+        self._timer: asyncio.TimerHandle | None = None
+        """Runs from the first request after the latest response."""
         self._wakeup = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"poll {target.uid} epoch {target.epoch}")
+        self.task.add_done_callback(lambda _: self._cancel_timer())
 
     def send(self, desired: Desired) -> None:
         if desired != self._desired:
@@ -123,6 +135,9 @@ class _Poller:
     async def _run(self) -> None:
         while True:
             self._wakeup.clear()
+            self._timer = self._timer or asyncio.get_running_loop().call_later(
+                self.target.overdue_seconds, self._set_overdue, True
+            )
             try:
                 self._update(await self._exchange())
             except Exception:  # no response may end the polling task
@@ -172,6 +187,16 @@ class _Poller:
                 return False
             return True
 
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+
+    def _set_overdue(self, overdue: bool) -> None:
+        if overdue != self.overdue:
+            self.overdue = overdue
+            self._enqueue()
+
     def _update(self, status: AggregatorStatus | None) -> None:
         if status is None:
             self._missed += 1
@@ -181,6 +206,8 @@ class _Poller:
                 self._silenced()
         else:
             self._missed = 0
+            self._cancel_timer()
+            self._set_overdue(False)
         before, self.latest = self.latest, status
         if relevant_fields(before) != relevant_fields(status):
             self._enqueue()

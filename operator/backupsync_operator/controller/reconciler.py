@@ -20,6 +20,7 @@ from backupsync.kube.checkpoint_storage import CheckpointLocation, run_uid
 from backupsync.kube.template_validation import template_warnings
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import is_idle, plan
+from backupsync.lifecycle.aggregator import overdue_seconds
 from backupsync.lifecycle.plan import MANAGER
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
 from backupsync.spec import BackupSyncJob
@@ -184,7 +185,7 @@ class Reconciler:
         return await self._kueue.admit(record, resource, self._context(record, job, record.memory))
 
     def _observe(self, record: JobRecord, job: BackupSyncJob, granted: Grant) -> Observed:
-        reported = self._aggregator_status(record)
+        reported = self._aggregator_status(record, job)
         pods = self._store.owned(PODS, record.key, record.uid)
         nodes = self._store.nodes if self._settings.cluster_wide else None
         grace = job.spec.run_policy.node_lost_grace_seconds
@@ -193,6 +194,7 @@ class Reconciler:
         return Observed(
             replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
             aggregator=reported,
+            aggregator_overdue=self._pollers.overdue(record.key),
             samples=self._samples(record, job),
             suspect_nodes=self._suspects(record.key),
             held=granted.turn.held,
@@ -221,14 +223,15 @@ class Reconciler:
             )
         return f"PVC {name} was deleted" if held is None else deletion_message(held, record.uid)
 
-    def _aggregator_status(self, record: JobRecord) -> AggregatorStatus | None:
+    def _aggregator_status(self, record: JobRecord, job: BackupSyncJob) -> AggregatorStatus | None:
         """Poll the current aggregator while its pod runs, and return its latest status."""
         epoch, pod = record.memory.aggregator.attempt, self._aggregator(record, record.memory)
         status = {} if pod is None else pod["status"]
         if pod_status.runs(status, "aggregator") and status.get("podIP"):
             token = control_token(job_key(self._key, record.uid))
             uid = record.memory.origin or record.uid
-            self._pollers.watch(record.key, PollTarget(uid, epoch, str(status["podIP"]), token))
+            seconds = overdue_seconds(job.spec.aggregation.wire)
+            self._pollers.watch(record.key, PollTarget(uid, epoch, str(status["podIP"]), token, seconds))
         else:
             self._pollers.drop(record.key)  # its final status is in the pod's termination message
         reported = self._pollers.latest(record.key)

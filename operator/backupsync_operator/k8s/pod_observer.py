@@ -13,7 +13,7 @@ from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
 from backupsync.kube import pod_status
 from backupsync.kube.names import replica_named
-from backupsync.lifecycle.types import Replica
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica
 from backupsync.runtime.crash_output import true_exit_code
 from backupsync.runtime.exit_codes import Exit, ExitKind, kind_of
 from backupsync.runtime.termination_message import decode_final_status
@@ -73,7 +73,11 @@ def _replica(
         pod=metadata["name"],
         created=seconds_of(metadata.get("creationTimestamp")),
     )
-    return _classify(base, container, status)
+    replica = _classify(base, container, status)
+    if pod_status.node_restarted(pod, id_.role):
+        message = f"node {node.name} restarted"  # the termination message is only the end of the log
+        return structs.replace(replica, exit=ExitKind.DISRUPTED, disruption=NODE_RESTARTED, message=message)
+    return replica
 
 
 def _classify(base: Replica, container: Part, status: Part) -> Replica:
@@ -114,7 +118,9 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
         text = final.message
     disruption, detail = _disruption(status)
     if not disruption and reason == "ContainerStatusUnknown":
-        disruption = reason  # its node went down
+        disruption = reason
+    elif "node shutdown" in detail:  # the kubelet's message does not name the node
+        detail = f"node {base.node}: {detail}"
     if disruption and kind is not ExitKind.PERMANENT:
         kind, text = ExitKind.DISRUPTED, "; ".join(filter(None, (detail, text)))
     elif _exceeded_own_limit(status):
