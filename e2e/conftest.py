@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from support.api import Api
+from support.api import Api, name_of
 from support.cli import Cli
 from support.cpu_throttling import Throttler
 from support.diagnostics import collect
@@ -21,6 +21,7 @@ from support.fault_injection import FaultInjector
 from support.namespace import Namespace, NodeLabel, name_for
 from support.operator import NAMESPACE, Operator
 from support.shards import partition, shard_index
+from support.warning_events import unexpected
 
 ROOT = Path(__file__).parents[1]
 OUT = Path(os.environ.get("E2E_OUT") or ROOT / "out" / "e2e")
@@ -57,6 +58,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         left_out = [item for item in items if item.nodeid in set(full) - chosen]
         config.hook.pytest_deselected(items=left_out)
         items[:] = [item for item in items if item not in left_out]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
+    """Fail a test if a job in its namespace has an unexpected Warning event, before any fixture cleans up."""
+    yield
+    if isinstance(ns := item.funcargs.get("ns"), Namespace):
+        allowed = {reason for marker in item.iter_markers("allow_warnings") for reason in marker.args}
+        claims = [name_of(claim) for claim in ns.api.list("claim", ns.name)]
+        if found := unexpected(ns.api.list("event", ns.name), claims, allowed):
+            pytest.fail("\n".join(["warnings that no allow_warnings marker lists:", *found]), pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -10,8 +10,10 @@ from support.manifest import endless, pod_template
 from support.namespace import Namespace
 from support.trace_invariants import check_rounds
 from support.traces import read_traces
+from support.warning_events import LOST_AGGREGATOR
 
 
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_a_deleted_aggregator_resumes_from_its_checkpoint(ns: Namespace) -> None:
     job = ns.start_durable("resuming", **endless(), checkpoint={"everyIterations": 5})
     job.wait_for_iteration(12)
@@ -36,6 +38,7 @@ def test_a_deleted_aggregator_resumes_from_its_checkpoint(ns: Namespace) -> None
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("NoCheckpoint")
 def test_without_a_durable_checkpoint_the_job_fails_instead_of_restarting(ns: Namespace) -> None:
     job = ns.start("forgetful", **endless())
     job.wait(lambda: (job.status.get("progress") or {}).get("iteration", 0) > 0)
@@ -49,6 +52,7 @@ def test_without_a_durable_checkpoint_the_job_fails_instead_of_restarting(ns: Na
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("NoCheckpoint", "TraceIncomplete")
 def test_the_trace_does_not_fill_the_pods_disk_and_an_eviction_is_reported(ns: Namespace) -> None:
     little = {"resources": {"limits": {"ephemeral-storage": "8Mi"}}}
     job = ns.start(

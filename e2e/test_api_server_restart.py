@@ -7,10 +7,12 @@ from support.job import uids
 from support.manifest import endless
 from support.namespace import Namespace
 from support.operator import Operator
+from support.warning_events import LOST_WORKER
 
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_training_and_operator_survive_a_restart_of_the_api_server(
     ns: Namespace, faults: FaultInjector, operator: Operator
 ) -> None:

@@ -12,6 +12,8 @@ from support.manifest import PROGRAMS, endless
 from support.namespace import Namespace
 from support.waiting import wait
 
+pytestmark = pytest.mark.allow_warnings("PeerRefused")
+
 
 def intruder(job: Job, name: str, command: list[str], env: dict[str, str], key: str) -> Object:
     """Create a pod with the worker image that does not belong to the job."""

@@ -14,8 +14,13 @@ from support.job import Job, uids
 from support.manifest import endless
 from support.namespace import Namespace
 from support.traces import read_directory
+from support.warning_events import CRASHED_WORKER, LOST_AGGREGATOR
 
-pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.needs_own_cluster,
+    pytest.mark.allow_warnings(*LOST_AGGREGATOR, "NameTaken", "StillThere"),
+]
 
 
 def stripped(saved: Object) -> Object:
@@ -42,6 +47,7 @@ def resumed_at(directory: Path) -> list[int]:
     return [line.iteration for trace in traces for line in trace if isinstance(line, Resumed)]
 
 
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "NoCheckpoint", "CheckpointsDoomed", "FailedMount")
 def test_a_restored_job_resumes_from_its_checkpoint_or_reports_that_there_is_none(ns: Namespace) -> None:
     job = ns.start_durable("restored", **endless())
     reached = job.wait_for_iteration(20)

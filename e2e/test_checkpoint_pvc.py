@@ -11,6 +11,7 @@ from support.namespace import Namespace
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ClaimDiffers", "StillThere")
 def test_a_later_job_gets_the_pvc_that_it_requests_and_can_clear_it(ns: Namespace, tmp_path: Path) -> None:
     claim = ns.volumes.template("model")
     first = ns.start("model", checkpoint={"everyIterations": 5, "volumeClaimTemplate": claim})

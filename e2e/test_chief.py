@@ -12,8 +12,9 @@ from support.chief import EXAMPLE, chief_manifest
 from support.cli import Cli
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, uids
-from support.manifest import LONG, pod_template, prefer_node
+from support.manifest import LONG, PROGRAMS, pod_template, prefer_node
 from support.namespace import Namespace
+from support.warning_events import LOST_CHIEF, LOST_NODE, LOST_SHARD
 
 SCRIPT_WITH_FILES = """
 import json, pathlib, sys
@@ -24,6 +25,18 @@ pathlib.Path("configs/used.json").write_text(json.dumps(sys.argv[1:]))
 own_optimizer.main()
 """
 """Imports a sibling module, reads a file by a relative path, and writes one in every pod."""
+SCRIPT_WITHOUT_A_LOADER = """
+import time, torch, backupsync
+torch.zeros(80 << 20, dtype=torch.uint8).share_memory_()
+model = backupsync.prepare(torch.nn.Linear(64, 64))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(1_000_000):
+    time.sleep(0.05)
+    optimizer.zero_grad()
+    backupsync.backward(lambda: model(torch.rand(4, 64)).square().mean(), step=step)
+    optimizer.step()
+"""
+"""Needs more than the default /dev/shm. Its workers send notes, with which their inputs are compared."""
 
 
 def training_job(ns: Namespace, name: str, save_every: int = LONG, **sections: Any) -> Job:
@@ -69,6 +82,18 @@ def test_the_example_succeeds_and_its_files_are_fetched(ns: Namespace, cli: Cli)
     assert "step 300: loss" in cli("logs", job.name, "--chief").out
 
 
+@pytest.mark.full
+def test_a_job_with_shards_trains_without_a_warning_and_has_shared_memory(ns: Namespace) -> None:
+    manifest = chief_manifest(ns, "sharded", LONG, LONG, aggregation={"shards": 2})
+    ns.api.patch("configmap", ns.name, PROGRAMS, {"data": {EXAMPLE.name: SCRIPT_WITHOUT_A_LOADER}})
+    job = ns.start("sharded", manifest)
+
+    job.wait_for_iteration(30, timeout=300)
+
+    assert not job.wait(job.answer).refusals
+
+
+@pytest.mark.allow_warnings(*LOST_CHIEF)
 def test_a_deleted_chief_saves_and_its_replacement_resumes(ns: Namespace, cli: Cli) -> None:
     job = training_job(ns, "deleted")
     before, workers = job.iteration(), uids(job.pods("worker"))
@@ -84,6 +109,7 @@ def test_a_deleted_chief_saves_and_its_replacement_resumes(ns: Namespace, cli: C
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_CHIEF)
 def test_a_killed_chief_resumes_from_the_scripts_last_checkpoint(
     ns: Namespace, faults: FaultInjector, cli: Cli
 ) -> None:
@@ -100,6 +126,7 @@ def test_a_killed_chief_resumes_from_the_scripts_last_checkpoint(
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_CHIEF, *LOST_NODE)
 def test_a_chief_on_a_drained_node_resumes_on_another(ns: Namespace, faults: FaultInjector) -> None:
     victim = faults.victim
     # Either pod may be scheduled first, and would draw the other to its node.
@@ -135,6 +162,7 @@ def test_a_suspended_job_resumes_with_another_n(ns: Namespace, cli: Cli) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize(("shards", "pod"), [(1, "aggregator-1"), (2, "shard-0-1")])
+@pytest.mark.allow_warnings(*LOST_SHARD)
 def test_the_chief_outlives_a_lost_aggregator_or_shard(ns: Namespace, shards: int, pod: str) -> None:
     job = training_job(ns, "outlives", aggregation={"shards": shards})
     before = job.iteration()
@@ -149,6 +177,7 @@ def test_the_chief_outlives_a_lost_aggregator_or_shard(ns: Namespace, shards: in
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_CHIEF, "NoCheckpoint")
 def test_a_job_without_a_volume_warns_and_fails_instead_of_starting_over(ns: Namespace) -> None:
     job = training_job(ns, "forgetful", save_every=10, checkpoint={"volumeClaimTemplate": None})
     assert job.has_event("ModelNotKept")

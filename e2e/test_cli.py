@@ -15,6 +15,7 @@ from support.fault_injection import FaultInjector
 from support.manifest import endless, job_manifest, on_node, pod_template, worker_template
 from support.namespace import SOURCES, Namespace
 from support.waiting import wait
+from support.warning_events import LOST_WORKER
 
 
 @pytest.fixture
@@ -75,6 +76,7 @@ def test_a_job_is_submitted_with_its_program_followed_and_its_model_fetched(ns: 
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ProgramRefused")
 def test_wait_distinguishes_success_failure_and_timeout(ns: Namespace, run: Cli) -> None:
     ns.start("quick")
     ns.start("wrong", program={"entrypoint": "linear:Nowhere"})
@@ -97,6 +99,7 @@ def test_wait_distinguishes_success_failure_and_timeout(ns: Namespace, run: Cli)
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_logs_are_followed_from_before_the_first_pod_to_a_replacement_worker(ns: Namespace, run: Cli) -> None:
     job = ns.start("followed", **endless())
     follow = run.start("logs", "followed", "--rank", "0", "--follow")
@@ -118,6 +121,7 @@ def test_logs_are_followed_from_before_the_first_pod_to_a_replacement_worker(ns:
     assert (follow.end(), everyone.end()) == (0, 0)
 
 
+@pytest.mark.allow_warnings("Unschedulable")
 def test_explain_shows_why_a_pod_is_not_running(ns: Namespace, run: Cli) -> None:
     ns.start("stuck", worker={"template": worker_template(on_node("no-such-node"))})
 
@@ -186,6 +190,7 @@ def test_a_job_is_suspended_and_resumed_from_the_command_line(ns: Namespace, run
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_wait_and_logs_survive_a_restart_of_the_api_server(
     ns: Namespace, run: Cli, faults: FaultInjector
 ) -> None:

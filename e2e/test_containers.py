@@ -14,6 +14,7 @@ from support.job import Job
 from support.manifest import endless
 from support.namespace import Namespace
 from support.waiting import wait
+from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 pytestmark = pytest.mark.full
 
@@ -75,6 +76,7 @@ def wait_until_ended(api: Api, pod: Object) -> Object:
     return wait(ended)
 
 
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkerCrashed")
 def test_a_worker_restarts_in_place_without_a_container_restart(ns: Namespace) -> None:
     job = ns.start("again", **endless())
     job.wait_until_live(2)
@@ -93,6 +95,7 @@ def test_a_worker_restarts_in_place_without_a_container_restart(ns: Namespace) -
     assert "restarting in place (restart 1)" in output
 
 
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_a_terminated_aggregator_leaves_its_final_status(ns: Namespace) -> None:
     job = ns.start_durable("told", **endless())
     job.wait_for_iteration(3)

@@ -12,6 +12,7 @@ from support.fault_injection import FaultInjector
 from support.job import Job, alive, uids
 from support.namespace import Namespace
 from support.stragglers import BACKUPS, REQUIRED, RULE, event_ranks, wait_until_healthy
+from support.warning_events import LOSSY_SUSPENSION, LOST_AGGREGATOR, LOST_WORKER, SLOW_WORKER
 
 FAILING = """
 import torch, torch.distributed as dist
@@ -68,6 +69,7 @@ def test_the_examples_manifest_succeeds_and_keeps_its_trace(ns: Namespace, cli: 
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ScriptFailed")
 def test_a_failure_names_the_first_rank_with_its_traceback(ns: Namespace, cli: Cli) -> None:
     (cli.folder / "failing.py").write_text(FAILING)
 
@@ -84,6 +86,7 @@ def test_a_failure_names_the_first_rank_with_its_traceback(ns: Namespace, cli: C
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted", "BackoffLimitExceeded")
 def test_a_lost_pod_restarts_all_workers_up_to_the_limit(ns: Namespace, faults: FaultInjector) -> None:
     job = training_job(ns, "lost", runPolicy={"backoffLimit": 1})
 
@@ -98,6 +101,7 @@ def test_a_lost_pod_restarts_all_workers_up_to_the_limit(ns: Namespace, faults: 
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR, "DdpWorkerLost")
 def test_without_resumes_a_job_survives_its_aggregator_but_not_a_worker(ns: Namespace) -> None:
     job = training_job(ns, "fragile", program={"resumes": None}, checkpoint={"volumeClaimTemplate": None})
     before, workers = job.iteration(), uids(job.pods("worker"))
@@ -118,6 +122,7 @@ def test_without_resumes_a_job_survives_its_aggregator_but_not_a_worker(ns: Name
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*SLOW_WORKER, "WorkersRestarted")
 def test_a_slow_pod_is_reported_and_under_enforce_replaced(ns: Namespace) -> None:
     job = training_job(
         ns,
@@ -147,6 +152,7 @@ def test_a_slow_pod_is_reported_and_under_enforce_replaced(ns: Namespace) -> Non
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOSSY_SUSPENSION)
 def test_a_job_changes_its_size_only_while_it_is_suspended(ns: Namespace, cli: Cli) -> None:
     job = training_job(ns, "suspended")
     assert "process group" in cli("scale", job.name, "--workers", "2").err

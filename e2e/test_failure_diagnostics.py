@@ -10,6 +10,7 @@ from support.manifest import LONG, prefer_node, worker_template
 from support.namespace import Namespace
 from support.stragglers import detection_spec, event_ranks, start_of, wait_until_healthy
 from support.waiting import wait
+from support.warning_events import CRASHED_WORKER, LOST_WORKER, SLOW_WORKER
 
 START_SECONDS = 75
 """Longer than the timeout for an unresponsive worker that was not asked to restart."""
@@ -24,6 +25,7 @@ def log_of(ns: Namespace, pod: str) -> str:
     return str(ns.api.kubectl("--namespace", ns.name, "logs", pod))
 
 
+@pytest.mark.allow_warnings("BackoffLimitExceeded")
 def test_a_segmentation_fault_is_reported_with_its_signal_and_stack(ns: Namespace) -> None:
     job = ns.start("segfault", program={"entrypoint": "linear:Segfaulting"}, runPolicy={"backoffLimit": 0})
     message = job.wait_until_failed()["message"]
@@ -34,6 +36,7 @@ def test_a_segmentation_fault_is_reported_with_its_signal_and_stack(ns: Namespac
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "WorkerHung")
 def test_a_hang_is_reported_with_its_location_and_log(ns: Namespace) -> None:
     job = ns.start(
         "hanging",
@@ -50,6 +53,7 @@ def test_a_hang_is_reported_with_its_location_and_log(ns: Namespace) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkerHung")
 def test_a_program_that_hangs_before_joining_is_replaced_and_its_location_reported(ns: Namespace) -> None:
     job = ns.start(
         "late",
@@ -66,6 +70,7 @@ def test_a_program_that_hangs_before_joining_is_replaced_and_its_location_report
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "BackoffLimitExceeded")
 def test_a_crash_loop_backs_off_sets_a_stable_condition_and_fails_the_job(ns: Namespace) -> None:
     job = ns.start(
         "looping",
@@ -93,6 +98,7 @@ def test_every_log_can_be_read_after_success(ns: Namespace) -> None:
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*SLOW_WORKER)
 def test_a_program_that_starts_slowly_is_waited_for_when_it_is_restarted(
     ns: Namespace, faults: FaultInjector, throttler: Throttler
 ) -> None:

@@ -34,6 +34,7 @@ def test_immutable_fields_cannot_be_changed_on_a_running_job(ns: Namespace) -> N
     assert "immutable" in caught.value.message or "cannot" in caught.value.message
 
 
+@pytest.mark.allow_warnings("InvalidSpec")
 def test_a_spec_that_only_the_operator_rejects_gets_no_pods_until_it_is_fixed(ns: Namespace) -> None:
     wire = {"wire": {"transport": "Ipc"}}
     job = ns.start("misguided", aggregation=wire)
@@ -45,6 +46,7 @@ def test_a_spec_that_only_the_operator_rejects_gets_no_pods_until_it_is_fixed(ns
     assert job.holds("Accepted")
 
 
+@pytest.mark.allow_warnings("Forbidden")
 def test_an_invalid_pod_template_shows_the_api_servers_message(ns: Namespace) -> None:
     broken = worker_template({"priorityClassName": "no-such-class"})
     job = ns.start("broken", worker={"template": broken})
@@ -53,6 +55,7 @@ def test_an_invalid_pod_template_shows_the_api_servers_message(ns: Namespace) ->
     assert job.state == "Pending"
 
 
+@pytest.mark.allow_warnings("Invalid", "BadRequest")
 def test_a_misspelt_field_is_reported_and_blocks_the_job_until_it_is_fixed(ns: Namespace) -> None:
     """By default the API server silently drops such fields."""
     limit = {"resources": {"limit": {"memory": "1Gi"}}}
@@ -72,6 +75,7 @@ def test_a_misspelt_field_is_reported_and_blocks_the_job_until_it_is_fixed(ns: N
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("Forbidden")
 def test_a_template_that_pod_security_forbids_is_reported_and_can_be_fixed(ns: Namespace) -> None:
     template = pod_template("aggregator", {"hostNetwork": True})
     job = ns.start("forbidden", aggregator={"template": template})
@@ -84,6 +88,7 @@ def test_a_template_that_pod_security_forbids_is_reported_and_can_be_fixed(ns: N
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ProgramRefused")
 def test_a_missing_program_is_reported(ns: Namespace) -> None:
     job = ns.start("nobody", program={"entrypoint": "nothing:Here"})
     condition = job.wait_until_failed()

@@ -10,6 +10,7 @@ from support.namespace import Namespace
 from support.trace_invariants import check_rounds
 from support.traces import read_directory, read_traces
 from support.waiting import wait
+from support.warning_events import LOST_WORKER
 
 OWNED = ("pod", "service", "secret", "budget")
 
@@ -43,6 +44,7 @@ def test_the_pvc_is_deleted_with_its_job_if_retention_says_so(ns: Namespace) -> 
     wait(lambda: left_of(ns, "tidy") == [], explain=job.explain)
 
 
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_n_and_b_change_live_and_no_other_pod_restarts(ns: Namespace) -> None:
     job = ns.start("scaled", **endless(), aggregation={"workers": 2, "backupWorkers": 1})
     job.wait_until_live(3)
@@ -102,6 +104,7 @@ def test_a_job_created_suspended_has_no_pods_until_it_is_resumed(ns: Namespace) 
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("SuspendRefused")
 def test_a_suspension_that_would_lose_everything_is_refused(ns: Namespace) -> None:
     job = ns.start("restless", **endless())
     # the operator has seen the progress too
@@ -162,6 +165,7 @@ def test_pods_of_a_finished_job_follow_clean_pod_policy(ns: Namespace, policy: s
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("DeadlineExceeded")
 def test_a_job_that_is_active_for_too_long_fails(ns: Namespace) -> None:
     job = ns.start("hurried", **endless(), runPolicy={"activeDeadlineSeconds": 8})
     condition = job.wait_until_failed()
@@ -179,6 +183,7 @@ def test_a_job_of_another_controller_is_left_alone(ns: Namespace) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("StillThere")
 def test_the_retained_model_is_complete_and_a_new_job_of_the_same_name_does_not_touch_it(
     ns: Namespace,
 ) -> None:

@@ -16,6 +16,7 @@ from support.manifest import LONG, endless, job_manifest, worker_template
 from support.namespace import Namespace, NodeLabel
 from support.operator import Operator
 from support.waiting import wait
+from support.warning_events import LOSSY_SUSPENSION
 
 # The timeout allows for building Kueue.
 pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster, pytest.mark.timeout(3600)]
@@ -46,6 +47,7 @@ def start(ns: Namespace, name: str, priority: str = "low", **sections: Any) -> J
     return ns.start(name, manifest)
 
 
+@pytest.mark.allow_warnings(*LOSSY_SUSPENSION)
 def test_a_queued_job_is_gang_scheduled_preempted_and_resumed(ns: Namespace, kueue: Kueue) -> None:
     kueue.share(ns.name, ROOM_FOR_ONE)
     first = start(ns, "first", **endless())
@@ -72,6 +74,7 @@ def test_a_queued_job_is_gang_scheduled_preempted_and_resumed(ns: Namespace, kue
     wait(lambda: kueue.condition(ns.name, "second", "Finished") == "True", explain=kueue.explain)
 
 
+@pytest.mark.allow_warnings(*LOSSY_SUSPENSION, "QueueUnchanged", "Unschedulable")
 def test_a_running_job_keeps_its_queue_and_is_evicted_when_it_does_not_recover(
     ns: Namespace, kueue: Kueue
 ) -> None:
@@ -114,6 +117,7 @@ def test_a_running_job_keeps_its_queue_and_is_evicted_when_it_does_not_recover(
         api.kubectl("delete", "priorityclass", ns.name, "--ignore-not-found")
 
 
+@pytest.mark.allow_warnings("SchedulingGated")
 def test_the_documented_policy_rejects_a_job_without_a_queue(ns: Namespace, kueue: Kueue) -> None:
     page = (Path(__file__).parents[1] / "docs" / "how-to" / "queues.md").read_text()
     policy = page.partition("## Require a queue")[2].partition("```yaml\n")[2].partition("```")[0]
@@ -153,6 +157,7 @@ def test_a_chief_is_admitted_with_its_job(ns: Namespace, kueue: Kueue) -> None:
     assert chief["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}, "on the nodes of its flavor"
 
 
+@pytest.mark.allow_warnings(*LOSSY_SUSPENSION)
 def test_a_ddp_job_is_admitted_preempted_and_resumed(ns: Namespace, kueue: Kueue) -> None:
     kueue.share(ns.name, ROOM_FOR_ONE)
     manifest = ddp_manifest(ns, "ddp", runPolicy={"backoffLimit": 0})  # a preemption is not a failure

@@ -7,6 +7,7 @@ import pytest
 from support.api import name_of
 from support.manifest import endless, merged
 from support.namespace import Namespace
+from support.warning_events import LOST_AGGREGATOR
 
 pytestmark = pytest.mark.full
 
@@ -20,6 +21,7 @@ def test_the_example_is_applied_and_learns(ns: Namespace) -> None:
     assert job.status["progress"]["evaluation"]["test_loss"] < 2.7
 
 
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_a_worker_is_replaced_and_the_aggregator_lost_between_exchanges(ns: Namespace) -> None:
     steps = {"aggregation": {"backupWorkers": 0, "localSteps": 4, "wire": {"compression": "Int8"}}}
     job = ns.start_durable("local", **merged(endless(), steps))

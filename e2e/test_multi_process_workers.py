@@ -7,9 +7,11 @@ from support.manifest import endless
 from support.namespace import Namespace
 from support.trace_invariants import accepted_by, check_rounds
 from support.traces import read_traces
+from support.warning_events import LOST_WORKER
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_a_pod_of_two_processes_is_one_worker_and_is_replaced_as_one(ns: Namespace) -> None:
     job = ns.start(
         "processes", **endless(), aggregation={"workers": 2, "backupWorkers": 0}, worker={"processes": 2}

@@ -13,8 +13,9 @@ from support.namespace import Namespace
 from support.trace_invariants import accepted_by, check_rounds
 from support.traces import read_directory, read_traces
 from support.waiting import wait
+from support.warning_events import LOST_AGGREGATOR, LOST_NODE
 
-pytestmark = pytest.mark.needs_own_cluster
+pytestmark = [pytest.mark.needs_own_cluster, pytest.mark.allow_warnings(*LOST_NODE)]
 
 GRACE = {"nodeLostGraceSeconds": 3}
 
@@ -87,6 +88,7 @@ def test_workers_that_return_after_a_partition_are_fenced(ns: Namespace, faults:
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_an_aggregator_on_a_crashed_node_resumes_elsewhere(ns: Namespace, faults: FaultInjector) -> None:
     job = _aggregator_on_the_victim(ns, faults, "agg-crashed", {})
     before, safe = job.iteration(), faults.safe_node
@@ -104,6 +106,30 @@ def test_an_aggregator_on_a_crashed_node_resumes_elsewhere(ns: Namespace, faults
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
+def test_a_restarted_node_is_named_and_counts_no_crash(ns: Namespace, faults: FaultInjector) -> None:
+    victim = faults.victim
+    job = ns.start_durable(
+        "restarted",
+        **endless(),
+        aggregation={"workers": 1},
+        worker={"template": worker_template(on_node(victim))},
+        aggregator={"template": pod_template("aggregator", on_node(victim))},
+        runPolicy={"nodeLostGraceSeconds": 600, "backoffLimit": 0},
+    )
+    job.wait(lambda: job.holds("Ready") and job.status["progress"].get("checkpointIteration"))
+
+    faults.crash(victim, wait=False)
+    job.wait(lambda: f"node {victim} has stopped responding" in job.condition("Ready")["message"])
+    faults.start(victim)
+
+    both = {"AggregatorReplaced", "WorkerReplaced"}
+    job.wait(lambda: both <= {e.reason for e in job.events() if f"node {victim} restarted" in e.message})
+    job.wait_for_more()
+
+
+@pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_of_two_aggregators_only_the_current_one_trains_and_writes(
     ns: Namespace, faults: FaultInjector
 ) -> None:
@@ -175,6 +201,7 @@ def test_workers_move_off_a_node_with_a_termination_notice(ns: Namespace, faults
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_an_aggregator_that_karpenter_does_not_evict_checkpoints_at_the_notice(
     ns: Namespace, faults: FaultInjector
 ) -> None:

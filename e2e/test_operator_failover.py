@@ -15,6 +15,7 @@ from support.manifest import endless
 from support.namespace import Namespace
 from support.operator import NAMESPACE, Operator
 from support.waiting import wait
+from support.warning_events import LOST_WORKER
 
 ROUNDS = 4
 CRASHING = Path(__file__).parent / "support" / "crashing_operator.py"
@@ -128,6 +129,7 @@ def test_a_running_job_continues_without_the_operator(
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_a_second_operator_takes_over_when_the_first_dies(
     ns: Namespace, operator: Operator, end: Callable[[], None]
 ) -> None:
@@ -154,6 +156,7 @@ def test_a_second_operator_takes_over_when_the_first_dies(
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_an_upgraded_operator_restarts_no_pod(ns: Namespace, operator: Operator) -> None:
     job = ns.start("upgraded", **endless())
     job.wait_until_live(2)

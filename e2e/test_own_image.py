@@ -17,6 +17,7 @@ from support.cli import Cli
 from support.ddp import EXAMPLE
 from support.manifest import PROGRAMS, endless, worker_template
 from support.namespace import Namespace
+from support.warning_events import CRASHED_WORKER
 
 pytestmark = pytest.mark.needs_own_cluster
 
@@ -100,6 +101,7 @@ def test_a_script_trains_in_an_image_without_backupsync(ns: Namespace, cli: Cli)
     ],
     ids=["no-torch", "not-installed"],
 )
+@pytest.mark.allow_warnings("BadConfiguration", "ProgramRefused")
 def test_an_unsuitable_image_fails_the_job_with_a_remedy(
     ns: Namespace, image: str, install: bool | None, expected: str
 ) -> None:
@@ -111,6 +113,9 @@ def test_an_unsuitable_image_fails_the_job_with_a_remedy(
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(
+    *CRASHED_WORKER, "BadConfiguration", "ProgramRefused", "ProgramBroken", "BackoffLimitExceeded"
+)
 def test_requirements_are_installed_and_a_missing_one_is_named(ns: Namespace) -> None:
     wheel = base64.b64encode(wheel_of("packaged", "from linear import Linear")).decode()
     ns.api.patch("configmap", ns.name, PROGRAMS, {"binaryData": {"packaged-1.0-py3-none-any.whl": wheel}})

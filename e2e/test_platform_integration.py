@@ -41,6 +41,7 @@ def test_a_roll_out_waits_for_a_job_and_finds_a_finished_one_ready(ns: Namespace
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ProgramRefused")
 def test_a_roll_out_does_not_wait_for_a_job_that_has_failed(ns: Namespace, tmp_path: Path) -> None:
     job = ns.job("broken")
     trainings = chart(tmp_path / "chart", job_manifest("broken", program={"entrypoint": "linear:Missing"}))
@@ -52,6 +53,7 @@ def test_a_roll_out_does_not_wait_for_a_job_that_has_failed(ns: Namespace, tmp_p
     assert job.failed()
 
 
+@pytest.mark.allow_warnings("Unschedulable")
 def test_prometheus_sees_that_a_job_waits_for_capacity(ns: Namespace, operator: Operator) -> None:
     """The metric silences the alerts about missing pods, which tests/alerts covers."""
     nowhere = {"nodeSelector": {"pool": "none"}}

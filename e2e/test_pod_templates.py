@@ -13,6 +13,7 @@ from support.job import Job, alive, attempt_of
 from support.manifest import endless, job_manifest, pod_template, worker_template
 from support.namespace import SOURCES, Namespace
 from support.waiting import wait
+from support.warning_events import LOST_AGGREGATOR, LOST_WORKER, STUCK_POD
 
 pytestmark = pytest.mark.full
 
@@ -77,6 +78,7 @@ def set_quota(ns: Namespace, hard: Object) -> None:
     wait(lambda: json.loads(ns.api.kubectl(*get)).get("status", {}).get("hard") == hard)
 
 
+@pytest.mark.allow_warnings("ContainerMisnamed")
 def test_a_misnamed_container_is_reported_everywhere(ns: Namespace, backupsync: Cli) -> None:
     template = {"spec": {"containers": [shell("pytorch", "true", env=[{"name": "SLOPE", "value": "5"}])]}}
     manifest = job_manifest("misnamed", aggregation=ONE)
@@ -95,6 +97,7 @@ def test_a_misnamed_container_is_reported_everywhere(ns: Namespace, backupsync: 
         assert warning in " ".join(backupsync(command, "misnamed").out.split())
 
 
+@pytest.mark.allow_warnings("Unschedulable")
 def test_host_network_workers_join_and_a_port_conflict_is_explained(ns: Namespace) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "privileged"}
     ns.api.patch("namespace", None, ns.name, {"metadata": {"labels": labels}})
@@ -113,6 +116,7 @@ def test_host_network_workers_join_and_a_port_conflict_is_explained(ns: Namespac
 @pytest.mark.parametrize(
     ("resource", "three", "two"), [("pods", "3", "2"), ("requests.memory", "192Mi", "128Mi")]
 )
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR, "Forbidden", "WorkerGaveWay")
 def test_the_aggregator_gets_its_share_of_a_quota(ns: Namespace, resource: str, three: str, two: str) -> None:
     set_quota(ns, {resource: three})
     job = ns.start_durable("squeezed", **endless(), aggregation={"workers": 1, "backupWorkers": 2})
@@ -129,6 +133,7 @@ def test_the_aggregator_gets_its_share_of_a_quota(ns: Namespace, resource: str, 
     assert {rank["crashesTotal"] for rank in job.status["ranks"]} == {0}
 
 
+@pytest.mark.allow_warnings(*LOST_WORKER, "SidecarNotRunning", "ErrImageNeverPull")
 def test_sidecars_that_cannot_start_do_not_hide_running_replicas(ns: Namespace, backupsync: Cli) -> None:
     logs = shell("logs", "true", **ABSENT)
     job = ns.start(
@@ -152,6 +157,7 @@ def test_sidecars_that_cannot_start_do_not_hide_running_replicas(ns: Namespace, 
     job.wait(lambda: job.status["workers"]["live"] == 1 and job.status["aggregator"]["ready"])
 
 
+@pytest.mark.allow_warnings(*STUCK_POD, "PendingDeadlineExceeded", "InitContainerStopped")
 def test_a_pending_job_names_the_pod_and_what_it_waits_for(ns: Namespace, backupsync: Cli) -> None:
     def mounting(source: Object) -> Object:
         return both(
@@ -192,6 +198,9 @@ def test_a_pending_job_names_the_pod_and_what_it_waits_for(ns: Namespace, backup
 
 
 @pytest.mark.parametrize("role", ["worker", "aggregator"])
+@pytest.mark.allow_warnings(
+    *STUCK_POD, "BackoffLimitExceeded", "AggregatorBackoffLimitExceeded", "InitContainerStopped"
+)
 def test_a_failed_init_container_leaves_its_log(ns: Namespace, backupsync: Cli, role: str) -> None:
     inits = [shell("proxy", "sleep 9999", **NATIVE), shell("fetch", "echo 'bucket not found' >&2; exit 3")]
     templates = both({}, ABSENT) | {role: both({"initContainers": inits})[role]}
@@ -208,6 +217,7 @@ def test_a_failed_init_container_leaves_its_log(ns: Namespace, backupsync: Cli, 
     ("how", "processes", "named"),
     [("abort", 1, "SIGABRT"), ("abort", 2, "SIGABRT"), ("SIGBUS", 1, "SIGBUS"), ("SIGKILL", 1, "SIGKILL")],
 )
+@pytest.mark.allow_warnings("BackoffLimitExceeded")
 def test_a_fatal_signal_is_reported(
     ns: Namespace, backupsync: Cli, how: str, processes: int, named: str
 ) -> None:
@@ -227,6 +237,7 @@ def test_a_fatal_signal_is_reported(
 
 
 @pytest.mark.parametrize(("program", "output"), [("Crashing", "ValueError"), ("Hungry", "out of memory")])
+@pytest.mark.allow_warnings("BackoffLimitExceeded")
 def test_a_crash_beside_a_sidecar_is_not_reported_as_a_hang(ns: Namespace, program: str, output: str) -> None:
     limits = {"resources": {"requests": {"cpu": "10m"}, "limits": {"memory": "700Mi"}}}
     job = ns.start(

@@ -5,9 +5,11 @@ import pytest
 from support.api import name_of
 from support.manifest import PROGRAMS, endless
 from support.namespace import SOURCES, Namespace
+from support.warning_events import LOST_WORKER
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER, "ProgramDiffers", "ProgramChanged")
 def test_a_worker_that_starts_with_the_edited_program_is_reported(ns: Namespace) -> None:
     job = ns.start("mixed", **endless())
     job.wait_until_live(2)

@@ -75,6 +75,7 @@ def test_a_job_without_a_pvc_warns_that_its_model_is_lost(ns: Namespace, tmp_pat
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("Unschedulable")
 def test_the_example_explains_a_pvc_that_cannot_be_bound(ns: Namespace) -> None:
     program, job = yaml.safe_load_all(EXAMPLE.read_text())
     # An empty class is what a PVC gets on a cluster without a default StorageClass.

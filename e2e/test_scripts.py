@@ -9,6 +9,8 @@ from support.api import Object
 from support.cli import Cli
 from support.namespace import Namespace
 
+pytestmark = pytest.mark.allow_warnings("OptimizerIgnored")
+
 
 def script(*argv: str) -> Object:
     return {"entrypoint": None, "script": "code_after_loop.py", "argv": list(argv)}
@@ -28,6 +30,7 @@ def test_the_job_waits_for_a_script_that_outlasts_the_drain_time(ns: Namespace) 
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ScriptFailed")
 def test_a_script_that_fails_after_its_loop_fails_the_job_and_keeps_the_model(
     ns: Namespace, tmp_path: Path
 ) -> None:
@@ -44,6 +47,7 @@ def test_a_script_that_fails_after_its_loop_fails_the_job_and_keeps_the_model(
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ScriptTimedOut")
 def test_after_loop_seconds_stops_the_script(ns: Namespace) -> None:
     job = ns.start("limited", program=script("--seconds", "3600"), runPolicy={"afterLoopSeconds": 5})
 
@@ -52,6 +56,7 @@ def test_after_loop_seconds_stops_the_script(ns: Namespace) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ProgramRefused")
 def test_a_rejected_command_line_fails_the_job_at_once(ns: Namespace) -> None:
     job = ns.start("usage", program=script("--seconds", "$(HOME)"))
 

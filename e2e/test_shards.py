@@ -13,6 +13,7 @@ from support.manifest import LONG, endless, on_node, pod_template, spread, worke
 from support.namespace import Namespace
 from support.trace_invariants import check_rounds
 from support.traces import read_traces
+from support.warning_events import LOST_NODE, LOST_SHARD
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "digits_sharded.yaml"
 
@@ -68,6 +69,7 @@ def test_the_example_succeeds(ns: Namespace) -> None:
 
 @pytest.mark.needs_own_cluster
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_SHARD)
 def test_a_killed_shard_is_replaced_and_the_job_resumes_from_its_checkpoint(
     ns: Namespace, faults: FaultInjector
 ) -> None:
@@ -90,6 +92,7 @@ def test_a_killed_shard_is_replaced_and_the_job_resumes_from_its_checkpoint(
 
 @pytest.mark.needs_own_cluster
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_NODE, "ShardMoveCancelled")
 def test_a_shard_on_a_drained_node_moves_without_losing_an_iteration(
     ns: Namespace, faults: FaultInjector
 ) -> None:
@@ -109,6 +112,7 @@ def test_a_shard_on_a_drained_node_moves_without_losing_an_iteration(
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_NODE, *LOST_SHARD)
 def test_a_shard_on_a_partitioned_node_is_replaced(ns: Namespace, faults: FaultInjector) -> None:
     job, old = job_on_both_nodes(ns, faults, "cut", every=5)
 
@@ -120,6 +124,7 @@ def test_a_shard_on_a_partitioned_node_is_replaced(ns: Namespace, faults: FaultI
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("PeerRefused")
 def test_a_deleted_shard_moves_during_its_grace_period(ns: Namespace) -> None:
     job = sharded_job(
         ns, "deleted", checkpoint={"everyIterations": LONG}, runPolicy={"suspendGraceSeconds": 180}

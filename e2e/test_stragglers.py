@@ -31,8 +31,9 @@ from support.stragglers import (
 )
 from support.trace_invariants import accepted_by, check_rounds
 from support.traces import read_traces
+from support.warning_events import SLOW_WORKER
 
-pytestmark = pytest.mark.needs_own_cluster
+pytestmark = [pytest.mark.needs_own_cluster, pytest.mark.allow_warnings(*SLOW_WORKER)]
 
 SHARE = 0.8 * REQUIRED / (REQUIRED + BACKUPS)
 """Minimum share of iterations in which a healthy worker's gradient is accepted."""

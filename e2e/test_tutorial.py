@@ -17,6 +17,7 @@ from support.fault_injection import FaultInjector
 from support.manifest import endless, pod_template
 from support.namespace import Namespace
 from support.s3 import S3Server, moto_server
+from support.warning_events import LOST_AGGREGATOR
 
 ROOT = Path(__file__).parents[1]
 
@@ -69,6 +70,7 @@ def test_the_tutorial_from_beginning_to_end(ns: Namespace, store: S3Server, tmp_
 @pytest.mark.full
 @pytest.mark.usefixtures("store")
 @pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR)
 def test_a_job_with_an_object_store_survives_the_loss_of_its_aggregator_pod(
     ns: Namespace, shards: int
 ) -> None:

@@ -10,6 +10,7 @@ from support.manifest import endless
 from support.namespace import Namespace
 from support.operator import Operator
 from support.previous_version import PreviousVersion
+from support.warning_events import LOST_AGGREGATOR
 
 FIRST = "04bab85"
 """The oldest commit that CONTRIBUTING.md promises to support."""
@@ -18,6 +19,7 @@ FIRST = "04bab85"
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.timeout(1800)  # builds three images
+@pytest.mark.allow_warnings(*LOST_AGGREGATOR, "Unschedulable")
 def test_jobs_of_the_first_version_continue_under_the_current_operator(
     ns: Namespace, operator: Operator, tmp_path: Path
 ) -> None:

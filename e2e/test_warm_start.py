@@ -7,6 +7,7 @@ from support.namespace import Namespace
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("NothingToBeginWith", "EarlierJobTrains")
 def test_a_job_warm_starts_from_a_deleted_job_and_keeps_no_pod_if_there_is_no_checkpoint(
     ns: Namespace,
 ) -> None:

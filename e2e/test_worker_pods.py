@@ -11,8 +11,10 @@ from support.namespace import Namespace, NodeLabel
 from support.trace_invariants import accepted_by, check_rounds
 from support.traces import read_traces
 from support.waiting import wait
+from support.warning_events import CRASHED_WORKER, LOST_WORKER
 
 
+@pytest.mark.allow_warnings(*LOST_WORKER)
 def test_a_deleted_worker_is_replaced_while_training_continues(ns: Namespace) -> None:
     job = ns.start("deleted", **endless(), aggregation={"workers": 2, "backupWorkers": 1})
     job.wait_until_live(3)
@@ -32,6 +34,7 @@ def test_a_deleted_worker_is_replaced_while_training_continues(ns: Namespace) ->
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "BackoffLimitExceeded")
 def test_an_out_of_memory_worker_is_reported_as_such(ns: Namespace) -> None:
     limits = {"resources": {"requests": {"cpu": "10m"}, "limits": {"memory": "700Mi"}}}
     job = ns.start(
@@ -49,6 +52,7 @@ def test_an_out_of_memory_worker_is_reported_as_such(ns: Namespace) -> None:
     assert reasons == {"OOMKilled"}
 
 
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "BackoffLimitExceeded")
 def test_a_crash_looping_worker_fails_the_job_with_its_traceback(ns: Namespace) -> None:
     job = ns.start(
         "crashing",
@@ -67,6 +71,7 @@ def test_a_crash_looping_worker_fails_the_job_with_its_traceback(ns: Namespace) 
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER)
 def test_training_continues_after_a_single_crash(ns: Namespace) -> None:
     job = ns.start(
         "forgiven",
@@ -79,6 +84,7 @@ def test_training_continues_after_a_single_crash(ns: Namespace) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER, "Unschedulable")
 def test_evictions_respect_the_disruption_budget(ns: Namespace, node_label: NodeLabel) -> None:
     node_label.set("yes")
     job = ns.start(
@@ -109,6 +115,7 @@ def test_evictions_respect_the_disruption_budget(ns: Namespace, node_label: Node
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("Unschedulable")
 def test_unschedulable_pods_show_the_schedulers_message_and_recover(ns: Namespace) -> None:
     nowhere = worker_template(on_node("atlantis"))
     job = ns.start("nowhere", worker={"template": nowhere})
@@ -122,6 +129,7 @@ def test_unschedulable_pods_show_the_schedulers_message_and_recover(ns: Namespac
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("Unschedulable", "PendingDeadlineExceeded")
 def test_pods_that_stay_pending_beyond_the_deadline_end_the_job(ns: Namespace) -> None:
     job = ns.start(
         "overdue",
@@ -135,6 +143,7 @@ def test_pods_that_stay_pending_beyond_the_deadline_end_the_job(ns: Namespace) -
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("Unschedulable")
 def test_with_a_backup_worker_one_pending_pod_stops_nothing(ns: Namespace) -> None:
     nodes = len(ns.api.list("node"))
     one_a_node = {
@@ -158,6 +167,7 @@ def test_with_a_backup_worker_one_pending_pod_stops_nothing(ns: Namespace) -> No
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("ErrImageNeverPull")
 def test_a_missing_image_is_reported(ns: Namespace) -> None:
     container = {"image": "localhost/nobody-built-this:1", "imagePullPolicy": "Never"}
     job = ns.start("imageless", worker={"template": worker_template(container=container)})
@@ -169,6 +179,7 @@ def test_a_missing_image_is_reported(ns: Namespace) -> None:
 
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings("ErrImageNeverPull")
 def test_the_job_recovers_when_a_missing_image_appears(ns: Namespace, faults: FaultInjector) -> None:
     image = f"localhost/late-{ns.name}:1"
     container = {"image": image, "imagePullPolicy": "Never"}

@@ -42,10 +42,14 @@ class FaultInjector:
         safe = self.safe_node
         return next(name for node in self._api.list("node") if (name := name_of(node)) != safe)
 
-    def crash(self, node: str) -> None:
-        """Power off a node."""
+    def crash(self, node: str, *, wait: bool = True) -> None:
+        """Power off a node, and by default wait until Kubernetes has noticed."""
         self._broken[node] = "crashed"
-        self._cluster.crash(node)
+        self._cluster.crash(node, wait=wait)
+
+    def start(self, node: str) -> None:
+        """Power a node on again."""
+        self._cluster.start(node)
 
     def cut(self, node: str) -> None:
         """Partition a node. Its processes keep running but are unreachable."""
