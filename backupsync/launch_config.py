@@ -92,7 +92,9 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     resume: bool | UnsetType = UNSET
     """An earlier chief has trained, so this one must resume from a checkpoint of the script."""
     working_directory: str | UnsetType = UNSET
-    """In the pods of a DDP job or a job with a chief, the writable directory in which the script runs."""
+    """In the pods of a job with DDP, a chief or an upload, the directory in which the script runs."""
+    upload: str | UnsetType = UNSET
+    """Identifies the upload in `program_directory`. The script runs from a copy in `working_directory`."""
     rendezvous: str | UnsetType = UNSET
     """In a DDP job, HOST:PORT of worker 0 of this attempt: the script's MASTER_ADDR and MASTER_PORT."""
     run_directory: str | UnsetType = UNSET
@@ -130,6 +132,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     threads: int = 1
     shard_endpoint: str | None = None
     """ZeroMQ endpoint on which the aggregator listens for its shards; None in a job without shards."""
+    project_archive: str | UnsetType = UNSET
+    """The archive of an uploaded project, which the aggregator serves to the job's pods."""
 
 
 class ShardLaunch(_Launch, frozen=True, kw_only=True):

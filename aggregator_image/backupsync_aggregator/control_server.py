@@ -11,21 +11,27 @@ from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
 from pathlib import Path
 from socketserver import ThreadingMixIn
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import msgspec
 
 from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
 from backupsync_aggregator.network.transport import CannotBind, has_dual_stack
 
 MAX_BODY_BYTES: Final = 1024 * 1024
+MAX_DOWNLOADS: Final = 8
+"""Further pods try again. Beyond the connection limit, they would end each other's downloads."""
+_FILE_CHUNK: Final = 1 << 18
 _STALL_SECONDS: Final = 60.0
 _ENDS: Final = ("Succeeded", "Failed", "Suspended")
 _decoder = msgspec.json.Decoder(Desired)
 
 StartResponse = Callable[[str, list[tuple[str, str]]], Any]
+_Response = tuple[HTTPStatus, str, bytes | Path]
 
 
 class Mailbox:
@@ -91,13 +97,33 @@ class Mailbox:
         return self._writing or time.monotonic() - self._beat < _STALL_SECONDS
 
 
+class ServedProject(NamedTuple):
+    """The archive of an uploaded project, and the token with which the job's pods download it."""
+
+    file: Path
+    token: str
+
+
+def served_project(launch: AggregatorLaunch) -> ServedProject | None:
+    """Return the project that an aggregator serves, if any."""
+    if not launch.project_archive:
+        return None
+    return ServedProject(Path(launch.project_archive), archive.project_token(launch.key()))
+
+
 class ControlServer:
-    """Serves GET /status, /metrics, /healthz and POST /control until closed."""
+    """Serves GET /status, /metrics, /healthz, /project and POST /control until closed."""
 
     def __init__(
-        self, host: str, port: int, token: str, mailbox: Mailbox, metrics: Callable[[], bytes]
+        self,
+        host: str,
+        port: int,
+        token: str,
+        mailbox: Mailbox,
+        metrics: Callable[[], bytes],
+        project: ServedProject | None = None,
     ) -> None:
-        self._application = _Application(token, mailbox, metrics)
+        self._application = _Application(token, mailbox, metrics, project)
         host, kind = (
             ("::", _DualStackServer) if host == "*" and has_dual_stack() else (host.replace("*", ""), _Server)
         )
@@ -190,14 +216,19 @@ class _Handler(WSGIRequestHandler):
 
 
 class _Application:
-    def __init__(self, token: str, mailbox: Mailbox, metrics: Callable[[], bytes]) -> None:
+    def __init__(
+        self, token: str, mailbox: Mailbox, metrics: Callable[[], bytes], project: ServedProject | None
+    ) -> None:
         self._token = token
+        self._project = project
+        self._downloads = threading.Semaphore(MAX_DOWNLOADS)
         self._mailbox = mailbox
         self._metrics = metrics
-        self._routes: dict[tuple[str, str], Callable[[dict[str, Any]], tuple[HTTPStatus, str, bytes]]] = {
+        self._routes: dict[tuple[str, str], Callable[[dict[str, Any]], _Response]] = {
             ("GET", "/status"): self._status,
             ("GET", "/metrics"): self._exposition,
             ("GET", "/healthz"): self._health,
+            ("GET", archive.ROUTE): self._archive,
             ("POST", "/control"): self._control,
         }
 
@@ -206,27 +237,46 @@ class _Application:
         status, kind, body = (
             route(environ) if route else _error(HTTPStatus.NOT_FOUND, "page not found; try /status")
         )
-        headers = [("Content-Type", kind), ("Content-Length", str(len(body))), ("Cache-Control", "no-store")]
-        start_response(f"{status.value} {status.phrase}", headers)
+        if isinstance(body, Path):
+            return self._download(body, kind, start_response)
+        _start(start_response, status, kind, len(body))
         return [body]
 
-    def _status(self, _: dict[str, Any]) -> tuple[HTTPStatus, str, bytes]:
+    def _download(self, path: Path, kind: str, start_response: StartResponse) -> Iterator[bytes]:
+        if not self._downloads.acquire(blocking=False):
+            _start(start_response, HTTPStatus.SERVICE_UNAVAILABLE, kind, 0)
+            return
+        try:
+            with path.open("rb") as file:
+                _start(start_response, HTTPStatus.OK, kind, path.stat().st_size)
+                while chunk := file.read(_FILE_CHUNK):
+                    yield chunk
+        finally:
+            self._downloads.release()
+
+    def _archive(self, environ: dict[str, Any]) -> _Response:
+        if self._project is not None and not _has_token(environ, self._project.token):
+            return _error(HTTPStatus.UNAUTHORIZED, "the job's project token is required as a Bearer token")
+        if self._project is None or not self._project.file.is_file():
+            return _error(HTTPStatus.NOT_FOUND, "the job has no project on a volume")
+        return HTTPStatus.OK, "application/gzip", self._project.file
+
+    def _status(self, _: dict[str, Any]) -> _Response:
         status = self._mailbox.read()
         if status is None:
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "the aggregator is starting")
         return HTTPStatus.OK, "application/json", msgspec.json.encode(status)
 
-    def _exposition(self, _: dict[str, Any]) -> tuple[HTTPStatus, str, bytes]:
+    def _exposition(self, _: dict[str, Any]) -> _Response:
         return HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", self._metrics()
 
-    def _health(self, _: dict[str, Any]) -> tuple[HTTPStatus, str, bytes]:
+    def _health(self, _: dict[str, Any]) -> _Response:
         if not self._mailbox.alive:
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "the training loop is stuck")
         return HTTPStatus.OK, "text/plain", b"ok\n"
 
-    def _control(self, environ: dict[str, Any]) -> tuple[HTTPStatus, str, bytes]:
-        initial = environ.get("HTTP_AUTHORIZATION", "")
-        if not hmac.compare_digest(initial.encode(), f"Bearer {self._token}".encode()):
+    def _control(self, environ: dict[str, Any]) -> _Response:
+        if not _has_token(environ, self._token):
             return _error(HTTPStatus.UNAUTHORIZED, "the job's control token is required as a Bearer token")
         length = environ.get("CONTENT_LENGTH") or "0"
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
@@ -249,6 +299,15 @@ class _Application:
         return (HTTPStatus.OK if taken else HTTPStatus.CONFLICT), "application/json", answer
 
 
+def _start(start_response: StartResponse, status: HTTPStatus, kind: str, size: int) -> None:
+    headers = [("Content-Type", kind), ("Content-Length", str(size)), ("Cache-Control", "no-store")]
+    start_response(f"{status.value} {status.phrase}", headers)
+
+
+def _has_token(environ: dict[str, Any], token: str) -> bool:
+    return hmac.compare_digest(environ.get("HTTP_AUTHORIZATION", "").encode(), f"Bearer {token}".encode())
+
+
 def _problem(desired: Desired) -> str | None:
     """Return why a decoded desired state is invalid, or None."""
     pairs = [(m.rank, m.attempt) for m in desired.members]
@@ -264,5 +323,5 @@ def _problem(desired: Desired) -> str | None:
     return None
 
 
-def _error(status: HTTPStatus, message: str) -> tuple[HTTPStatus, str, bytes]:
+def _error(status: HTTPStatus, message: str) -> _Response:
     return status, "application/json", json.dumps({"error": message}).encode()

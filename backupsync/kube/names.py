@@ -55,6 +55,13 @@ WARM_START_DIRECTORY: Final = "/var/run/backupsync/earlier"
 """Mount path of the warm start's PVC in the aggregator's pod."""
 PROGRAM_DIRECTORY: Final = "/program"
 """The worker image's working directory, where the user's program is copied or mounted."""
+ARCHIVE_DIRECTORY: Final = "/var/run/backupsync/archive"
+"""Mount path of a ConfigMap or PVC that holds only the archive of an uploaded project."""
+ARCHIVE_KEY: Final = "project.tar.gz"
+"""The archive's key in a ConfigMap."""
+UPLOAD_CONTAINER: Final = "upload"
+"""The container that receives an archive. Its command ends with the archive's path."""
+UPLOAD_COMMAND: Final = ("python3", "-P", "-m", "backupsync.upload")
 
 _ROLES: Final[dict[str, Role]] = {role: role for role in get_args(Role)}
 _WORKER_OR_SHARD: Final = re.compile(r".+-(worker|shard)-([0-9]+)-([0-9]+)")
@@ -113,6 +120,11 @@ def budget_name(job: str, role: Role = "worker") -> str:
 def program_name(job: str) -> str:
     """Return the name of the ConfigMap in which `backupsync submit` stores the program."""
     return f"{job}-program"
+
+
+def upload_name(job: str) -> str:
+    """Return the name of the pod that receives a large project, and of the PVC that holds only that."""
+    return f"{job}-upload"
 
 
 def job_labels(job: str, uid: str) -> dict[str, str]:

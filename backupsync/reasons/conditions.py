@@ -9,6 +9,20 @@ ACCEPTED = groups.ACCEPTED.declare(
     remedy="If the checkpoints are deleted with the pod and you need the result, see "
     "[volumes](../how-to/operations.md#checkpoints-and-volumes).",
 )
+UPLOAD_PENDING = groups.ACCEPTED.declare(
+    "UploadPending",
+    "The job's project is too large for a ConfigMap, and has not yet arrived on its volume. Until then, only "
+    "the pod `JOB-upload` runs.",
+    remedy="Keep `backupsync submit` running. If it was killed, delete the job and submit it again. If the "
+    "pod's PVC is not bound, the cluster needs a default StorageClass, or the job a `storageClassName` in "
+    "`checkpoint.volumeClaimTemplate`.",
+)
+UPLOAD_FAILED = groups.ACCEPTED.declare(
+    "UploadFailed",
+    "The pod or the PVC for the job's project was rejected, or the pod ended before it had the whole "
+    "project. It waits ten minutes for more data. The job does not start.",
+    remedy="Correct the cause in the message, delete the job, and submit it again.",
+)
 INVALID_SPEC = groups.ACCEPTED.declare(
     "InvalidSpec",
     "The API server accepted the manifest, but it cannot run: for example, it breaks a cross-field rule, "

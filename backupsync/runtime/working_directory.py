@@ -1,8 +1,8 @@
 """Gives a script in a pod a writable working directory, in which it still finds the program's files.
 
-The program's directory is read-only there. Its subdirectories are recreated, so that the script can write
-into them, and its files become symbolic links, so that they never go out of date. The workers of a DDP
-job may prepare the same directory at the same time.
+An uploaded project is copied, and runs from the copy. A program in an image or on a volume can have any size,
+so only its subdirectories are recreated, and its files become symbolic links. The workers of a DDP job may
+prepare the same directory at the same time.
 """
 
 import os
@@ -11,10 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WorkerLaunch
+from backupsync.upload.working_copy import copy_project
 
 OWN_DIRECTORY: Final = ".backupsync"
 """Marks a working directory. The aggregator writes its trace there if it can mount the volume."""
@@ -29,7 +30,11 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     program, directory = Path(launch.program_directory).resolve(), Path(launch.working_directory)
     try:
         (directory / OWN_DIRECTORY).mkdir(parents=True, exist_ok=True)
-        link_program(program, directory.resolve())
+        if launch.upload:
+            copy_project(program, directory / OWN_DIRECTORY, launch.upload)
+            program = directory.resolve()
+        else:
+            link_program(program, directory.resolve())
         os.chdir(directory)
     except OSError as error:
         raise BackupSyncError(
@@ -37,7 +42,7 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
             f"space and be writable for user {os.getuid()}"
         ) from error
     os.environ["PWD"] = str(directory)
-    return structs.replace(launch, program_directory=str(program))
+    return structs.replace(launch, program_directory=str(program), upload=UNSET)
 
 
 def link_program(program: Path, directory: Path) -> None:

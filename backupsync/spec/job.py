@@ -137,6 +137,11 @@ class JobSpec(SpecModel):
         return self.has_chief or self.is_ddp
 
     @property
+    def needs_init_container(self) -> bool:
+        """Whether the operator's image prepares the pods of the workers and the chief."""
+        return self.installs_packages or self.program.archive is not None
+
+    @property
     def installs_packages(self) -> bool:
         """Whether the pods of workers and the chief install BackupSync when they start."""
         return bool(self.worker.install_backup_sync or self.program.requirements)

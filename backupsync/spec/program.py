@@ -15,6 +15,16 @@ _REQUIREMENT = re.compile(
 """A name with extras, versions or a URL, and markers; or a path or URL alone."""
 
 
+class ArchiveSpec(SpecModel):
+    """A project that `backupsync submit` has packed as a tar.gz file."""
+
+    sha256: str = Field(pattern=r"^[0-9a-f]{64}$", max_length=64)
+    """The archive's SHA-256. Pods unpack no other archive."""
+    config_map: str | None = Field(default=None, min_length=1, max_length=253)
+    """The ConfigMap that holds the archive as `project.tar.gz`. Without it, the job waits until `submit` has
+    uploaded the archive to a PersistentVolumeClaim."""
+
+
 class ProgramSpec(SpecModel):
     """The training code: a Program class that workers import, or a script with its own training loop."""
 
@@ -46,6 +56,9 @@ class ProgramSpec(SpecModel):
     requirements: list[str] | None = None
     """On a cluster, packages that pip installs when the pod of a worker or chief starts, such as
     `["transformers==4.57.1", "peft"]`. The image's torch is kept. A local run installs nothing."""
+    archive: ArchiveSpec | None = None
+    """Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate files. It is
+    unpacked at /program in the pods of the workers and the chief. A local run ignores it."""
 
     @property
     def target(self) -> str | None:

@@ -21,7 +21,7 @@ from backupsync.runtime.termination_message import MAX_BYTES, encode_final_statu
 from backupsync.spec import JobSpec
 from backupsync.trace import Ended, Line, Resized, Resumed
 from backupsync.wire.frames import Buffer, Rejected
-from backupsync_aggregator.control_server import ControlServer, Mailbox
+from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
 from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
 from backupsync_aggregator.ddp.status import DdpStatus
 from backupsync_aggregator.event_loop import LINGER_SECONDS, STOP_SECONDS
@@ -74,7 +74,12 @@ class DdpService:
         self._refuser = RefusalHandler(sender, metrics, self._status.refusals)
         self._mailbox = Mailbox(self._desired, self._wake.wake)
         self._http = ControlServer(
-            launch.http_host, launch.http_port, control_token(key), self._mailbox, metrics.render
+            launch.http_host,
+            launch.http_port,
+            control_token(key),
+            self._mailbox,
+            metrics.render,
+            served_project(launch),
         )
         opened.callback(self._http.close)
         processes = spec.worker.process_count

@@ -23,7 +23,7 @@ from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
 from backupsync_aggregator.checkpoints.warm_start import StartingWeights, WarmStartSource
-from backupsync_aggregator.control_server import ControlServer, Mailbox
+from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
 from backupsync_aggregator.event_loop import Components, EventLoop
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.chief import ChiefHandler
@@ -153,7 +153,9 @@ class Service(ABC):
         shards = None if self._shards is None else (self._shards.links, self._shards.timings)
         self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards)
         token = control_token(key)
-        self._http = ControlServer(launch.http_host, launch.http_port, token, mailbox, self._metrics.render)
+        self._http = ControlServer(
+            launch.http_host, launch.http_port, token, mailbox, self._metrics.render, served_project(launch)
+        )
         closing.callback(self._http.close)
         sender = Sender(link, launch.epoch, wire.chunk_bytes)
         refusals = RefusalLog()

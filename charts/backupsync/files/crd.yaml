@@ -915,6 +915,27 @@ spec:
                     type: array
                     items:
                       type: string
+                  archive:
+                    description: >-
+                      Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate
+                      files. It is unpacked at /program in the pods of the workers and the chief. A local
+                      run ignores it.
+                    type: object
+                    required:
+                    - sha256
+                    properties:
+                      sha256:
+                        description: The archive's SHA-256. Pods unpack no other archive.
+                        type: string
+                        pattern: ^[0-9a-f]{64}$
+                        maxLength: 64
+                      configMap:
+                        description: >-
+                          The ConfigMap that holds the archive as `project.tar.gz`. Without it, the job
+                          waits until `submit` has uploaded the archive to a PersistentVolumeClaim.
+                        type: string
+                        minLength: 1
+                        maxLength: 253
               aggregation:
                 description: >-
                   How many workers run, and how their gradients are combined into updates.

@@ -28,6 +28,7 @@ from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.submission import Submission, read_submission, send
 from backupsync_client.cluster.types import Event, File, Job, LogLine, Run, job_of
+from backupsync_client.cluster.upload import UploadProgress
 from backupsync_client.cluster.watch import Until, find_job, has_reached, watch_job
 
 
@@ -89,7 +90,7 @@ class Client:
         self._connection.close()
 
     def submit(self, manifest: str | Path, *, program: str | Path | None = None, pack: bool = True) -> Job:
-        """Create a job from a manifest file, and upload its program in a ConfigMap.
+        """Create a job from a manifest file, and upload its program.
 
         The manifest is validated locally and by a server-side dry run before anything is created.
 
@@ -110,9 +111,9 @@ class Client:
         packed = None if program is None else Path(program)
         return self.send(read_submission(Path(manifest), None, self.namespace, packed, pack))
 
-    def send(self, submission: Submission) -> Job:
+    def send(self, submission: Submission, progress: UploadProgress | None = None) -> Job:
         """Create a job from the result of `read_submission`. Returns and raises as `submit` does."""
-        return send(self._connection, submission)
+        return send(self._connection, submission, progress)
 
     def get(self, name: str) -> Job:
         """Get a job.

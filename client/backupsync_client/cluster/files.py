@@ -11,6 +11,7 @@ import msgspec
 
 from backupsync.kube.checkpoint_storage import checkpoint_location, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
+from backupsync.upload.working_copy import COPY_LOG
 from backupsync_client.cluster.checkpoint_volume import (
     CONTAINER,
     FIND_RUNS,
@@ -28,27 +29,37 @@ from backupsync_client.cluster.watch import find_job
 
 _CHUNK: Final = 1 << 20
 # Runs in the pod. For each file it prints a line of JSON and, if asked to send, the content and a line that
-# says whether the file changed meanwhile. Links that leave the directory, as to the program, are left out.
+# says whether the file changed meanwhile. Unchanged copies of uploaded files are left out, and so are links
+# that leave the directory, as to the program.
 FILES_SCRIPT: Final = (
-    f"{FIND_RUNS}\nOWN, CHUNK = {OWN_DIRECTORY!r}, {_CHUNK}"
+    f"{FIND_RUNS}\nOWN, COPY_LOG, CHUNK = {OWN_DIRECTORY!r}, {COPY_LOG!r}, {_CHUNK}"
     r"""
 import fnmatch, json, sys
 root, which, action, *wanted = sys.argv[1:]
 if which == "newest":
     root = max(find_runs(root).values(), key=os.path.getmtime, default=root)
 root, out, names = os.path.realpath(root), sys.stdout.buffer, []
+log = os.path.join(root, OWN, COPY_LOG)
+copies = set(open(log, errors="replace").read().splitlines()) if os.path.exists(log) else ()
+def is_written(name):
+    try:
+        status = os.lstat(os.path.join(root, name))
+    except FileNotFoundError:
+        return False
+    return json.dumps([name, status.st_size, status.st_mtime_ns]) not in copies
 for folder, folders, files in os.walk(root):
-    folders[:] = [name for name in folders if name not in (OWN, "lost+found")]
+    folders[:] = [name for name in folders if name not in (OWN, "lost+found", "__pycache__")]
     for path in (os.path.join(folder, name) for name in files):
         if os.path.isfile(path) and os.path.realpath(path).startswith(root + "/"):
             names.append(os.path.relpath(path, root))
+names = list(filter(is_written, names))
 def selects(pattern, name):
     pattern = os.path.normpath(pattern)
     exact = pattern == "." or (name + "/").startswith(pattern + "/")
     return exact or fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, pattern + "/*")
 for pattern in wanted:
     if not any(selects(pattern, name) for name in names):
-        sys.exit(f"{pattern}: no such file; `backupsync files JOB` lists the job's files")
+        sys.exit(f"{pattern}: no such file; `backupsync files JOB` lists the files that the job has written")
 for name in sorted(name for name in names if any(selects(pattern, name) for pattern in wanted or ["."])):
     try:
         file = open(os.path.join(root, name), "rb")

@@ -9,6 +9,7 @@ from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.errors import ClusterError, unreachable
 
+_STDIN: Final = 0
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _ERROR: Final = 3
@@ -19,9 +20,17 @@ class CommandOutput(io.RawIOBase):
     """The stdout of a command in a container, as a file. `finish` checks the exit status."""
 
     def __init__(
-        self, connection: Connection, namespace: str, pod: str, container: str, command: list[str]
+        self,
+        connection: Connection,
+        namespace: str,
+        pod: str,
+        container: str,
+        command: list[str],
+        *,
+        stdin: bool = False,
     ) -> None:
         query = [("container", container), ("stdout", "true"), ("stderr", "true")]
+        query += [("stdin", "true")] if stdin else []
         query += [("command", part) for part in command]
         path = paths.core(namespace, "pods", pod, "exec")
         self._what = f"pod {pod}"
@@ -44,6 +53,16 @@ class CommandOutput(io.RawIOBase):
         buffer[: len(taken)] = taken
         self._ready = self._ready[len(taken) :]
         return len(taken)
+
+    def send(self, data: bytes) -> None:
+        """Write to the command's stdin, which this subprotocol cannot close. Raises ClusterError."""
+        from websocket import WebSocketException  # noqa: PLC0415
+
+        try:
+            self._socket.send_binary(bytes([_STDIN]) + data)
+        except (WebSocketException, OSError) as error:
+            self.finish()  # the command's own error says more
+            raise unreachable(self._host, error) from error
 
     def finish(self) -> None:
         """Read to the end. If the command failed, raise ClusterError with the last line of stderr."""

@@ -1,7 +1,7 @@
 """Packs the user's program into a ConfigMap and mounts it in the worker pods."""
 
 import base64
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -104,7 +104,9 @@ def mounts_program(template: dict[str, Any] | None) -> bool:
     return "image" in _worker(template) or mounts_at(template)
 
 
-def with_program(job: dict[str, Any], files: dict[str, bytes]) -> dict[str, Any]:
+def with_program(
+    job: dict[str, Any], files: dict[str, bytes], executables: Container[str] = ()
+) -> dict[str, Any]:
     """Return a copy of the manifest with `JOB-program` mounted at /program in the workers."""
     name = job["metadata"]["name"]
     spec = dict(job["spec"])
@@ -122,7 +124,10 @@ def with_program(job: dict[str, Any], files: dict[str, bytes]) -> dict[str, Any]
         containers.append(ours)
     mount = {"name": _VOLUME, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
     ours["volumeMounts"] = [*(ours.get("volumeMounts") or []), mount]
-    items = [{"key": key, "path": path} for path, key in keys_of(files).items()]
+    items = [
+        {"key": key, "path": path} | ({"mode": 0o755} if path in executables else {})
+        for path, key in keys_of(files).items()
+    ]
     volume = {"name": _VOLUME, "configMap": {"name": names.program_name(name), "items": items}}
     taken = [v for v in pod.get("volumes") or [] if v.get("name") == _VOLUME]
     if taken:

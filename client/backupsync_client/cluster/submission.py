@@ -33,7 +33,10 @@ from backupsync_client.cluster.connection import (
     with_retries,
 )
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound, Unreachable
+from backupsync_client.cluster.project import Project, ProjectFile
+from backupsync_client.cluster.project_archive import PackedProject, pack_project
 from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.upload import UploadProgress, upload
 
 _SHOWN = 5
 """Number of packed files to list by name."""
@@ -54,6 +57,8 @@ class Submission(Struct, frozen=True, kw_only=True):
     """Describes where the program comes from."""
     note: str = ""
     """Warnings, such as a possibly misspelt field or a model that will not outlive its pod."""
+    archive: bytes | None = None
+    """The program's archive, if it is too large for a ConfigMap."""
 
     @property
     def name(self) -> str:
@@ -70,11 +75,12 @@ def read_submission(
     changes: Overrides = NO_OVERRIDES,
     text: str | None = None,
     modules: Sequence[Path] = (),
+    project: Project | None = None,
 ) -> Submission:
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
     `packed` is the file or directory to pack, by default the one that `spec.program` names, and `modules` are
-    further files beside it. `text` replaces the content of the manifest file.
+    further files beside it. `project` replaces both. `text` replaces the content of the manifest file.
     """
     text = read_text(manifest, ManifestError) if text is None else text
     checked, document, others = parse_manifest_file(text, str(manifest), changes)
@@ -95,18 +101,27 @@ def read_submission(
         raise BackupSyncError(f"{manifest}: {problem}")
     place = checkpoint_location(checked, "UID")
     note = "; ".join([*warnings, *([] if place.durable else [place.message])])
-    files, program_source = _program(manifest, checked, packed, pack, modules)
-    if not files:
-        return Submission(job=document, program=None, others=others, program_source=program_source, note=note)
-    config_map = program_configmap.config_map(checked.metadata.name, target, files)
-    _check_name_clash(manifest, config_map, others)
+    found = project or _program(manifest, checked, packed, pack, modules)
+    if isinstance(found, str):
+        return Submission(job=document, program=None, others=others, program_source=found, note=note)
+    result = pack_project(document, found)
+    if result.config_map is not None:
+        _check_name_clash(manifest, result.config_map, others)
     return Submission(
-        job=program_configmap.with_program(document, files),
-        program=config_map,
+        job=result.job,
+        program=result.config_map,
+        archive=result.archive,
         others=others,
-        program_source=program_source,
+        program_source=_describe(found, result),
         note=note,
     )
+
+
+def _describe(project: Project, packed: PackedProject) -> str:
+    more = len(project.files) - _SHOWN
+    shown = ", ".join(file.path for file in project.files[:_SHOWN]) + f" and {more} more" * (more > 0)
+    place = f"in ConfigMap {packed.config_map['metadata']['name']}" if packed.config_map else "on a volume"
+    return f"{shown} ({project.size:,} bytes) {place}"
 
 
 def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[dict[str, Any], ...]) -> None:
@@ -121,8 +136,10 @@ def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[
 
 def _program(
     manifest: Path, job: BackupSyncJob, packed: Path | None, pack: bool, modules: Sequence[Path]
-) -> tuple[dict[str, bytes], str]:
-    """Return the files to pack, and a description of where the program comes from."""
+) -> Project | str:
+    """Return the files to pack, or else a description of where the program comes from."""
+    if packed is None and (archive := job.spec.program.archive) and archive.config_map:
+        return f"the archive in ConfigMap {archive.config_map}"
     worker = job.spec.worker
     mounted = program_configmap.mounts_at(worker.template)
     # An image that does not even contain BackupSync is unlikely to contain the program.
@@ -133,29 +150,30 @@ def _program(
                 f"--program {packed}: the manifest's worker template already mounts "
                 f"{names.PROGRAM_DIRECTORY}; remove the option or the mount"
             )
-        return _pack(job, packed, packed if packed.is_dir() else packed.parent, modules)
+        return _select(packed, packed if packed.is_dir() else packed.parent, modules)
     if own or not pack:
-        return {}, "not uploaded; it is expected in the worker's image or in a volume of its template"
+        return "not uploaded; it is expected in the worker's image or in a volume of its template"
     found = program_configmap.find_program(manifest, job.spec.program)
     if found is None:
         wanted = job.spec.program.target or job.spec.program.entrypoint
-        return {}, (
+        return (
             f"not uploaded; it is expected in the worker's image, because {wanted} is not next to the "
             "manifest"
         )
-    return _pack(job, found, program_directory_of(manifest), modules)
+    return _select(found, program_directory_of(manifest), modules)
 
 
-def _pack(
-    job: BackupSyncJob, path: Path, base: Path, modules: Sequence[Path] = ()
-) -> tuple[dict[str, bytes], str]:
+def _select(path: Path, base: Path, modules: Sequence[Path]) -> Project:
     files = program_configmap.read_files(path, base, modules)
-    size = sum(map(len, files.values()))
-    shown = ", ".join(list(files)[:_SHOWN]) + f" and {len(files) - _SHOWN} more" * (len(files) > _SHOWN)
-    return files, f"{shown} ({size:,} bytes) in ConfigMap {names.program_name(job.metadata.name)}"
+    return Project(
+        tuple(
+            ProjectFile(base / name, name, len(content), bool((base / name).stat().st_mode & 0o100))
+            for name, content in files.items()
+        )
+    )
 
 
-def send(connection: Connection, submission: Submission) -> Job:
+def send(connection: Connection, submission: Submission, progress: UploadProgress | None = None) -> Job:
     """Create a submission's job and its supporting objects; see `Client.submit`."""
     job, namespace = submission.job, str(submission.job["metadata"]["namespace"])
     path, what = paths.jobs(namespace), f"job {submission.name} in namespace {namespace}"
@@ -168,6 +186,8 @@ def send(connection: Connection, submission: Submission) -> Job:
         ) from error
     for document in submission.others:
         with_retries(partial(_apply, connection, document, namespace))
+    if submission.archive is not None:
+        return job_of(upload(connection, _create(connection, job, path, what), submission.archive, progress))
     packed = submission.program
     if packed is None:
         return job_of(_create(connection, job, path, what))

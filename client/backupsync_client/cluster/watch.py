@@ -33,6 +33,8 @@ def has_reached(until: Until, job: Job | None, *, gone: bool) -> bool:
     if until == job.state.lower() or (until == "finished" and job.finished):
         return True
     accepted = job.condition("Accepted")
+    if accepted is not None and accepted.reason == reasons.UPLOAD_PENDING:
+        return False
     reconciled = job.observed_generation >= job.generation
     if accepted is not None and accepted.status == "False" and job.state == "Pending" and reconciled:
         raise Ended(

@@ -62,7 +62,7 @@ class ChildObjects:
             claim = None  # it was deleted with all checkpoints, which a new, empty claim would hide
         wanted = (claim, *render.services(context, memory.aggregator.attempt), *budgets)
         # The steps are independent, so they run concurrently.
-        steps = [self._ensure(record, body) for body in wanted if body is not None]
+        steps = [self.ensure(record, body) for body in wanted if body is not None]
         steps.append(self.drop_budgets(record, keep={budget["metadata"]["name"] for budget in budgets}))
         for failure in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(failure, BaseException):
@@ -148,7 +148,8 @@ class ChildObjects:
         elif not (meta.get("finalizers") or left.get("finalizers")):
             self._store.remove(kind, existing)
 
-    async def _ensure(self, record: JobRecord, body: Object) -> None:
+    async def ensure(self, record: JobRecord, body: Object) -> None:
+        """Create an object, or update the fields that the operator manages. Raises ApiError."""
         kind, name = kind_of(body), body["metadata"]["name"]
         existing = self._store.children(kind, record.key).get(name)
         if existing is None or not _belongs_to_job(kind, existing, record):

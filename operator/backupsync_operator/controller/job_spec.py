@@ -91,5 +91,5 @@ def pinned_images(
         aggregator=container_of(job, "aggregator").get("image")
         or known.get("aggregator")
         or defaults.aggregator,
-        installer=(known.get("installer") or defaults.installer) if job.spec.installs_packages else "",
+        installer=(known.get("installer") or defaults.installer) if job.spec.needs_init_container else "",
     )

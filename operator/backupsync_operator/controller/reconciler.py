@@ -32,6 +32,7 @@ from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.executor import Executor
 from backupsync_operator.controller.job_secret_keys import job_key
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of, pinned_images
+from backupsync_operator.controller.project_upload import ProjectUploads
 from backupsync_operator.controller.suspected_nodes import suspects
 from backupsync_operator.controller.workqueue import loop_time
 from backupsync_operator.k8s import event_recorder, pod_observer
@@ -89,6 +90,7 @@ class Reconciler:
         self._writer = StatusWriter(api, clock)
         children = ChildObjects(api, store, operator_key)
         self._executor = Executor(api, store, children, pollers, events)
+        self._uploads = ProjectUploads(api, store, children)
         self._kueue = WorkloadReconciler(api, store, clock, events) if settings.kueue else None
         self._records: dict[Key, JobRecord] = {}
         self.progress = ProgressWriter(
@@ -130,6 +132,9 @@ class Reconciler:
                 )
         if earlier := planner_state.earlier_uid(record.memory, record.uid):
             self._adopt_restored(record, job, earlier)
+        if upload := await self._uploads.reconcile(record, self._context(record, job, record.memory)):
+            await self._writer.refuse(record, generation, upload.reason, upload.message)
+            return upload.again
         granted = await self._admission(record, resource, job)
         job = fit_to_quota(job, granted.turn.capacity, record.memory.desired)
         observed = self._observe(record, job, granted)

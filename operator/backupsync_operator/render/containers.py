@@ -25,7 +25,7 @@ from backupsync.launch_config import (
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.runtime import termination_message
 from backupsync.spec.pods import GPU_RESOURCES
-from backupsync_operator.render import installer
+from backupsync_operator.render import installer, project
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.objects import ports_of, wire_port
 
@@ -118,6 +118,8 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         metrics_port=names.METRICS_PORT,
         threads=threads,
     )
+    if project.runs_upload(context, replica.role):
+        launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
     return context.kind.complete_launch(launch)
 
 
@@ -151,6 +153,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         worker_threads=threads["worker"],
         threads=threads["aggregator"],
         shard_endpoint=f"tcp://*:{names.SHARD_CONTROL_PORT}" if context.shards else None,
+        project_archive=project.archive_file(context) or UNSET,
     )
 
 
@@ -176,6 +179,7 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec.pop("shard", None)
     spec.pop("chief", None)
     spec["program"].pop("requirements", None)
+    spec["program"].pop("archive", None)
     for name in ("chief", "ddp", "resumes"):
         if not spec["program"].get(name):
             spec["program"].pop(name, None)  # older images reject even `chief: false`
@@ -272,11 +276,13 @@ def complete_container(
 
 def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the init containers that the operator adds to a pod whose main container is complete."""
-    if not _installs(context, role):
+    if role not in _PROGRAM_ROLES or not context.job.spec.needs_init_container:
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
-    return [installer.init_container(context, main, _security(context, user, pod_spec))]
+    installing = installer.init_container(context, main, _security(context, user, pod_spec))
+    unpacking = project.init_containers(context, main, installing)
+    return [installing, *unpacking] if _installs(context, role) else unpacking
 
 
 def _installs(context: JobContext, role: Role) -> bool:

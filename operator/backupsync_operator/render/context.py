@@ -45,7 +45,7 @@ class Images:
     worker: str
     aggregator: str
     installer: str = ""
-    """The image of the init container that brings BackupSync; empty if the job has none."""
+    """The image of the containers that bring BackupSync or the project; empty if the job has none."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from backupsync.kube.security_context import pod_security
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
-from backupsync_operator.render import shards
+from backupsync_operator.render import project, shards
 from backupsync_operator.render.colocation import place_beside
 from backupsync_operator.render.containers import (
     complete_container,
@@ -38,6 +38,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     container = _main_container(spec, replica.role)
     if replica.role == "shard":
         shards.inherit(context, spec, container)
+    project.add_volumes(context, replica.role, spec, container)
     spec["restartPolicy"] = "Never"
     spec.setdefault("enableServiceLinks", False)
     spec.setdefault("automountServiceAccountToken", False)

@@ -13,8 +13,10 @@ from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.script_submission import PodOptions, submission_of
+from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cli.validation import check_entrypoint, raise_problems
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
+from backupsync_client.cluster.project_archive import fits_client_side_apply
 from backupsync_client.cluster.submission import Submission
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 
@@ -57,7 +59,8 @@ def submit(
         return
     with target.client() as client:
         submission = _read(source, pods, target.namespace, client.namespace)
-        job = client.send(submission)
+        with upload_progress(submission.archive) as progress:
+            job = client.send(submission, progress)
         print_message(
             f"job {job.name}: submitted to namespace {job.namespace}; program: {submission.program_source}"
         )
@@ -109,7 +112,7 @@ def _read(source: JobSource, pods: PodOptions, namespace: str | None, default_na
     """Return what is submitted. Raises ManifestError if the uploaded code lacks the entrypoint."""
     submission = submission_of(source, pods, namespace, default_namespace)
     entrypoint = submission.job["spec"]["program"].get("entrypoint")
-    if submission.program is not None and entrypoint is not None:
+    if (submission.program or submission.archive) and entrypoint is not None:
         place = program_directory_of(source.manifest)
         if pods.program is not None:
             place = pods.program if pods.program.is_dir() else pods.program.parent
@@ -125,6 +128,8 @@ def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> s
 
 def _print_objects(submission: Submission, output: Output) -> None:
     """Print the objects that would be created. They name a namespace only if the user did."""
+    if not fits_client_side_apply(submission.program):
+        print_message("note: the program's ConfigMap exceeds 256 KiB, so use `kubectl apply --server-side`")
     objects = [*submission.others]
     for each in filter(None, (submission.program, submission.job)):
         metadata = {key: value for key, value in each["metadata"].items() if value}

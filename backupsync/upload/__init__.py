@@ -1,0 +1,1 @@
+"""The pods' side of a project that `backupsync submit` has uploaded."""

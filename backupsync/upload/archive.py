@@ -1,0 +1,122 @@
+"""Receives, downloads and unpacks a project's archive. Only an archive with the right SHA-256 is used."""
+
+import hashlib
+import os
+import secrets
+import shutil
+import sys
+import tarfile
+import tempfile
+import time
+from contextlib import closing, suppress
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import IO, Final
+
+from backupsync.errors import BackupSyncError
+from backupsync.wire.auth import derive_key
+
+ROUTE: Final = "/project"
+"""Where the aggregator serves the archive."""
+IDLE_SECONDS: Final = 600.0
+"""An upload that sends nothing for this long has failed."""
+_CHUNK: Final = 1 << 20
+_REMEDY: Final = "delete the job and submit it again"
+
+
+def project_token(key: bytes) -> str:
+    """Return the bearer token for downloading the archive, derived from the job's key."""
+    return derive_key(key, "project").hex()
+
+
+def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
+    """Store `size` bytes as `file`, which appears only if they are the archive. Raises BackupSyncError."""
+    file.parent.mkdir(exist_ok=True)
+    for earlier in set(file.parent.iterdir()) - {file}:  # of earlier jobs and interrupted uploads
+        earlier.unlink(missing_ok=True)
+    part = file.with_name(f"{secrets.token_hex(8)}.part")
+    try:
+        with part.open("w+b") as written:
+            while chunk := stream.read(min(_CHUNK, size - written.tell())):
+                written.write(chunk)
+            _verify(written, sha256)
+            os.fsync(written.fileno())
+        part.replace(file)
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
+    """Wait until `receive` has stored the file. Raises BackupSyncError if no more data arrives."""
+    received, since = 0, time.monotonic()
+    while not file.exists():
+        with suppress(FileNotFoundError):
+            if (size := sum(part.stat().st_size for part in file.parent.iterdir())) != received:
+                received, since = size, time.monotonic()
+        if time.monotonic() - since > idle_seconds:
+            raise BackupSyncError(f"`backupsync submit` has sent nothing for {idle_seconds:g} s; {_REMEDY}")
+        time.sleep(0.2)
+
+
+def fetch(address: str, key: bytes, sha256: str, directory: Path) -> None:
+    """Unpack the archive of the aggregator at HOST:PORT. The job's pending deadline limits the wait."""
+    reported = ""
+    while True:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            if not (problem := _download(address, key, file)):
+                unpack(file, sha256, directory)
+                return
+        if problem != reported:
+            sys.stderr.write(f"waiting for the project from the aggregator at {address}: {problem}\n")
+            reported = problem
+        time.sleep(1)
+
+
+def _download(address: str, key: bytes, file: IO[bytes]) -> str:
+    """Write the archive to `file`, or return why to try again. Raises BackupSyncError."""
+    with closing(HTTPConnection(address, timeout=30)) as connection:
+        try:
+            connection.request("GET", ROUTE, headers={"Authorization": f"Bearer {project_token(key)}"})
+            response = connection.getresponse()
+        except (OSError, HTTPException) as error:
+            return str(error) or type(error).__name__
+        with response:
+            if response.status == HTTPStatus.NOT_FOUND:
+                raise BackupSyncError(
+                    "the aggregator does not have the uploaded project, because it was removed from the "
+                    f"volume or the aggregator's image is older than the operator; {_REMEDY}"
+                )
+            if response.status != HTTPStatus.OK:  # the address may still be that of an earlier job
+                return f"{response.status} {response.reason}"
+            with suppress(ConnectionError, TimeoutError, HTTPException):
+                shutil.copyfileobj(response, file, _CHUNK)
+            return "the download was interrupted" if response.length else ""
+
+
+def unpack(file: IO[bytes], sha256: str, directory: Path) -> None:
+    """Unpack an archive of files and directories. Raises BackupSyncError."""
+    _verify(file, sha256)
+    with tarfile.open(fileobj=file, mode="r:gz") as archive:
+        for member in archive:
+            path = Path(member.name)
+            if path.is_absolute() or ".." in path.parts or not (member.isfile() or member.isdir()):
+                raise BackupSyncError(f"{member.name!r} in the archive is not a file inside the project")
+            target = directory / path
+            (target if member.isdir() else target.parent).mkdir(parents=True, exist_ok=True)
+            if content := archive.extractfile(member):
+                with target.open("wb") as written:
+                    shutil.copyfileobj(content, written, _CHUNK)
+                target.chmod(member.mode & 0o755)
+
+
+def _verify(file: IO[bytes], sha256: str) -> None:
+    digest = hashlib.sha256()
+    file.seek(0)
+    while chunk := file.read(_CHUNK):
+        digest.update(chunk)
+    file.seek(0)
+    if digest.hexdigest() != sha256:
+        raise BackupSyncError(
+            f"spec.program.archive.sha256 = {sha256}: the archive is incomplete or was changed; {_REMEDY}"
+        )

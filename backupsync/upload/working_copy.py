@@ -1,0 +1,120 @@
+"""Copies an uploaded project into a script's working directory, but never over what the job has written.
+
+Each copy is logged with its size and modification time before it gets its name. A file that matches the log
+is therefore an unchanged copy, even after an interrupted start, and any other file is the job's.
+"""
+
+import ctypes
+import filecmp
+import hashlib
+import json
+import os
+import secrets
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Final
+
+COPY_LOG: Final = "uploaded.log"
+"""Has a line of JSON for each copy: its path, size and modification time in nanoseconds."""
+_VERSION: Final = "uploaded.version"
+"""Identifies the upload that has been copied completely."""
+_AGE_SECONDS: Final = 2
+"""Copies are backdated, so that a write changes their time even on a file system with coarse timestamps."""
+
+
+def copy_project(project: Path, records: Path, upload: str) -> None:
+    """Copy a project to the parent of the directory `records`, once for each `upload`. Raises OSError."""
+    import fcntl  # noqa: PLC0415  the client imports this module on Windows too
+
+    version, marker = upload + _config_map_digest(project), records / _VERSION
+    with (records / COPY_LOG).open("a+", encoding="ascii", errors="replace") as log:
+        with suppress(OSError):  # without locks, the workers of a DDP job make the same copies
+            fcntl.flock(log, fcntl.LOCK_EX)
+        if marker.exists() and marker.read_bytes() == version.encode():
+            return
+        marker.unlink(missing_ok=True)
+        _update(project, records, log)
+        if sys.platform == "linux":  # the marker must not survive a node's crash without the files
+            ctypes.CDLL(None).syncfs(log.fileno())
+        marker.write_bytes(version.encode())
+
+
+def _update(project: Path, records: Path, log: IO[str]) -> None:
+    directory, sources = records.parent, dict(_walk(project))
+    unchanged = _unchanged_copies(directory, log)
+    for name in unchanged:
+        if name not in sources or sources[name].is_dir():
+            (directory / name).unlink(missing_ok=True)
+            with suppress(OSError):  # an empty directory could still be imported as a package
+                os.removedirs((directory / name).parent)
+    for name, source in sources.items():
+        target = directory / name
+        if target.is_symlink() and target.readlink() == source:  # as earlier versions left it
+            target.unlink()
+        if not target.parent.is_dir():
+            continue
+        if source.is_dir():
+            with suppress(FileExistsError):
+                target.symlink_to(source) if source.is_mount() else target.mkdir()
+        elif name in unchanged or not os.path.lexists(target):
+            _copy(source, name, records, log)
+        elif not (target.is_file() and filecmp.cmp(source, target, shallow=False)):
+            sys.stderr.write(
+                f"backupsync: keeping {name!r} as the job wrote it, instead of the uploaded file\n"
+            )
+
+
+def _copy(source: Path, name: str, records: Path, log: IO[str]) -> None:
+    part = records / f"{secrets.token_hex(8)}.part"
+    try:
+        shutil.copyfile(source, part)
+        with suppress(OSError):  # some network file systems support neither
+            part.chmod(0o775 if source.stat().st_mode & 0o100 else 0o664)
+            os.utime(part, (time.time() - _AGE_SECONDS,) * 2)
+        log.write(f"\n{_log_line(name, part)}")  # an interrupted start may have left half a line
+        log.flush()
+        part.replace(records.parent / name)
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def _log_line(name: str, file: Path) -> str:
+    status = file.lstat()
+    return json.dumps([name, status.st_size, status.st_mtime_ns])
+
+
+def _unchanged_copies(directory: Path, log: IO[str]) -> set[str]:
+    log.seek(0)
+    names = set()
+    for line in log.read().splitlines():
+        with suppress(OSError, ValueError):
+            name = json.loads(line)[0]
+            if line == _log_line(name, directory / name):
+                names.add(name)
+    return names
+
+
+def _walk(directory: Path, prefix: str = "") -> Iterator[tuple[str, Path]]:
+    """Yield the relative and the full path of all entries, parents first, without entering other volumes."""
+    is_config_map = _is_config_map(directory)
+    for entry in sorted(directory.iterdir()):
+        if not (is_config_map and entry.name.startswith("..")):
+            yield prefix + entry.name, entry
+            if entry.is_dir() and not entry.is_mount():
+                yield from _walk(entry, f"{prefix}{entry.name}/")
+
+
+def _is_config_map(directory: Path) -> bool:
+    return (directory / "..data").is_symlink()
+
+
+def _config_map_digest(project: Path) -> str:
+    """Hash the files of a ConfigMap, which can be edited during a job."""
+    if not _is_config_map(project):
+        return ""
+    files = [(name, file.read_bytes()) for name, file in _walk(project) if file.is_file()]
+    return hashlib.sha256(ascii(files).encode()).hexdigest()

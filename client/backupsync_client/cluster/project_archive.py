@@ -1,0 +1,103 @@
+"""Packs a project: as the files of a ConfigMap, as an archive in a ConfigMap, or as an archive to upload."""
+
+import gzip
+import hashlib
+import io
+import json
+import tarfile
+from typing import Any, Final, NamedTuple
+
+from backupsync.errors import BackupSyncError
+from backupsync.kube import names
+from backupsync_client.cluster.program_configmap import MAX_BYTES, config_map, with_program
+from backupsync_client.cluster.project import Project, ProjectFile
+
+_APPLY_BYTES: Final = 255 * 1024
+"""`kubectl apply` copies an object into an annotation, which holds 256 KiB."""
+_MAX_ITEMS: Final = 200
+"""More files go into an archive, because each item of a ConfigMap is listed in every pod."""
+
+
+class PackedProject(NamedTuple):
+    """A job's manifest, with either the ConfigMap or the archive that it refers to."""
+
+    job: dict[str, Any]
+    config_map: dict[str, Any] | None = None
+    archive: bytes | None = None
+
+
+def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
+    """Pack a project for a job, as readable files if they fit. Raises BackupSyncError."""
+    name, namespace = job["metadata"]["name"], job["metadata"]["namespace"]
+    job = _with_archive(job, None)  # a manifest that was read from a cluster may name an earlier archive
+    archive = build_archive(project)
+    reference = {"sha256": hashlib.sha256(archive).hexdigest()}
+    choices = []
+    if _fits_items(project) and not _builds_a_package(job):
+        files = {file.path: _read(file) for file in project.files}
+        mounted = with_program(job, files, {file.path for file in project.files if file.executable})
+        choices.append(PackedProject(mounted, config_map(name, namespace, files)))
+    if len(archive) <= MAX_BYTES:
+        unpacking = _with_archive(job, reference | {"configMap": names.program_name(name)})
+        choices.append(PackedProject(unpacking, config_map(name, namespace, {names.ARCHIVE_KEY: archive})))
+    if not choices:
+        return PackedProject(_with_archive(job, reference), archive=archive)
+    return next((one for one in choices if fits_client_side_apply(one.config_map)), choices[0])
+
+
+def fits_manifest(project: Project) -> bool:
+    """Whether a project fits into a ConfigMap, so that `--dry-run` can print it. Raises BackupSyncError."""
+    return _fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
+
+
+def fits_client_side_apply(document: dict[str, Any] | None) -> bool:
+    """Whether `kubectl apply` accepts an object without `--server-side`."""
+    text = json.dumps(document)
+    return len(text) + 5 * sum(map(text.count, "<>&")) <= _APPLY_BYTES  # kubectl escapes these
+
+
+def build_archive(project: Project, limit: int | None = None) -> bytes:
+    """Return a tar.gz that depends only on names, contents and executable bits; it ends early at `limit`."""
+    buffer, level = io.BytesIO(), 6 if project.size < 16 * MAX_BYTES else 1
+    with (
+        gzip.GzipFile(fileobj=buffer, mode="wb", compresslevel=level, mtime=0) as compressed,
+        tarfile.open(fileobj=compressed, mode="w", encoding="utf-8") as archive,
+    ):
+        for path in sorted(project.empty_directories):
+            member = tarfile.TarInfo(path)
+            member.type, member.mode = tarfile.DIRTYPE, 0o755
+            archive.addfile(member)
+        for file in sorted(project.files, key=lambda file: file.path):
+            member, content = tarfile.TarInfo(file.path), _read(file)
+            member.size, member.mode = len(content), 0o755 if file.executable else 0o644
+            archive.addfile(member, io.BytesIO(content))
+            if limit is not None and buffer.tell() > limit:
+                break
+    return buffer.getvalue()
+
+
+def _fits_items(project: Project) -> bool:
+    """Whether a ConfigMap volume can represent the project. A key has at most 253 characters."""
+    paths = [file.path for file in project.files]
+    plain = all(path.isprintable() and len(path) < 248 and not path.startswith("..") for path in paths)
+    return plain and len(paths) <= _MAX_ITEMS and project.size <= MAX_BYTES and not project.empty_directories
+
+
+def _builds_a_package(job: dict[str, Any]) -> bool:
+    """Whether pip has to write into the project, which it cannot do in a ConfigMap volume."""
+    requirements = job["spec"]["program"].get("requirements") or ()
+    return any(one.startswith(".") and not one.endswith(".whl") for one in requirements)
+
+
+def _with_archive(job: dict[str, Any], reference: dict[str, str] | None) -> dict[str, Any]:
+    program = {key: value for key, value in job["spec"]["program"].items() if key != "archive"}
+    return job | {"spec": job["spec"] | {"program": program | ({"archive": reference} if reference else {})}}
+
+
+def _read(file: ProjectFile) -> bytes:
+    try:
+        return file.source.read_bytes()
+    except OSError as error:
+        raise BackupSyncError(
+            f"{file.source}: cannot be read: {error.strerror}; make it readable, or pass --exclude"
+        ) from error

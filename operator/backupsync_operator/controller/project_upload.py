@@ -1,0 +1,93 @@
+"""Holds a new job back until its project's archive is on the volume.
+
+The upload pod exits with 0 once the archive is complete. Until then the job is neither planned nor queued, so
+it takes no GPUs, and an interrupted upload starts nothing.
+"""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from backupsync import reasons
+from backupsync.kube import names, pod_status
+from backupsync.lifecycle.pending_pods import TRANSIENT_REASONS
+from backupsync.lifecycle.types import ReplicaId
+from backupsync_operator import render
+from backupsync_operator.controller import checkpoint_claims
+from backupsync_operator.controller.child_objects import ChildObjects, rejection
+from backupsync_operator.controller.executor import MAX_BACKOFF_SECONDS, SHORT_BACKOFF_SECONDS
+from backupsync_operator.k8s.api import Api, Invalid, Object
+from backupsync_operator.k8s.informer_cache import InformerCache
+from backupsync_operator.k8s.kinds import CLAIMS, PODS
+from backupsync_operator.render import project
+from backupsync_operator.status.writer import JobRecord
+
+
+class IncompleteUpload(NamedTuple):
+    """Why a job's project is not on its volume."""
+
+    reason: reasons.Reason
+    message: str
+    again: float = MAX_BACKOFF_SECONDS
+    """Seconds after which to requeue the job."""
+
+
+class ProjectUploads:
+    """Creates, watches and deletes the upload pods of jobs."""
+
+    def __init__(self, api: Api, store: InformerCache, children: ChildObjects) -> None:
+        self._api, self._store, self._children = api, store, children
+
+    async def reconcile(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
+        """Return None if the job may start. Raises a transient ApiError."""
+        was_planned = bool(record.memory.conditions)
+        if was_planned or project.archive_file(context) is None:
+            return None
+        name = names.upload_name(context.name)
+        pod = self._store.owned(PODS, record.key, record.uid).get(name)
+        if pod is None:
+            return await self._start(record, context) or _state_of(name, {})
+        if (incomplete := _state_of(name, pod.get("status") or {})) is None:
+            await self._children.delete(PODS, pod, 0.0)
+        return incomplete
+
+    async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
+        """Create the claim and the pod, or return what prevents that."""
+        aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
+        claim = project.archive_claim(context) or render.claim(context)
+        assert claim is not None
+        try:
+            with suppress(checkpoint_claims.WarmStartSourceRunning):
+                await checkpoint_claims.check_warm_start(self._api, context)
+            await self._children.ensure(record, claim)
+            self._children.check_claim(record, context)
+            existing = self._store.children(CLAIMS, record.key).get(claim["metadata"]["name"])
+            if existing and (ending := checkpoint_claims.deletion_message(existing, record.uid)):
+                return IncompleteUpload(reasons.UPLOAD_PENDING, ending, SHORT_BACKOFF_SECONDS)
+            await self._children.ensure(record, project.upload_pod(context, aggregator))
+        except Invalid as error:
+            rejected = rejection(error)
+            if rejected.reason in TRANSIENT_REASONS:
+                return IncompleteUpload(reasons.UPLOAD_PENDING, rejected.message, SHORT_BACKOFF_SECONDS)
+            return _failed(rejected.message)
+        return None
+
+
+def _state_of(pod: str, status: Object) -> IncompleteUpload | None:
+    ended = pod_status.state(pod_status.container_status(status, names.UPLOAD_CONTAINER), "terminated")
+    if ended.get("exitCode") == 0:
+        return None
+    if ended or status.get("phase") == "Failed":
+        why = status.get("message") or pod_status.termination_message(ended) or ended.get("reason")
+        return _failed(f"pod {pod} has ended: {why}")
+    if pod_status.runs(status, names.UPLOAD_CONTAINER):
+        return IncompleteUpload(
+            reasons.UPLOAD_PENDING, "waiting for `backupsync submit` to upload the project"
+        )
+    unscheduled = pod_status.condition(status, "PodScheduled").get("message")
+    why = unscheduled or pod_status.waiting_reason(status, names.UPLOAD_CONTAINER)
+    message = f"waiting for pod {pod}, which receives the project"
+    return IncompleteUpload(reasons.UPLOAD_PENDING, f"{message}: {why}" if why else message)
+
+
+def _failed(why: str) -> IncompleteUpload:
+    return IncompleteUpload(reasons.UPLOAD_FAILED, f"the project was not uploaded: {why}")

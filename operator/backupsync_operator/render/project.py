@@ -1,0 +1,120 @@
+"""Renders the volumes, the init container and the pod through which an uploaded project reaches a job."""
+
+from typing import Any, Final
+
+from backupsync.kube import names
+from backupsync.kube.template_validation import container_of, pod_spec_of
+from backupsync.lifecycle.types import Role
+from backupsync.spec.pods import value_at
+from backupsync_operator.render.context import JobContext
+
+Object = dict[str, Any]
+
+_CONTAINER: Final = "backupsync-project"
+_FILES, _ARCHIVE = "backupsync-project", "backupsync-archive"
+_ARCHIVE_MOUNT: Final = {"name": _ARCHIVE, "mountPath": names.ARCHIVE_DIRECTORY}
+_CLAIM_SIZE: Final = "1Gi"
+_UPLOAD_RESOURCES: Final = {"cpu": "500m", "memory": "256Mi"}
+
+
+def runs_upload(context: JobContext, role: Role) -> bool:
+    """Whether a role's program comes from `submit`, as an archive or as the items of its ConfigMap."""
+    directory = container_of(context.job, role).get("workingDir") or names.PROGRAM_DIRECTORY
+    if str(directory).rstrip("/") != names.PROGRAM_DIRECTORY:
+        return False
+    return context.job.spec.program.archive is not None or any(
+        value_at(volume, "configMap", "name") == names.program_name(context.name)
+        and value_at(volume, "configMap", "items")
+        for volume in pod_spec_of(context.job, "worker").get("volumes") or ()
+    )
+
+
+def archive_file(context: JobContext) -> str | None:
+    """Return the archive's path in the aggregator's pod, if it is stored on a volume."""
+    archive = context.job.spec.program.archive
+    if archive is None or archive.config_map:
+        return None
+    return f"{_archive_volume(context)}/.project/{archive.sha256}.tar.gz"
+
+
+def _archive_volume(context: JobContext) -> str:
+    """Prefer the checkpoint claim: two claims of one pod might be bound in different zones."""
+    return names.CHECKPOINT_DIRECTORY if context.aggregator_place.kind == "Claim" else names.ARCHIVE_DIRECTORY
+
+
+def archive_claim(context: JobContext) -> Object | None:
+    """Return a claim for the archive, if the aggregator needs one and has no checkpoint claim."""
+    if archive_file(context) is None or _archive_volume(context) != names.ARCHIVE_DIRECTORY:
+        return None
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _CLAIM_SIZE}}}
+    if named := value_at(context.job.spec.checkpoint.volume_claim_template, "spec", "storageClassName"):
+        spec["storageClassName"] = named
+    metadata = context.metadata(names.upload_name(context.name))
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
+
+
+def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> None:
+    """Add the volumes for an archive to a pod's `spec` and its `main` container."""
+    archive = context.job.spec.program.archive
+    volumes: list[Object]
+    if role == "aggregator" and (claim := archive_claim(context)):
+        volumes = [{"name": _ARCHIVE, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}]
+        mount: Object = dict(_ARCHIVE_MOUNT)
+    elif role in ("worker", "chief") and archive is not None:
+        volumes = [{"name": _FILES, "emptyDir": {}}]
+        if archive.config_map:
+            volumes.append({"name": _ARCHIVE, "configMap": {"name": archive.config_map}})
+        # pip builds a local package in its own directory.
+        read_only = not context.job.spec.program.requirements
+        mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": read_only}
+    else:
+        return
+    spec["volumes"] = [*(spec.get("volumes") or ()), *volumes]
+    main["volumeMounts"] = [*(main.get("volumeMounts") or ()), mount]
+
+
+def init_containers(context: JobContext, main: Object, installer: Object) -> list[Object]:
+    """Return the container that unpacks the job's archive, if any. It runs like the `installer`."""
+    archive = context.job.spec.program.archive
+    if archive is None:
+        return []
+    if archive.config_map:
+        source, mount = ["unpack", f"{names.ARCHIVE_DIRECTORY}/{names.ARCHIVE_KEY}"], dict(_ARCHIVE_MOUNT)
+    else:
+        address = f"{names.service_name(context.name)}.{context.namespace}.svc:{names.HTTP_PORT}"
+        source, mount = ["fetch", address, f"{names.KEY_DIRECTORY}/key"], _mount(main, names.KEY_DIRECTORY)
+    own = {
+        "name": _CONTAINER,
+        "command": [*names.UPLOAD_COMMAND, *source, archive.sha256, names.PROGRAM_DIRECTORY],
+        "volumeMounts": [mount, {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY}],
+    }
+    return [installer | own]
+
+
+def upload_pod(context: JobContext, aggregator: Object) -> Object:
+    """Return the pod that receives the archive, given the aggregator's pod.
+
+    It has that pod's user, placement and claims, so its volume is bound where the aggregator can use it.
+    """
+    main = next(one for one in aggregator["spec"]["containers"] if one.get("name") == "aggregator")
+    container = {
+        "name": names.UPLOAD_CONTAINER,
+        "image": context.images.installer,
+        "imagePullPolicy": context.pull_policy,
+        "command": [*names.UPLOAD_COMMAND, "wait", archive_file(context)],
+        "resources": {"requests": _UPLOAD_RESOURCES | {"cpu": "10m"}, "limits": _UPLOAD_RESOURCES},
+        "securityContext": main["securityContext"],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "volumeMounts": [_mount(main, _archive_volume(context))],
+    }
+    spec = {k: v for k, v in aggregator["spec"].items() if k not in ("initContainers", "resources")}
+    spec["containers"] = [container]
+    spec["volumes"] = [volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume]
+    of_replicas = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
+    labels = {k: v for k, v in aggregator["metadata"]["labels"].items() if k not in of_replicas}
+    labels["app.kubernetes.io/component"] = "upload"
+    return aggregator | {"metadata": context.metadata(names.upload_name(context.name), labels), "spec": spec}
+
+
+def _mount(container: Object, path: str) -> Object:
+    return next(mount for mount in container["volumeMounts"] if mount.get("mountPath") == path)
