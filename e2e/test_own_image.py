@@ -1,9 +1,7 @@
 """Jobs in images that know nothing of BackupSync, `program.requirements`, and what our own images contain."""
 
 import base64
-import io
 import json
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from support.ddp import EXAMPLE
 from support.manifest import PROGRAMS, endless, worker_template
 from support.namespace import Namespace
 from support.warning_events import CRASHED_WORKER
+from support.wheels import wheel_of
 
 pytestmark = pytest.mark.needs_own_cluster
 
@@ -49,23 +48,6 @@ def _base_images() -> Iterator[None]:
     cluster.load(*wanted)
     yield
     cluster.unload(*wanted)
-
-
-def wheel_of(name: str, source: str) -> bytes:
-    """Return a wheel with one module, which depends on torch as most of a user's requirements do."""
-    files = {
-        f"{name}.py": source,
-        f"{name}-1.0.dist-info/METADATA": (
-            f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\nRequires-Dist: torch\n"
-        ),
-        f"{name}-1.0.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-        f"{name}-1.0.dist-info/RECORD": "",
-    }
-    content = io.BytesIO()
-    with zipfile.ZipFile(content, "w") as wheel:
-        for path, text in files.items():
-            wheel.writestr(path, text)
-    return content.getvalue()
 
 
 @pytest.mark.usefixtures("_base_images")

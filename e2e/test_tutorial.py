@@ -1,4 +1,4 @@
-"""The tutorial *From a run to a result*, command by command, and checkpoints in an object store."""
+"""The tutorials that use a cluster, command by command, and checkpoints in an object store."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from support.fault_injection import FaultInjector
 from support.manifest import endless, pod_template
 from support.namespace import Namespace
 from support.s3 import S3Server, moto_server
-from support.warning_events import LOST_AGGREGATOR
+from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 ROOT = Path(__file__).parents[1]
 
@@ -31,32 +31,52 @@ def store(ns: Namespace, faults: FaultInjector) -> Iterator[S3Server]:
         yield server
 
 
-@pytest.mark.full
-def test_the_tutorial_from_beginning_to_end(ns: Namespace, store: S3Server, tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "tutorial" / "from-a-run-to-a-result.md").read_text().replace("\\\n", "")
-    (manifest,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
-    (tmp_path / "sweep.yaml").write_text(manifest)
-    config = tmp_path / "kubeconfig"
+def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, str]) -> str:
+    """Run a page's commands in one shell, in the test's namespace, and return their output."""
+    config = folder / "kubeconfig"
     config.write_text(ns.api.kubectl("config", "view", "--flatten", "--minify"))
     ns.api.kubectl("config", "set-context", "--current", f"--namespace={ns.name}", f"--kubeconfig={config}")
     own = {
         "KUBECONFIG": str(config),
-        "BACKUPSYNC_HOME": str(tmp_path),
+        "BACKUPSYNC_HOME": str(folder),
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
-    job, printed = ns.job("finer"), ""
+    commands = re.findall(r"^\$ (.*)", page.replace("\\\n", ""), re.MULTILINE)
+    done = subprocess.run(
+        ["sh", "-exc", "\n".join(commands)],
+        cwd=folder,
+        env=os.environ | environment | own,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout
+    return done.stdout
 
-    for command in re.findall(r"^\$ (.*)", page, re.MULTILINE):
-        done = subprocess.run(
-            ["sh", "-ec", command],
-            cwd=tmp_path,
-            env=os.environ | store.environment | own,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 0, f"{command}\n{done.stderr}"
-        printed += done.stdout + done.stderr
+
+@pytest.mark.full
+@pytest.mark.allow_warnings(*LOST_WORKER)
+def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namespace, tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "tutorial" / "first-job-on-a-cluster.md").read_text()
+    sections = page[page.index("## Submit a project") : page.index("## See a slow pod")]
+    job = ns.job("spirals")
+
+    run_commands(ns, sections, tmp_path, {"BACKUPSYNC_TARGET": "cluster"})
+
+    assert job.status["progress"]["iteration"] == 3000
+    results = tmp_path / "spirals" / "results"
+    assert [file for file in results.rglob("*") if file.is_file()] == [results / "out" / "model.pt"]
+
+
+@pytest.mark.full
+def test_the_tutorial_from_beginning_to_end(ns: Namespace, store: S3Server, tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "tutorial" / "from-a-run-to-a-result.md").read_text()
+    (manifest,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "sweep.yaml").write_text(manifest)
+    job = ns.job("finer")
+
+    printed = run_commands(ns, page, tmp_path, store.environment)
 
     assert printed.count("\nStoppedEarly: 5 evaluations in a row gave no improvement on test_loss") == 3
     assert job.condition("Succeeded")["reason"] == "StoppedEarly"

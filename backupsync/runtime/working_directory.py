@@ -5,6 +5,7 @@ so only its subdirectories are recreated, and its files become symbolic links. T
 prepare the same directory at the same time.
 """
 
+import logging
 import os
 from collections import deque
 from contextlib import suppress
@@ -15,12 +16,14 @@ from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WorkerLaunch
-from backupsync.upload.working_copy import copy_project
+from backupsync.upload.working_copy import copy_project, written_files
 
 OWN_DIRECTORY: Final = ".backupsync"
 """Marks a working directory. The aggregator writes its trace there if it can mount the volume."""
 MAX_LINKS: Final = 2000
 """A subdirectory that would exceed this total, such as a dataset, becomes a single link."""
+
+_log = logging.getLogger(__name__)
 
 
 def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
@@ -43,6 +46,19 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
         ) from error
     os.environ["PWD"] = str(directory)
     return structs.replace(launch, program_directory=str(program), upload=UNSET)
+
+
+def warn_of_lost_files(launch: WorkerLaunch) -> None:
+    """Name the files that a worker has written into its copy of an upload, unless a chief keeps them."""
+    if not launch.working_directory or launch.manifest["spec"]["program"].get("chief"):
+        return
+    with suppress(OSError):
+        if written := written_files(Path(launch.working_directory, OWN_DIRECTORY)):
+            _log.warning(
+                "files in this worker's working directory, such as %s, are deleted with its pod; to keep "
+                "them, write them to a volume of spec.worker.template",
+                ", ".join(written[:3]),
+            )
 
 
 def link_program(program: Path, directory: Path) -> None:

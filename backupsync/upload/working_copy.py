@@ -43,6 +43,15 @@ def copy_project(project: Path, records: Path, upload: str) -> None:
         marker.write_bytes(version.encode())
 
 
+def written_files(records: Path) -> list[str]:
+    """Return the files that the job has added to a copy, or changed in it. Raises OSError."""
+    with (records / COPY_LOG).open(encoding="ascii", errors="replace") as log:
+        unchanged = _unchanged_copies(records.parent, log)
+    paths = (Path(folder, name) for folder, _, files in os.walk(records.parent) for name in files)
+    written = (path for path in paths if path.parent.name not in (records.name, "__pycache__"))
+    return sorted({str(path.relative_to(records.parent)) for path in written} - unchanged)
+
+
 def _update(project: Path, records: Path, log: IO[str]) -> None:
     directory, sources = records.parent, dict(_walk(project))
     unchanged = _unchanged_copies(directory, log)

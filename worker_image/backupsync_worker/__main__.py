@@ -9,7 +9,7 @@ if __name__ == "__main__":
     from backupsync.runtime import process
     from backupsync.runtime.crash_output import list_no_modules
     from backupsync.runtime.exit_codes import Exit
-    from backupsync.runtime.working_directory import enter_working_directory
+    from backupsync.runtime.working_directory import enter_working_directory, warn_of_lost_files
     from backupsync_worker.runtime.signals_and_restart import StartupState, with_next_start
 
     try:
@@ -30,4 +30,5 @@ if __name__ == "__main__":
     code = main(launch)
     if code == Exit.RESTART and launch.restart_in_place == "exec":
         code = origin.restart(launch.start + 1)
+    warn_of_lost_files(launch)
     process.end(code)
