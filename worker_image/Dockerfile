@@ -21,12 +21,16 @@ RUN missing=""; \
 
 FROM base AS dependencies
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
+# The base's pip constraints would conflict with ours. An empty value would not override pip.conf.
+ENV BASE_CONSTRAINT="${PIP_CONSTRAINT}"
+ENV PIP_CONSTRAINT=/dev/null
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_CERT
 WORKDIR /build
+COPY e2e/images/environment.py ./
 # Our code is installed outside the environment and found by a .pth file, so a code change is a small layer.
-RUN python3 -m venv --system-site-packages --without-pip /opt/backupsync/venv \
+RUN python3 environment.py create /opt/backupsync/venv \
  && echo 'import site; site.addsitedir("/opt/backupsync/code")' \
     > "$(echo /opt/backupsync/venv/lib/python3.*/site-packages)/backupsync.pth"
 COPY constraints.txt ./
@@ -43,6 +47,12 @@ COPY pyproject.toml e2e/images/dependencies.py ./
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \
  && python3 -m pip --python /opt/backupsync/venv/bin/python install --quiet --no-warn-conflicts \
     --requirement wanted/requirements.txt --constraint wanted/constraints.txt
+COPY worker_image/backupsync_worker/bootstrap.py backupsync_worker/
+RUN touch backupsync_worker/__init__.py && chmod a+r environment.py \
+ && PIP_CONSTRAINT="${BASE_CONSTRAINT}" python3 environment.py constrain /opt/backupsync/venv
+USER 65532:65532
+RUN HOME=/tmp LOGNAME=backupsync python3 environment.py check /opt/backupsync/venv
+USER 0:0
 
 FROM dependencies AS code
 COPY LICENSE README.md ./
@@ -53,8 +63,10 @@ RUN PYTHONPATH=/opt/backend python3 -m pip --python /opt/backupsync/venv/bin/pyt
 
 FROM base
 # Any uid may run it, on a read-only root: all writes go to /tmp. GKE mounts the driver in /usr/local/nvidia.
+# The environment's pip.conf has taken over the base's PIP_CONSTRAINT.
 ENV PATH=/opt/backupsync/venv/bin:$PATH:/usr/local/nvidia/bin \
     LD_LIBRARY_PATH=${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}/usr/local/nvidia/lib64 \
+    PIP_CONSTRAINT="" \
     HOME=/tmp \
     LOGNAME=backupsync \
     PYTHONUNBUFFERED=1 \

@@ -26,7 +26,7 @@ def requirements_of(project: dict[str, Any], extras: list[str]) -> Iterator[Requ
 
 
 def provided_by_base(requirement: Requirement) -> bool:
-    """Whether the base image provides a requirement. Raises SystemExit if its version is too old."""
+    """Whether the base image provides a requirement. Raises SystemExit if its version is unsupported."""
     name = canonicalize_name(requirement.name)
     if name not in LEFT_TO_THE_BASE:
         return False
@@ -36,7 +36,7 @@ def provided_by_base(requirement: Requirement) -> bool:
         return False
     if not requirement.specifier.contains(found, prereleases=True):
         sys.exit(
-            f"the base image has {name} {found}, but BackupSync needs {requirement}; use a newer PYTHON_IMAGE"
+            f"the base image has {name} {found}, but BackupSync needs {requirement}; use another PYTHON_IMAGE"
         )
     return True
 

@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import tomllib
 import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -115,7 +116,7 @@ def test_the_images_own_settings_choose_the_index_but_hide_no_installed_package(
 @pytest.mark.parametrize("requirement", ["no-such-package", "torch>=2.9", "pip>=20", "a; touch b"])
 def test_a_requirement_that_cannot_be_met_is_named(installer, tmp_path, requirement):
     image = Image(tmp_path, installer)
-    image.add_placeholder("torch", "2.7.1", requires=["pip==1.0"])  # as torch pins Triton
+    image.add_placeholder("torch", "2.7.1", requires=["pip~=1.0.0"])  # as torch pins Triton
     image.add_placeholder("numpy", "2.2.0")
     (image.packages / "pip-1.0.dist-info").mkdir()
     (image.packages / "pip-1.0.dist-info" / "METADATA").write_text("Name: pip\nVersion: 1.0\n")
@@ -125,6 +126,71 @@ def test_a_requirement_that_cannot_be_met_is_named(installer, tmp_path, requirem
     assert done.returncode == Exit.BROKEN
     assert f'spec.program.requirements = ["{requirement}"]: pip could not' in image.message.read_text()
     assert len(image.message.read_bytes()) <= termination_message.GUARANTEED_BYTES
+
+
+def write_wheel(folder, name, version, requires=()):
+    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    lines += [f"Requires-Dist: {one}" for one in requires]
+    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{name}.py", "")
+        for file, text in {"METADATA": "\n".join(lines), "WHEEL": "Wheel-Version: 1.0", "RECORD": ""}.items():
+            wheel.writestr(f"{name}-{version}.dist-info/{file}", text)
+
+
+@pytest.fixture
+def pinned_image(installer, tmp_path):
+    """An image like NVIDIA's, whose pins are in pins.txt. Its NumPy has been upgraded since."""
+    image = Image(tmp_path, installer)
+    versions = {"torch": "2.7.0a0+7c8ec84dab.nv25.03", "pydantic": "2.10.6", "typing_extensions": "4.12.2"}
+    for name, version in (versions | {"numpy": "2.2.0"}).items():
+        image.add_placeholder(name, version)
+    pins = versions | {"numpy": "1.24.4", "helper": "1.0"}
+    (tmp_path / "pins.txt").write_text("".join(f"{name}=={version}\n" for name, version in pins.items()))
+    write_wheel(tmp_path, "hub", "1.0", ["typing-extensions>=3.7", "helper", "torch>=2.0"])
+    for name, version in (("typing_extensions", "4.12.2"), ("helper", "1.0"), ("helper", "2.0")):
+        write_wheel(tmp_path, name, version)
+    return image
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["PIP_CONSTRAINT", "pip.conf"])
+def test_the_images_constraints_apply_except_to_what_the_worker_needs(pinned_image, tmp_path, source):
+    variables = {"PIP_FIND_LINKS": str(tmp_path)}
+    if source == "pip.conf":
+        (tmp_path / "image" / source).write_text(
+            f"[global]\nquiet = 1\nconstraint =\n  {tmp_path}/pins.txt\n"
+        )
+    else:
+        variables[source] = str(tmp_path / "pins.txt")
+
+    done = pinned_image.start("hub", **variables)
+
+    assert STARTED in done.stderr
+    assert re.search(r"ignoring .*typing_extensions==4\.12\.2", done.stderr)
+    assert re.search(r"added .*helper 1\.0, hub 1\.0", done.stderr)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("requirement", ["typing_extensions==4.12.2", "helper>=2"])
+def test_a_conflict_with_the_worker_or_the_constraints_is_named(pinned_image, tmp_path, requirement):
+    variables = {"PIP_FIND_LINKS": str(tmp_path), "PIP_CONSTRAINT": str(tmp_path / "pins.txt")}
+
+    done = pinned_image.start(requirement, **variables)
+
+    assert done.returncode == Exit.BROKEN
+    assert all(part in pinned_image.message.read_text() for part in (requirement, "PIP_CONSTRAINT"))
+
+
+def test_constraints_are_read_from_included_files(tmp_path):
+    (tmp_path / "sub dir").mkdir()
+    (tmp_path / "a.txt").write_text(
+        '# pins\nA==1  # why\n-c "sub dir/b.txt"\n-c https://pins.example/c.txt\n'
+    )
+    (tmp_path / "sub dir" / "b.txt").write_text("B\\\n==2\n--constraint=../a.txt\n")
+
+    lines = bootstrap.constraints_in([(tmp_path / "a.txt").as_uri()])
+
+    assert list(lines) == ["A==1", "B==2", "-c https://pins.example/c.txt"]
 
 
 def test_an_image_without_torch_is_rejected_before_anything_is_installed(tmp_path):
@@ -158,7 +224,9 @@ def test_every_mismatch_is_named(python, glibc, torch, expected):
 
 def test_the_script_agrees_with_the_package_that_it_cannot_import():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert "torch>={}.{}".format(*bootstrap.MINIMUM_TORCH) in project["optional-dependencies"]["worker"]
+    assert (
+        "torch>={}.{}.dev0,<3".format(*bootstrap.MINIMUM_TORCH) in project["optional-dependencies"]["worker"]
+    )
     classified = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
     assert bootstrap.PYTHON_VERSIONS == installer_wheels.PYTHON_VERSIONS == tuple(classified)
     assert (bootstrap.UNSUITABLE_IMAGE, bootstrap.INSTALLATION_FAILED) == (Exit.CONFIGURATION, Exit.BROKEN)

@@ -119,4 +119,6 @@ def test_dockerignore_allows_every_copied_path(path):
     let_through = {line[1:] for line in ignored if line.startswith("!")}
     for line in re.findall(r"^COPY (?!--from)(.*) \S+$", path.read_text(), re.MULTILINE):
         for source in line.split():
-            assert any(one == source or one.startswith(f"{source}/") for one in let_through), source
+            assert any(
+                Path(one).is_relative_to(source) or Path(source).is_relative_to(one) for one in let_through
+            ), source

@@ -50,8 +50,9 @@ def test_on_a_bare_base_everything_is_installed_and_pinned(install):
     assert {"torch", "numpy", "pyzmq"} <= pinned
 
 
-def test_the_base_images_torch_keeps_its_version(install):
-    required, pinned = install("worker", {"torch": "2.6.0+debian", "numpy": "2.2.4"})
+@pytest.mark.parametrize("torch", ["2.6.0+debian", "2.6.0a0+ecf3bae40a.nv25.01", "2.6.0.dev20241112+cu121"])
+def test_the_base_images_torch_keeps_its_version(install, torch):
+    required, pinned = install("worker", {"torch": torch, "numpy": "2.2.4"})
     assert not {"torch", "numpy"} & (required | pinned)
     assert {"pyzmq", "safetensors", "msgspec"} <= required & pinned
 
@@ -62,7 +63,7 @@ def test_only_large_packages_are_left_to_the_base(install):
 
 
 def test_a_base_whose_torch_is_too_old_is_refused_with_a_remedy(install):
-    with pytest.raises(SystemExit, match=r"torch 1\.13\.1.*torch>=2\.6"):
+    with pytest.raises(SystemExit, match=r"torch 1\.13\.1.*>=2\.6"):
         install("worker", {"torch": "1.13.1"})
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -27,7 +28,12 @@ def promised() -> dict[str, str]:
     found = map(Requirement, texts)
     return {
         canonicalize_name(requirement.name): next(
-            (one.version for one in requirement.specifier if one.operator in (">=", "==")), ""
+            (
+                Version(one.version).base_version
+                for one in requirement.specifier
+                if one.operator in (">=", "==")
+            ),
+            "",
         )
         for requirement in found
         if requirement.name != PROJECT["name"]

@@ -18,10 +18,11 @@ import site
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
+from urllib.parse import unquote, urlsplit
 
 PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
 """The versions for which the init container has wheels."""
@@ -51,7 +52,7 @@ def main() -> NoReturn:
     with _torch_without_dependencies(packages, torch):
         _install_backupsync(here, packages)
         if requirements:
-            _install_requirements(here, requirements, torch)
+            _install_requirements(here, packages, requirements, torch)
     _say(f"using Python {python} and torch {torch} of the image; added {_describe_additions(packages)}")
     executable = str(here / "venv" / "bin" / "python3")
     os.execv(executable, [executable, "-P", "-m", "backupsync_worker"])  # noqa: S606
@@ -146,28 +147,88 @@ def _install_backupsync(here: Path, packages: Path) -> None:
         _fail(INSTALLATION_FAILED, f"cannot install BackupSync's dependencies in this image:\n{error}")
 
 
-def _install_requirements(here: Path, requirements: list[str], torch: str) -> None:
+def _install_requirements(here: Path, packages: Path, requirements: list[str], torch: str) -> None:
     """Install the program's requirements, without replacing the image's torch or breaking the worker."""
     _say(f"installing {', '.join(requirements)}")
-    constraints = here / "venv" / "constraints.txt"
-    own = (here / "requirements.txt").read_text(encoding="utf-8")
-    constraints.write_text(own + "".join(f"{pin}\n" for pin in _pins_of_torch()), encoding="utf-8")
     environment = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
-    error = _pip(here, ["--no-user", "--constraint", str(constraints), "--", *requirements], environment)
+    files = constraint_files(_pip_command(here))
+    lines = list(constraints_in(files))
+    outdated = _outdated_constraints(lines, here, packages)
+    if outdated:
+        _say(f"ignoring pip's constraints on packages that the worker needs: {', '.join(outdated)}")
+        kept = here / "venv" / "image-constraints.txt"
+        kept.write_text("".join(f"{line}\n" for line in lines if line not in outdated), encoding="utf-8")
+        environment["PIP_CONSTRAINT"] = kept.as_uri()  # pip splits the value at spaces
+    pins = here / "venv" / "constraints.txt"
+    pins.write_text("".join(f"{pin}\n" for pin in _pins_of_torch()), encoding="utf-8")
+    # As constraints, the worker's requirements would not protect their own dependencies.
+    own = ["-r", str(here / "requirements.txt"), "--constraint", str(pins)]
+    error = _pip(here, ["--no-user", *own, "--", *requirements], environment)
     if error:
+        constrained = f" and with {' '.join(files)[:80]} (PIP_CONSTRAINT={os.devnull} turns that off)"
         _fail(
             INSTALLATION_FAILED,
-            f"spec.program.requirements = {json.dumps(requirements)[:400]}: pip could not install them; they "
-            f"must work with the image's torch {torch}, and the pod must reach a package index (set "
-            f"PIP_INDEX_URL in the worker's template to use your own):\n{error}",
+            f"spec.program.requirements = {json.dumps(requirements)[:300]}: pip could not install them; they "
+            f"must work with the image's torch {torch}{constrained if lines else ''}, and the pod must reach "
+            f"a package index (set PIP_INDEX_URL in the worker's template to use your own):\n{error}",
         )
 
 
+def constraint_files(pip: list[str]) -> list[str]:
+    """Return the constraint files that a pip command gets from PIP_CONSTRAINT, or else from pip.conf."""
+    if os.environ.get("PIP_CONSTRAINT"):
+        return os.environ["PIP_CONSTRAINT"].split()
+    command, environment = [*pip, "config", "list"], {**os.environ, "PIP_QUIET": "0"}
+    done = subprocess.run(command, env=environment, capture_output=True, errors="replace", check=False)  # noqa: S603
+    found: dict[str, str] = dict(re.findall(r"(?m)^(global|install)\.constraint='(.*)'$", done.stdout))
+    return (found.get("install") or found.get("global", "")).replace("\\n", " ").split()
+
+
+def constraints_in(files: Iterable[str], parents: tuple[Path, ...] = ()) -> Iterator[str]:
+    """Yield the lines of constraint files, and of the files that they include."""
+    for file in files:
+        name = unquote(urlsplit(file).path) if file.startswith("file:") else file
+        path = (parents[-1].parent / name if parents else Path(name)).absolute()
+        try:
+            text = "" if any(map(path.samefile, parents)) else path.read_text(encoding="utf-8-sig")
+        except (OSError, UnicodeError):  # pip can fetch it, or will report the error
+            yield f"-c {file if '://' in file else path.as_uri()}"
+            continue
+        for line in re.sub(r"(?m)(^|[ \t])#.*", "", text).replace("\\\n", "").splitlines():
+            included = re.fullmatch(r"(?:-c|--constraint)[ =]*(.+)", line.strip())
+            if included:
+                yield from constraints_in([included[1].strip("'\"")], (*parents, path))
+            elif line.strip():
+                yield line.strip()
+
+
+def name_in(requirement: str) -> str:
+    """Return the normalized name of the package in a requirement."""
+    return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", requirement)[0]).lower()
+
+
+def package_names(paths: Iterable[Path]) -> set[str]:
+    """Return the normalized package names of wheels or `.dist-info` directories."""
+    return {name_in(path.name.partition("-")[0]) for path in paths}
+
+
+def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[str]:
+    """Return the constraints on the worker's packages that we, or the image's own build, have overridden."""
+    added = package_names(packages.glob("*.dist-info")) - {"torch"}
+    needed = package_names((here / "wheels").glob("*.whl")) - {"pip"} | {"torch"}
+    outdated = []
+    for line in lines:
+        name, pin = name_in(line), re.match(r"[\w.-]+ *(?:===?|@) *([^\s;*]+)(?:[\s;]|$)", line)
+        if name in added or (name in needed and pin and pin[1] != installed_version(name)):
+            outdated.append(line)
+    return outdated
+
+
 def _pins_of_torch() -> list[str]:
-    """Pin the image's versions of torch, and of what torch needs in one exact version, such as Triton."""
+    """Pin the image's versions of torch, and of what torch needs in one specific release, such as Triton."""
     from importlib.metadata import requires  # noqa: PLC0415
 
-    exact = (re.match(r"([\w.-]+)(\[.*?\])? *\(?==", line) for line in requires("torch") or ())
+    exact = (re.match(r"([\w.-]+)(\[.*?\])? *\(?[=~]=", line) for line in requires("torch") or ())
     versions = {name: installed_version(name) for name in ("torch", *(found[1] for found in exact if found))}
     return [f"{name}=={version}" for name, version in versions.items() if version]
 
@@ -187,12 +248,14 @@ def _torch_without_dependencies(packages: Path, version: str) -> Iterator[None]:
     metadata.parent.rmdir()
 
 
+def _pip_command(here: Path) -> list[str]:
+    return [str(here / "venv" / "bin" / "python3"), str(next((here / "wheels").glob("pip-*.whl")) / "pip")]
+
+
 def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
     """Run `pip install`. Return the end of its output if it fails, and otherwise log its warnings."""
-    pip = next((here / "wheels").glob("pip-*.whl")) / "pip"
-    command = [str(here / "venv" / "bin" / "python3"), str(pip), *_PIP, *arguments]
     done = subprocess.run(  # noqa: S603
-        command,
+        [*_pip_command(here), *_PIP, *arguments],
         env=environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
