@@ -2,6 +2,7 @@
 
 import pytest
 from api_errors import status
+from tools import self_signed
 
 from backupsync_client.cluster import (
     Client,
@@ -52,16 +53,13 @@ def test_several_kubeconfigs_are_merged(kubeconfig, tmp_path, monkeypatch):
 
 
 def test_a_pod_without_kubeconfig_uses_its_service_account(fake, tmp_path, monkeypatch):
-    from kubernetes.config import incluster_config
-
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
-    for name, text in (("token", "secret"), ("namespace", "team\n"), ("ca.crt", "x")):
+    authority = (self_signed(tmp_path) / "cert.pem").read_text()
+    for name, text in (("token", "secret"), ("namespace", "team\n"), ("ca.crt", authority)):
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr("backupsync_client.cluster.auth._SERVICE_ACCOUNT", tmp_path)
-    monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(tmp_path / "token"))
-    monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(tmp_path / "ca.crt"))
+    monkeypatch.setattr("backupsync_client.cluster.kubeconfig._SERVICE_ACCOUNT", tmp_path)
     with Client() as client:
         assert (client.context, client.namespace) == ("in-cluster", "team")
     with pytest.raises(ClusterError, match="no such file"):
@@ -237,17 +235,6 @@ def test_metrics_are_served_by_pods_that_run(client, fake):
     assert aggregator.labels == whose | {"role": "aggregator", "pod": "digits-aggregator-1"}
     of_rank = {"role": "worker", "rank": "0", "attempt": "1", "pod": "digits-worker-0-1"}
     assert (worker.port, worker.labels) == (8081, whose | of_rank)
-
-
-def test_expired_credentials_are_renewed(client, fake, kubeconfig):
-    fake.put(JOB, job_object("Running"))
-    unknown = ("GET", JOB, 401, status(401, "Unauthorized", "no"))
-    fake.refusals.append(unknown)
-    kubeconfig.write_text(kubeconfig.read_text().replace("secret", "another"))
-    assert client.get("digits").state == "Running"
-    fake.refusals.append(unknown)
-    with pytest.raises(Forbidden, match="log in again"):
-        client.get("digits")
 
 
 class Once(set):

@@ -1,4 +1,4 @@
-"""Locates the external programs that tests run: helm, prometheus, promtool and openssl."""
+"""Locates the external programs that tests run: helm, kubectl, prometheus, promtool and openssl."""
 
 import os
 import shutil
@@ -8,13 +8,18 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-REQUIRE = {"helm": "REQUIRE_HELM", "prometheus": "REQUIRE_PROMETHEUS", "promtool": "REQUIRE_PROMETHEUS"}
+REQUIRE = {
+    "helm": "REQUIRE_HELM",
+    "kubectl": "REQUIRE_HELM",
+    "prometheus": "REQUIRE_PROMETHEUS",
+    "promtool": "REQUIRE_PROMETHEUS",
+}
 """Set in CI, where a missing tool must fail a test instead of skipping it."""
 OPENSSL = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=us"
 
 
 def tool(name: str) -> Path:
-    """Return helm, prometheus or promtool; if it is missing, skip the test, or fail it if it is required."""
+    """Return a program in REQUIRE; if it is missing, skip the test, or fail it if it is required."""
     found = os.environ.get(name.upper()) or shutil.which(ROOT / ".cluster/bin" / name) or shutil.which(name)
     if found is None:
         message = f"no {name}: set {name.upper()}, put it on the PATH, or build it (`make cluster`)"

@@ -66,6 +66,21 @@ NamespaceOption = Annotated[
         help="Kubernetes namespace to use. (default: the context's namespace)",
     ),
 ]
+AsOption = Annotated[
+    str | None,
+    typer.Option(
+        "--as", metavar="USER", rich_help_panel=PANEL, help="User or service account to impersonate."
+    ),
+]
+AsGroupOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--as-group", metavar="GROUP", rich_help_panel=PANEL, help="Group to impersonate; can be repeated."
+    ),
+]
+AsUidOption = Annotated[
+    str | None, typer.Option("--as-uid", metavar="UID", rich_help_panel=PANEL, help="UID to impersonate.")
+]
 
 
 def with_backend(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
@@ -110,15 +125,15 @@ def select_backend(
     context: ContextOption = None,
     kubeconfig: KubeconfigOption = None,
     namespace: NamespaceOption = None,
+    as_user: AsOption = None,
+    as_group: AsGroupOption = None,
+    as_uid: AsUidOption = None,
     fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
     """Select by the options, then $BACKUPSYNC_TARGET, then `fallback`. Raises BackupSyncError."""
-    named = {"--context": context, "--kubeconfig": kubeconfig, "--namespace": namespace}
-    cluster_flags = [
-        *(["--cluster"] if cluster else []),
-        *(option for option, value in named.items() if value is not None),
-    ]
+    remote = _cluster(cluster, context, kubeconfig, namespace, as_user, as_group, as_uid)
+    cluster_flags = ["--cluster"] if cluster else remote.arguments
     if cluster_flags and (local or state_dir is not None):
         here = "--local" if local else "--state-dir"
         raise BackupSyncError(
@@ -132,7 +147,7 @@ def select_backend(
     if local or (not cluster_flags and default == "local"):
         return LocalBackend(state_root(state_dir))
     if cluster_flags or default == "cluster":
-        return ClusterBackend(context, kubeconfig, namespace)
+        return remote
     raise BackupSyncError(
         "specify where the job runs: --local for this machine, --cluster for the current kubeconfig "
         f"context, or --context CONTEXT for another; to set a default, export {TARGET_VARIABLE}=local or "
@@ -145,8 +160,11 @@ def _cluster(
     context: ContextOption = None,
     kubeconfig: KubeconfigOption = None,
     namespace: NamespaceOption = None,
+    as_user: AsOption = None,
+    as_group: AsGroupOption = None,
+    as_uid: AsUidOption = None,
 ) -> ClusterBackend:
-    return ClusterBackend(context, kubeconfig, namespace)
+    return ClusterBackend(context, kubeconfig, namespace, as_user, tuple(as_group or ()), as_uid)
 
 
 def _with_options(command: Callable[..., None], select: Callable[..., Backend]) -> Callable[..., None]:

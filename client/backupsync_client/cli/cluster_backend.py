@@ -1,5 +1,8 @@
 """The CLI's Kubernetes backend."""
 
+import shlex
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -8,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 from msgspec import Struct
+from msgspec.structs import asdict
 from rich.console import Group, RenderableType
 from rich.text import Text
 
@@ -23,7 +27,7 @@ from backupsync_client.cli.backend import (
 )
 from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
 from backupsync_client.cli.options import Output
-from backupsync_client.cli.output import print_json_line
+from backupsync_client.cli.output import print_json_line, print_message
 from backupsync_client.cluster import ClusterError, Job, LogLine
 
 if TYPE_CHECKING:
@@ -38,19 +42,35 @@ class ClusterBackend(Struct, frozen=True):
     context: str | None = None
     kubeconfig: str | None = None
     namespace: str | None = None
+    as_user: str | None = None
+    as_groups: Sequence[str] = ()
+    as_uid: str | None = None
 
-    def client(self) -> "Client":
-        """Create a client. Raises BackupSyncError if the kubeconfig is unusable."""
+    def client(self, *, announce: bool = False) -> "Client":
+        """Create a client. Raises BackupSyncError if the kubeconfig is unusable.
+
+        A command that changes something passes `announce`, which prints the context and the namespace first.
+        """
         from backupsync_client.cluster import Client  # noqa: PLC0415
 
-        return Client(context=self.context, kubeconfig=self.kubeconfig, namespace=self.namespace)
+        client = Client(**asdict(self))
+        if announce:
+            print_message(f"using context {client.context}, namespace {client.namespace}")
+        return client
+
+    @property
+    def arguments(self) -> Sequence[str]:
+        """The cluster options that were given, each followed by its value."""
+        pairs = [("--context", self.context), ("--kubeconfig", self.kubeconfig), ("-n", self.namespace)]
+        pairs += [("--as", self.as_user), ("--as-uid", self.as_uid)]
+        pairs += [("--as-group", group) for group in self.as_groups]
+        return [word for option, value in pairs if value is not None for word in (option, value)]
 
     @property
     def flags(self) -> str:
         """The options that select this backend, for use in hints."""
-        pairs = {"--context": self.context, "--kubeconfig": self.kubeconfig, "-n": self.namespace}
-        given = [f"{option} {value}" for option, value in pairs.items() if value is not None]
-        return " ".join(given) or "--cluster"
+        join = subprocess.list2cmdline if sys.platform == "win32" else shlex.join
+        return join(self.arguments) or "--cluster"
 
     def list(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs of one namespace, or of all."""
@@ -100,10 +120,11 @@ class ClusterBackend(Struct, frozen=True):
     @contextmanager
     def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
         """Download the trace to a temporary file."""
-        with self.client() as client, tempfile.NamedTemporaryFile(prefix="backupsync-") as file:
+        with self.client() as client, tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
             runs = not client.get(job).finished
-            client.get_trace(job, Path(file.name))
-            yield Path(file.name), runs
+            file = Path(folder, "trace")
+            client.get_trace(job, file)
+            yield file, runs
 
     def is_starting(self, job: str) -> bool:
         """Whether the job is pending or queued."""
@@ -119,21 +140,21 @@ class ClusterBackend(Struct, frozen=True):
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Patch `spec.aggregation`."""
-        with self.client() as client:
+        with self.client(announce=True) as client:
             changed = client.scale(job, workers=workers, backup_workers=backup_workers)
         size = changed.aggregation
         return _changed(changed, f"N = {size.workers}, b = {size.backup_workers}")
 
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
         """Patch `spec.runPolicy.suspend`."""
-        with self.client() as client:
+        with self.client(announce=True) as client:
             before = client.get(job).suspend
             changed = client.suspend(job) if wanted else client.resume(job)
         return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
 
     def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
         """Delete the job. Kubernetes garbage-collects its pods."""
-        with self.client() as client:
+        with self.client(announce=True) as client:
             claim = client.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout)
         return delete_result(job, f"PersistentVolumeClaim {claim}" if claim else "")
 

@@ -42,8 +42,26 @@ to the cluster (it ignores `BACKUPSYNC_TARGET`). For the rest, you must select a
 | `--cluster`, `--context CONTEXT`, `--kubeconfig FILE` or `-n NAMESPACE` | the jobs on that cluster |
 | `BACKUPSYNC_TARGET=cluster` or `=local` in the environment | that backend, unless an option overrides it |
 
-The kubeconfig is found as in kubectl: `$KUBECONFIG` (several files are merged), then `~/.kube/config`, then
-the pod's service account. The namespace is the context's, unless `-n` selects another.
+Local jobs need Linux, which on Windows means WSL. The cluster commands are also written for macOS and
+Windows, but are tested only on Linux, with the functions removed that those systems lack.
+
+## Cluster and identity
+
+Commands use the same cluster, user and namespace as kubectl. Those that change something print the context
+and the namespace on stderr.
+
+| setting | rule |
+|---|---|
+| kubeconfig | `--kubeconfig`, then `$KUBECONFIG`, then `~/.kube/config`, then the pod's service account |
+| several files in `$KUBECONFIG` | the first that sets the current context, or defines a name, wins |
+| namespace | `-n`, then the context's, then the pod's, then `default` |
+| credentials | certificate, token, password, exec plugin or `oidc` provider; sent only over HTTPS |
+| impersonation | `--as`, `--as-group` and `--as-uid` each override their field in the kubeconfig |
+| proxy | `proxy-url`, then `$HTTPS_PROXY` with `$NO_PROXY`; HTTP, HTTPS or SOCKS5, optionally with a login |
+
+Any other auth provider, and any unknown field of the selected cluster or user, is an error. kubectl's
+preferences (`kuberc`) apply only to kubectl. On macOS the keychain is not read, so a private certificate
+authority must be in the kubeconfig.
 
 ## The state directory
 

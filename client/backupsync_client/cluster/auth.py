@@ -1,139 +1,119 @@
-"""Loads and refreshes credentials from a kubeconfig or the pod's service account.
-
-`kubernetes` is slow to import, so it is imported on the first login.
-"""
+"""Logs in to the cluster of a kubeconfig context, and renews the credentials when they expire."""
 
 import math
-import os
 import threading
 import time
+from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
 
+from msgspec import Struct
+
+from backupsync_client.cluster.credentials import load_credentials
 from backupsync_client.cluster.errors import ClusterError
+from backupsync_client.cluster.kubeconfig import Context, User, load_context
+
+if TYPE_CHECKING:
+    from backupsync_client.cluster.transport import Transport
 
 USER_AGENT: Final = "backupsync-cli"
-_CONNECTIONS: Final = 80
-"""Size of the connection pool. It exceeds the number of logs that can be followed at once."""
 _RENEWAL_SECONDS: Final = 10.0
-"""Minimum time between logins: a cloud provider's plugin is slow and may prompt the user."""
-_SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+"""Minimum time between logins after a 401: a cloud provider's plugin is slow and may prompt the user."""
+_INSTALL: Final = "run pip install '.[cluster]' in a checkout of BackupSync"
+
+
+class Impersonation(Struct, frozen=True):
+    """kubectl's --as, --as-group and --as-uid. Each one overrides only its own field of the kubeconfig."""
+
+    user: str | None = None
+    groups: Sequence[str] = ()
+    uid: str | None = None
+
+    def headers(self, configured: User) -> list[tuple[str, str]]:
+        """Return the request headers. Raises ClusterError."""
+        headers = [("Impersonate-Group", group) for group in self.groups or configured.as_groups]
+        if uid := self.uid or configured.as_uid:
+            headers.append(("Impersonate-Uid", uid))
+        for key, values in configured.as_user_extra.items():
+            headers += [(f"Impersonate-Extra-{quote(key, safe='')}", value) for value in values]
+        if user := self.user or configured.as_user:
+            return [("Impersonate-User", user), *headers]
+        if headers:
+            raise ClusterError("impersonating groups, a UID or extra fields requires a user; pass --as USER")
+        return []
 
 
 class Login:
-    """An authenticated API client that threads can share."""
+    """The authenticated transport to one cluster, which threads can share."""
 
-    def __init__(self, context: str | None, kubeconfig: str | Path | None) -> None:
+    def __init__(
+        self, context: str | None, kubeconfig: str | Path | None, impersonation: Impersonation | None = None
+    ) -> None:
+        if find_spec("kubernetes") is None:
+            raise ClusterError(f"the Kubernetes client is not installed: {_INSTALL}")
         self._kubeconfig = kubeconfig
-        self.configuration, self.context, self.namespace = _log_in(context, kubeconfig)
-        self._named = None if self.context == "in-cluster" else self.context
-        self._known = _credentials(self.configuration)
-        self.client = _client(self.configuration)
+        self._loaded = load_context(context, kubeconfig)
+        self.context, self.namespace = self._loaded.name or "in-cluster", self._loaded.namespace
+        self._impersonation = impersonation or Impersonation()
+        self._transport, self._expires = self._log_in(self._loaded)
+        self.address = self._transport.address
         self._lock = threading.Lock()
-        self._last_login = -math.inf
+        self._last_renewal = -math.inf
 
-    def renew(self, refused: Any) -> bool:
-        """Reload the credentials after the client `refused` got a 401, and return whether a retry may
-        succeed.
+    def transport(self) -> "Transport":
+        """Return the transport for the next request. Raises ClusterError."""
+        with self._lock:
+            if time.time() >= self._expires:
+                self._log_in_again(self._loaded)
+            return self._transport
+
+    def renew(self, refused: "Transport") -> bool:
+        """Read the kubeconfig again after `refused` got a 401, and return whether a retry may succeed.
 
         Tokens expire within hours, but a wait for a job can take days.
         """
         with self._lock:
-            if self.client is not refused:
-                return True  # another thread has renewed them
-            if time.monotonic() < self._last_login + _RENEWAL_SECONDS:
-                return False
-            self._last_login = time.monotonic()
-            try:
-                configuration, _, _ = _log_in(self._named, self._kubeconfig)
-                known = _credentials(configuration)
-            except (ClusterError, OSError):
-                return False
-            if known == self._known or configuration.host != self.configuration.host:
-                return False
-            self.configuration, self._known = configuration, known
-            self.client = _client(configuration)
-            return True
+            if self._transport is refused and time.monotonic() >= self._last_renewal + _RENEWAL_SECONDS:
+                try:
+                    found = load_context(self._loaded.name, self._kubeconfig)
+                    if (found.name, found.cluster.server) == (self._loaded.name, self._loaded.cluster.server):
+                        self._log_in_again(found)
+                except ClusterError:
+                    return False
+                finally:
+                    self._last_renewal = time.monotonic()
+            return self._transport is not refused
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        self._transport.close()
+
+    def _log_in_again(self, context: Context) -> None:
+        transport, self._expires = self._log_in(context)
+        self._loaded = context
+        if transport.identity != self._transport.identity:
+            self._transport = transport
+
+    def _log_in(self, context: Context) -> tuple["Transport", float]:
+        try:
+            from backupsync_client.cluster.transport import Transport  # noqa: PLC0415
+
+            headers = [("User-Agent", USER_AGENT), *self._impersonation.headers(context.user)]
+            credentials = load_credentials(context)
+            if credentials.authorization:
+                headers.append(("Authorization", credentials.authorization))
+            _check_headers(headers)
+            return Transport(context.cluster, credentials.certificate, headers), credentials.expires
+        except ModuleNotFoundError as error:
+            raise ClusterError(f"the module {error.name} is not installed: {_INSTALL}") from None
+        except ClusterError as error:
+            raise ClusterError(f"context {self.context}: {error}") from error
 
 
-def _client(configuration: Any) -> Any:
-    from kubernetes import client  # noqa: PLC0415
-
-    api_client: Any = client.ApiClient(configuration)
-    api_client.user_agent = USER_AGENT
-    return api_client
-
-
-def _credentials(configuration: Any) -> tuple[object, ...]:
-    """Return the credentials in comparable form, with certificates by file content."""
-    files = (configuration.cert_file, configuration.key_file)
-    contents = [Path(file).read_bytes() if file else b"" for file in files]
-    return (
-        configuration.api_key.get("BearerToken"),
-        configuration.username,
-        configuration.password,
-        *contents,
-    )
-
-
-def _log_in(context: str | None, kubeconfig: str | Path | None) -> tuple[Any, str, str]:
-    """Return the client configuration, the context's name and its namespace."""
-    try:
-        import urllib3  # noqa: PLC0415
-        from kubernetes import client  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        if error.name not in ("kubernetes", "urllib3"):
-            raise
-        raise ClusterError(
-            "the Kubernetes client is not installed: run pip install '.[cluster]' in a checkout of BackupSync"
-        ) from None
-    configuration = client.Configuration()
-    # Retry only GETs, on Retry-After or a dead pooled connection, so that nothing is written twice. `wait`
-    # and `logs` handle API server outages themselves.
-    configuration.retries = urllib3.Retry(
-        total=4, connect=0, read=1, redirect=0, other=0, allowed_methods=("GET",), raise_on_status=False
-    )
-    configuration.connection_pool_maxsize = _CONNECTIONS
-    configuration.keep_alive = True  # a followed log can be idle for hours
-    name, namespace = _configure(configuration, context, kubeconfig)
-    if not configuration.verify_ssl:
-        urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)  # the kubeconfig asks for it
-    return configuration, name, namespace
-
-
-def _configure(configuration: Any, context: str | None, kubeconfig: str | Path | None) -> tuple[str, str]:
-    """Fill in the configuration, and return the context's name and namespace."""
-    import kubernetes.config  # noqa: PLC0415
-
-    config: Any = kubernetes.config
-    source = str(kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config")
-    paths = [Path(part).expanduser() for part in source.split(os.pathsep) if part]
-    if not any(path.is_file() for path in paths):
-        if context is None and kubeconfig is None and (_SERVICE_ACCOUNT / "token").is_file():
-            return _in_cluster(configuration)
-        raise ClusterError(
-            f"kubeconfig {source}: no such file; specify one with --kubeconfig FILE or $KUBECONFIG"
-        )
-    merged = os.pathsep.join(str(path) for path in paths)
-    try:
-        contexts, active = config.list_kube_config_contexts(merged)
-        found = active if context is None else next((c for c in contexts if c["name"] == context), None)
-        if found is None:
-            names = ", ".join(c["name"] for c in contexts) or "none"
-            raise ClusterError(f"kubeconfig {source}: no context {context!r}; available contexts: {names}")
-        config.load_kube_config(merged, context=found["name"], client_configuration=configuration)
-    except (config.ConfigException, KeyError, TypeError) as error:
-        raise ClusterError(f"kubeconfig {source}: cannot be used: {error}") from error
-    return str(found["name"]), str(found["context"].get("namespace") or "default")
-
-
-def _in_cluster(configuration: Any) -> tuple[str, str]:
-    import kubernetes.config  # noqa: PLC0415
-
-    config: Any = kubernetes.config
-    try:
-        config.load_incluster_config(client_configuration=configuration)
-        namespace = (_SERVICE_ACCOUNT / "namespace").read_text(encoding="ascii").strip()
-    except (config.ConfigException, OSError) as error:
-        raise ClusterError(f"this pod's service account cannot be used: {error}") from error
-    return "in-cluster", namespace
+def _check_headers(headers: Sequence[tuple[str, str]]) -> None:
+    for name, value in headers:
+        if not value.isprintable():
+            what = "the token" if name == "Authorization" else f"the impersonated name {value!r}"
+            raise ClusterError(f"{what} contains a line break or control character; remove it")

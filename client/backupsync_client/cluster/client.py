@@ -10,6 +10,7 @@ from typing import Any, Literal, Self
 
 from backupsync.kube import names
 from backupsync_client.cluster import paths
+from backupsync_client.cluster.auth import Impersonation
 from backupsync_client.cluster.checkpoint_volume import list_runs, retained_runs
 from backupsync_client.cluster.connection import (
     FIELD_MANAGER,
@@ -46,6 +47,9 @@ class Client:
         kubeconfig: str | Path | None = None,
         namespace: str | None = None,
         timeout: float = 30.0,
+        as_user: str | None = None,
+        as_groups: Sequence[str] = (),
+        as_uid: str | None = None,
     ) -> None:
         """Load the cluster's credentials. No request is sent yet.
 
@@ -55,12 +59,20 @@ class Client:
                 service account.
             namespace: Defaults to the context's namespace.
             timeout: Seconds to wait for each response from the API server.
+            as_user: The user or service account to impersonate, as with `kubectl --as`.
+            as_groups: The groups to impersonate.
+            as_uid: The UID to impersonate.
 
         Raises:
             ClusterError: The kubeconfig or the context is missing or unusable.
         """
+        groups = [as_groups] if isinstance(as_groups, str) else as_groups
         self._connection = Connection(
-            context=context, kubeconfig=kubeconfig, namespace=namespace, timeout=timeout
+            context=context,
+            kubeconfig=kubeconfig,
+            namespace=namespace,
+            timeout=timeout,
+            impersonation=Impersonation(as_user, groups, as_uid),
         )
 
     @property

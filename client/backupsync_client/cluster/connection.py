@@ -6,14 +6,18 @@ template may contain.
 
 import copy
 import json
-import ssl
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final, TypeVar
+from urllib.parse import quote, urlencode
 
-from backupsync_client.cluster.auth import Login
+import msgspec
+
+from backupsync_client.cluster.auth import Impersonation, Login
 from backupsync_client.cluster.errors import (
     ClusterError,
     Forbidden,
@@ -31,7 +35,6 @@ MERGE_PATCH: Final = "application/merge-patch+json"
 APPLY_PATCH: Final = "application/apply-patch+yaml"
 """Server-side apply; JSON is YAML."""
 FIELD_MANAGER: Final = "backupsync-cli"
-_CONNECT_SECONDS: Final = 10.0
 UNREACHABLE_SECONDS: Final = 120.0
 """How long to tolerate no response from the API server or its load balancer."""
 REFUSED_SECONDS: Final = 20.0
@@ -51,12 +54,13 @@ class Connection:
         kubeconfig: str | Path | None = None,
         namespace: str | None = None,
         timeout: float = 30.0,
+        impersonation: Impersonation | None = None,
     ) -> None:
         self.timeout = timeout
-        self._login = Login(context, kubeconfig)
+        self._login = Login(context, kubeconfig, impersonation)
         self.context = self._login.context
         self.namespace = namespace or self._login.namespace
-        self.host: str = self._login.configuration.host
+        self.host = self._login.address
 
     def within(self, namespace: str) -> "Connection":
         """Return a copy for another namespace that shares the connection pool."""
@@ -66,7 +70,7 @@ class Connection:
 
     def close(self) -> None:
         """Close the connection pool."""
-        self._login.client.close()
+        self._login.close()
 
     def request(
         self,
@@ -83,7 +87,7 @@ class Connection:
         with self._translate_errors():
             data: bytes = response.read()
         if not 200 <= response.status <= 299:
-            raise to_error(parse_status(response.status, data), what)
+            raise self._error(response.status, data, what)
         try:
             found: Object = json.loads(data)
         except ValueError as error:
@@ -101,46 +105,26 @@ class Connection:
         if not 200 <= response.status <= 299:
             with self._translate_errors():
                 data = response.read()
-            raise to_error(parse_status(response.status, data), what)
+            raise self._error(response.status, data, what)
         try:
-            yield self._lines(response.response)
+            yield self._lines(response)
         finally:
-            response.response.close()
+            response.close()
 
-    def websocket(self, path: str, what: str, *, query: Query = ()) -> Any:
-        """Open a `websocket.WebSocket` with the subprotocol v4.channel.k8s.io."""
-        from kubernetes.stream import ws_client  # noqa: PLC0415
-        from websocket import WebSocketBadStatusException, WebSocketException  # noqa: PLC0415
-
-        _, url, headers, _, _ = self._prepare("GET", path, query, None, JSON)
-        sockets: Any = ws_client
-        headers = {**headers, "sec-websocket-protocol": "v4.channel.k8s.io"}
-        try:
-            socket = sockets.create_websocket(
-                self._login.configuration, sockets.get_websocket_url(url), headers
-            )
-        except WebSocketBadStatusException as error:
-            body = error.resp_body or str(error).encode()
-            raise to_error(parse_status(error.status_code, body), what) from error
-        except (WebSocketException, OSError, ssl.SSLError) as error:
-            raise unreachable(self.host, error) from error
-        socket.settimeout(self.timeout)
-        return socket
-
-    def _prepare(
-        self, method: str, path: str, query: Query, body: Mapping[str, Any] | None, content_type: str
+    def websocket(
+        self, path: str, what: str, *, query: Query = (), protocol: str = "v4.channel.k8s.io"
     ) -> Any:
-        headers = {"Accept": JSON}
-        if body is not None:
-            headers["Content-Type"] = content_type
-        return self._login.client.param_serialize(
-            method,
-            path,
-            query_params=list(query),
-            header_params=headers,
-            body=body,
-            auth_settings=["BearerToken"],
-        )
+        """Open a `websocket.WebSocket` with this subprotocol."""
+        from websocket import WebSocketBadStatusException  # noqa: PLC0415
+
+        while True:
+            transport = self._login.transport()
+            with self._translate_errors():
+                try:
+                    return transport.open_websocket(_target(path, query), protocol, self.timeout)
+                except WebSocketBadStatusException as error:
+                    if error.status_code != 401 or not self._login.renew(transport):
+                        raise self._error(error.status_code, error.resp_body or b"", what) from error
 
     def _send(
         self,
@@ -151,16 +135,23 @@ class Connection:
         content_type: str,
         read_timeout: float | None,
     ) -> Any:
+        headers, data = {"Accept": JSON}, None
+        if body is not None:
+            headers["Content-Type"] = content_type
+            data = json.dumps(body, default=msgspec.to_builtins).encode()  # YAML may contain dates
         while True:
-            client = self._login.client
-            _, url, headers, sent, _ = self._prepare(method, path, query, body, content_type)
+            transport = self._login.transport()
             with self._translate_errors():
-                response = client.call_api(
-                    method, url, headers, sent, _request_timeout=(_CONNECT_SECONDS, read_timeout)
-                )
-            if response.status != 401 or not self._login.renew(client):
+                response = transport.request(method, _target(path, query), headers, data, read_timeout)
+            if response.status != 401 or not self._login.renew(transport):
                 return response
-            response.response.close()
+            response.close()
+
+    def _error(self, status: int, body: bytes, what: str) -> ClusterError:
+        error = to_error(parse_status(status, body), what)
+        if status == 401 and self.host.startswith("http:"):
+            return Forbidden(f"{error}; as with kubectl, credentials are sent only to an https:// server")
+        return error
 
     def _lines(self, response: Any) -> Iterator[bytes]:
         rest = b""
@@ -173,16 +164,20 @@ class Connection:
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Convert transport exceptions to `Unreachable`."""
-        from kubernetes.client.exceptions import ApiException  # noqa: PLC0415
+        """Convert transport exceptions to `Unreachable`, or to `Forbidden` if a proxy refuses the login."""
         from urllib3.exceptions import HTTPError  # noqa: PLC0415
+        from websocket import WebSocketException  # noqa: PLC0415
 
         try:
             yield
-        except (HTTPError, OSError) as error:
+        except (HTTPError, HTTPException, WebSocketException, OSError) as error:
+            if re.search(r"Tunnel connection failed: 407|SOCKS5 authentication", str(error)):
+                raise self._error(407, b"", self.host) from error
             raise unreachable(self.host, getattr(error, "reason", None) or error) from error
-        except ApiException as error:
-            raise Unreachable(f"{self.host}: {error.reason}") from error
+
+
+def _target(path: str, query: Query) -> str:
+    return f"{path}?{urlencode(query, quote_via=quote)}" if query else path
 
 
 class RetryPolicy:

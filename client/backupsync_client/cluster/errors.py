@@ -59,6 +59,7 @@ _ERRORS: dict[int, type[ClusterError]] = {
     401: Forbidden,
     403: Forbidden,
     404: NotFound,
+    407: Forbidden,
     409: Conflict,
     410: NotFound,
     413: Invalid,
@@ -69,6 +70,7 @@ _REMEDIES = {
     401: "log in again, or check the user of this context (`kubectl auth whoami`)",
     403: "ask for the `edit` role in this namespace, which the operator's chart extends to BackupSyncJobs "
     "(`kubectl auth can-i --list` shows your permissions)",
+    407: "put the proxy's user and password into proxy-url or $HTTPS_PROXY: SCHEME://USER:PASSWORD@HOST:PORT",
 }
 
 
@@ -107,6 +109,8 @@ def to_error(failure: ApiStatus, what: str) -> ClusterError:
     if failure.status == 429 or failure.status >= 500:
         return Unreachable(f"{what}: the API server returned {failure.status}:{text}; try again in a moment")
     remedy = f"; {_REMEDIES[failure.status]}" if failure.status in _REMEDIES else ""
+    if failure.status == 403 and "cannot impersonate" in failure.message:
+        remedy = "; ask for the `impersonate` permission, or remove --as or the kubeconfig user's `as`"
     return kind(f"{what}:{text}{remedy}")
 
 

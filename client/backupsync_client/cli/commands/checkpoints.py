@@ -118,7 +118,7 @@ def checkpoints(
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with target.client() as client:
+    with target.client(announce=bool(remove)) as client:
         runs = client.checkpoints(job, remove=remove or (), image=image)
     text = [_line(run) for run in runs] or [f"job {job}: no checkpoints yet"]
     print_result(CommandResult(text=text, data=runs), output)

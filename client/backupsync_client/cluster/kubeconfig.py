@@ -1,0 +1,248 @@
+"""Finds the cluster, user and namespace that kubectl would use.
+
+The official Python client merges files in another order, and ignores impersonation and failed plugins.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, Literal, TypeVar
+
+import msgspec
+import yaml
+from msgspec import Struct, field
+
+from backupsync_client.cluster.errors import ClusterError
+
+_SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+T = TypeVar("T")
+
+
+class Cluster(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True, omit_defaults=True):
+    """An entry of `clusters`."""
+
+    server: str
+    tls_server_name: str = ""
+    insecure_skip_tls_verify: bool = False
+    certificate_authority: str = ""
+    certificate_authority_data: str = ""
+    proxy_url: str = ""
+    disable_compression: bool = False
+    """Always satisfied, since this client never asks for compression."""
+    extensions: list[dict[str, Any]] = []
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the connection is encrypted. Otherwise kubectl sends no credentials."""
+        return self.server.lower().startswith("https://")
+
+
+class _Variable(Struct, frozen=True):
+    name: str
+    value: str | None = None
+
+
+class ExecPlugin(Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
+    """A program that prints a user's credentials."""
+
+    command: str
+    api_version: Literal["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"]
+    args: list[str] | None = None
+    env: list[_Variable] | None = None
+    install_hint: str | None = None
+    provide_cluster_info: bool | None = None
+    interactive_mode: Literal["Never", "IfAvailable", "Always", ""] | None = None
+
+
+class AuthProvider(Struct, frozen=True):
+    """The predecessor of exec plugins, of which kubectl still supports `oidc`."""
+
+    name: str
+    config: dict[str, str | None] | None = None
+
+
+class User(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
+    """An entry of `users`."""
+
+    client_certificate: str = ""
+    client_certificate_data: str = ""
+    client_key: str = ""
+    client_key_data: str = ""
+    token: str = ""
+    token_file: str = field(default="", name="tokenFile")
+    username: str = ""
+    password: str = ""
+    as_user: str = field(default="", name="as")
+    as_uid: str = ""
+    as_groups: Sequence[str] = ()
+    as_user_extra: dict[str, list[str]] = {}
+    auth_provider: AuthProvider | None = None
+    plugin: ExecPlugin | None = field(default=None, name="exec")
+    extensions: list[dict[str, Any]] = []
+
+
+class Context(Struct, frozen=True, kw_only=True):
+    """A context with its cluster and user, whose paths are absolute."""
+
+    name: str
+    """Empty for a pod's service account."""
+    namespace: str
+    cluster: Cluster
+    user: User
+    user_name: str = ""
+    user_file: Path = Path()
+    """The kubeconfig that defines the user."""
+
+
+class _ContextEntry(Struct, frozen=True):
+    cluster: str
+    user: str = ""
+    namespace: str = ""
+
+
+class _Named(Struct, frozen=True):
+    name: str = ""
+    cluster: dict[str, Any] | None = None
+    user: dict[str, Any] | None = None
+    context: dict[str, Any] | None = None
+
+
+class _File(Struct, frozen=True, rename="kebab"):
+    kind: Literal["Config", ""] | None = None
+    current_context: str | None = None
+    clusters: list[_Named] | None = None
+    users: list[_Named] | None = None
+    contexts: list[_Named] | None = None
+
+
+class _Loader(yaml.SafeLoader):
+    """Keeps a date as text, as kubectl does."""
+
+
+_Loader.add_constructor("tag:yaml.org,2002:timestamp", yaml.SafeLoader.construct_yaml_str)
+
+
+class _Merged:
+    """Several kubeconfigs. The first file that sets the current context, or defines a name, wins."""
+
+    def __init__(self, source: str, paths: Sequence[Path]) -> None:
+        self.source = source
+        self.current = ""
+        self.entries: dict[tuple[str, str], tuple[Path, dict[str, Any]]] = {}
+        for path in paths:
+            file = _convert(read_document(path), _File, f"kubeconfig {path}")
+            self.current = self.current or file.current_context or ""
+            own = {}
+            for kind in ("cluster", "user", "context"):
+                for entry in getattr(file, f"{kind}s") or ():
+                    if (kind, entry.name) in own:
+                        raise ClusterError(f"kubeconfig {path}: has two {kind}s {entry.name!r}; remove one")
+                    own[kind, entry.name] = (path, getattr(entry, kind) or {})
+            self.entries = own | self.entries
+
+    def available(self, kind: str) -> str:
+        names = ", ".join(name for each, name in self.entries if each == kind)
+        return f"available {kind}s: {names or 'none'}"
+
+    def get(self, kind: str, name: str, struct: type[T]) -> tuple[T, Path]:
+        """Return an entry and its file. Entries that are not used are never validated."""
+        if (kind, name) not in self.entries:
+            raise ClusterError(f"kubeconfig {self.source}: no {kind} {name!r}; {self.available(kind)}")
+        path, fields = self.entries[kind, name]
+        given = {key: value for key, value in fields.items() if value not in (None, "")}
+        for key in _PATH_FIELDS & given.keys():
+            given[key] = os.path.normpath(path.parent / str(given[key]))
+        return _convert(given, struct, f"kubeconfig {path}, {kind} {name!r}"), path
+
+
+def load_context(name: str | None, kubeconfig: str | Path | None) -> Context:
+    """Return the named or current context, or else the pod's service account. Raises ClusterError."""
+    source = str(kubeconfig or os.environ.get("KUBECONFIG") or _default_path())
+    paths = _existing(source)
+    merged, pod = _Merged(source, paths), _service_account()
+    name = name or merged.current
+    if not name and pod and (paths or not kubeconfig):
+        return pod
+    if not paths:
+        raise ClusterError(
+            f"kubeconfig {source}: no such file; specify one with --kubeconfig FILE or $KUBECONFIG"
+        )
+    if not name:
+        raise ClusterError(
+            f"kubeconfig {source}: has no current-context; pass --context CONTEXT, or run `kubectl config "
+            f"use-context CONTEXT`; {merged.available('context')}"
+        )
+    entry, _ = merged.get("context", name, _ContextEntry)
+    cluster, _ = merged.get("cluster", entry.cluster, Cluster)
+    has_user = ("user", entry.user) in merged.entries or (entry.user and cluster.uses_tls)
+    user, file = merged.get("user", entry.user, User) if has_user else (User(), Path())
+    namespace = entry.namespace or (pod.namespace if pod else "default")
+    return Context(
+        name=name, namespace=namespace, cluster=cluster, user=user, user_name=entry.user, user_file=file
+    )
+
+
+def read_document(path: Path) -> Any:
+    """Parse one kubeconfig. An error never quotes the file, which holds secrets."""
+    try:
+        data = path.read_bytes()
+        with suppress(ValueError):  # PyYAML rejects JSON that is indented with tabs
+            return json.loads(data) or {}
+        return next(yaml.load_all(data, _Loader), None) or {}
+    except OSError as error:
+        raise ClusterError(f"kubeconfig {path}: cannot be read: {error.strerror}") from error
+    except yaml.YAMLError as error:
+        mark = getattr(error, "problem_mark", None)
+        where = f"line {mark.line + 1}" if mark else "its encoding"
+        raise ClusterError(f"kubeconfig {path}: is not valid YAML; correct {where}") from None
+
+
+def _convert(fields: Mapping[str, Any], struct: type[T], what: str) -> T:
+    try:
+        return msgspec.convert(fields, struct)
+    except msgspec.ValidationError as error:
+        problem = str(error).replace("Object contains unknown", "unsupported").replace("`$.", "`")
+        problem = problem.replace("Invalid enum", "unsupported").replace("Object missing", "missing")
+        raise ClusterError(f"{what}: cannot be used: {problem}; correct the file") from None
+
+
+def _default_path() -> Path:
+    """Return ~/.kube/config. On Windows, kubectl tries two other home directories first."""
+    homes = [os.getenv("HOME"), os.getenv("HOMEDRIVE", "") + os.getenv("HOMEPATH", "")]
+    files = [Path(home, ".kube/config") for home in homes if home and sys.platform == "win32"]
+    return next(filter(os.path.exists, files), Path("~/.kube/config"))
+
+
+def _existing(source: str) -> list[Path]:
+    """Return the listed files that exist. kubectl does not expand `~`, so that is only a fallback."""
+    parts = source.split(os.pathsep)
+    for names in ([source], parts, [*map(os.path.expanduser, parts)]):
+        if found := [Path(name).absolute() for name in dict.fromkeys(names) if name and _may_exist(name)]:
+            return found
+    return []
+
+
+def _may_exist(name: str) -> bool:
+    """Skipping a file in a directory that cannot be read might select another cluster."""
+    try:
+        Path(name).stat()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return True
+
+
+def _service_account() -> Context | None:
+    host, port = os.getenv("KUBERNETES_SERVICE_HOST"), os.getenv("KUBERNETES_SERVICE_PORT")
+    token = str(_SERVICE_ACCOUNT / "token")
+    if not (host and port and _may_exist(token)):
+        return None
+    namespace = os.getenv("POD_NAMESPACE")
+    with suppress(OSError):
+        namespace = namespace or (_SERVICE_ACCOUNT / "namespace").read_text(encoding="utf-8").strip()
+    server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+    cluster = Cluster(server, certificate_authority=str(_SERVICE_ACCOUNT / "ca.crt"))
+    return Context(name="", namespace=namespace or "default", cluster=cluster, user=User(token_file=token))
