@@ -69,6 +69,11 @@ def __getattr__(name: str) -> Any:
     try:
         value = globals()[name] = getattr(import_module(_HOMES[name]), name)
     except ModuleNotFoundError as error:
+        from backupsync.runtime.operating_system import NEEDS_LINUX, supports_local_jobs  # noqa: PLC0415
+
+        if not supports_local_jobs():
+            error.add_note(NEEDS_LINUX)
+            raise
         error.add_note(
             f"backupsync.{name} needs this module: run pip install '.[local]' in a checkout of BackupSync"
         )

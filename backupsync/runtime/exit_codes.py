@@ -3,7 +3,6 @@
 The codes follow sysexits.h where possible. A process killed by signal S has 128 + S, as in Kubernetes.
 """
 
-import signal
 from enum import IntEnum, StrEnum
 from typing import Final
 
@@ -61,14 +60,20 @@ class ExitKind(StrEnum):
 
 _PERMANENT = frozenset({Exit.BAD_INPUT, Exit.CANNOT_WRITE, Exit.CONFIGURATION})
 _ASKED = frozenset({Exit.RESTART, Exit.FENCED})
+_SIGNAL_ORDER: Final = (
+    "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN "
+    "TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
+)
+_SIGNAL_NAMES: Final = dict(enumerate(_SIGNAL_ORDER.split(), 1)) | {34: "RTMIN", 64: "RTMAX"}
+"""Linux's signals. A client on macOS or Windows, whose numbers differ, also describes the exits of pods."""
 _SIGNALS: Final = {
-    signal.SIGSEGV: "a library accessed invalid memory",
-    signal.SIGBUS: "a mapped file was truncated, or shared memory (/dev/shm) is full",
-    signal.SIGABRT: "a library aborted, usually after printing why",
-    signal.SIGFPE: "a library divided an integer by zero",
-    signal.SIGILL: "a library was built for a different CPU",
-    signal.SIGKILL: "a user or the kernel killed the process",
-    signal.SIGTERM: "the process was asked to terminate",
+    "SIGSEGV": "a library accessed invalid memory",
+    "SIGBUS": "a mapped file was truncated, or shared memory (/dev/shm) is full",
+    "SIGABRT": "a library aborted, usually after printing why",
+    "SIGFPE": "a library divided an integer by zero",
+    "SIGILL": "a library was built for a different CPU",
+    "SIGKILL": "a user or the kernel killed the process",
+    "SIGTERM": "the process was asked to terminate",
 }
 
 
@@ -90,9 +95,8 @@ def kind_of(code: int) -> ExitKind:
 def killed_by(code: int | None) -> str:
     """Describe the signal behind an exit code and its usual cause; return "" for other codes."""
     number = 0 if code is None else -code if code < 0 else code - 128
-    try:
-        found = signal.Signals(number)
-    except ValueError:
+    if number not in _SIGNAL_NAMES:
         return ""
-    meaning = _SIGNALS.get(found)
-    return f"killed by signal {number} ({found.name})" + (f": {meaning}" if meaning else "")
+    name = f"SIG{_SIGNAL_NAMES[number]}"
+    meaning = _SIGNALS.get(name)
+    return f"killed by signal {number} ({name})" + (f": {meaning}" if meaning else "")

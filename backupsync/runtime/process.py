@@ -6,7 +6,6 @@ import faulthandler
 import gc
 import io
 import os
-import resource
 import signal
 import sys
 import threading
@@ -17,6 +16,9 @@ from backupsync.errors import BackupSyncError
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import prepare_for_torch
 from backupsync.runtime.termination_message import write_termination_message
+
+with suppress(ImportError):  # the command line also imports this module on Windows
+    import resource
 
 BASE_FILES: Final = 64
 """Files that a backend or an aggregator needs regardless of workers: logs, trace, checkpoint, HTTP."""

@@ -1,5 +1,6 @@
 """Standard streams that tolerate closed descriptors, broken pipes and full disks."""
 
+import errno
 import io
 import os
 import sys
@@ -29,7 +30,9 @@ class _ExitingFile(io.FileIO):
             nowhere = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, self.fileno())
             os.close(nowhere)
-            done = isinstance(error, BrokenPipeError)
+            done = isinstance(error, BrokenPipeError) or (
+                sys.platform == "win32" and error.errno == errno.EINVAL
+            )
             raise SystemExit(0 if done else f"cannot write the output: {error.strerror}") from None
 
 
@@ -62,8 +65,12 @@ def handle_broken_pipes(*, keep_running: bool) -> None:
     kind = _LossyFile if keep_running else _ExitingFile
     for name in _NAMES[1:]:
         stream = getattr(sys, name)
+        if sys.platform == "win32" and stream.isatty():
+            continue  # only Python's own stream writes Unicode to a Windows console
+        # Windows defaults to a legacy code page, but kubectl and JSON parsers expect UTF-8.
+        encoding = "utf-8" if sys.platform == "win32" else stream.encoding
         with suppress(OSError, ValueError):  # not a file, as when a test captures the output
-            setattr(sys, name, _lines(kind(stream.fileno(), "w", closefd=False), stream.encoding))
+            setattr(sys, name, _lines(kind(stream.fileno(), "w", closefd=False), encoding))
 
 
 def _lines(file: io.FileIO, encoding: str) -> TextIO:

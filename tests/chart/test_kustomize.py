@@ -1,7 +1,5 @@
 """The Kustomize configuration of docs/how-to/gitops.md, by a real Kustomize: the one in kubectl."""
 
-import os
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -9,7 +7,7 @@ from typing import Any
 import pytest
 import yaml
 from gitops_page import blocks
-from tools import ROOT
+from tools import tool
 
 JOB = {
     "apiVersion": "backupsync.dev/v1alpha1",
@@ -20,11 +18,7 @@ JOB = {
 
 @pytest.fixture(scope="module")
 def kubectl() -> str:
-    found = shutil.which("kubectl") or shutil.which(str(ROOT / ".cluster" / "bin" / "kubectl"))
-    if found is None:
-        message = "no kubectl: put it on the PATH, or build it (`make cluster`)"
-        (pytest.fail if os.environ.get("REQUIRE_HELM") else pytest.skip)(message)
-    return found
+    return str(tool("kubectl"))
 
 
 def built(kubectl: str, folder: Path, template: dict[str, Any], more: str = "") -> dict[str, Any]:

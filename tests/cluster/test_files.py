@@ -87,6 +87,15 @@ def test_a_pod_cannot_write_outside_the_directory(tmp_path, path):
         list(receive(io.BytesIO(sent), tmp_path / "got"))
 
 
+@pytest.mark.parametrize("path", [r"..\\x", "C:/x", "logs/12:30.txt", "out/NUL"])
+def test_a_name_that_windows_would_misread_is_refused_only_there(tmp_path, monkeypatch, path):
+    sent = f'{{"path": "{path}", "size": 0, "written": 0}}\nsame\n'.encode()
+    assert list(receive(io.BytesIO(sent), tmp_path))
+    with monkeypatch.context() as patch, pytest.raises(ClusterError, match="WSL"):
+        patch.setattr(sys, "platform", "win32")
+        list(receive(io.BytesIO(sent), tmp_path))
+
+
 def test_the_directory_of_a_chief_is_one_run_on_the_claim(run):
     output = subprocess.check_output([sys.executable, "-I", "-c", RUNS_SCRIPT, str(run.parent), "uid-1"])
     assert [(one.uid, one.chief, one.current) for one in read_runs(output)] == [("uid-1", True, True)]

@@ -4,6 +4,7 @@ import os
 import sys
 
 from backupsync.runtime.import_path import standard_library_first
+from backupsync.runtime.operating_system import supports_local_jobs
 from backupsync.runtime.stdio import handle_broken_pipes, reopen_closed_streams
 
 
@@ -16,7 +17,7 @@ def main() -> None:
     except FileNotFoundError:
         sys.stderr.write("backupsync: the working directory no longer exists; change to another directory\n")
         sys.exit(2)
-    trains = sys.argv[1:2] == ["run"]
+    trains = sys.argv[1:2] == ["run"] and supports_local_jobs()
     handle_broken_pipes(keep_running=trains)  # training must survive a closed output pipe
     if trains:
         _begin_to_import_torch()
@@ -24,7 +25,7 @@ def main() -> None:
         # Imported late, so that the package loads without typer and an early Ctrl-C shows no traceback.
         from backupsync_client.cli.app import app  # noqa: PLC0415
 
-        app()
+        app(windows_expand_args=False)  # patterns and variables in arguments are meant for the job
     except KeyboardInterrupt:
         sys.exit(130)
     except ModuleNotFoundError as error:

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Concatenate, Final, ParamSpec
 import typer
 
 from backupsync.errors import BackupSyncError
+from backupsync.runtime.operating_system import require_linux
 from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend, job_directories
@@ -145,6 +146,8 @@ def select_backend(
             f"environment variable ${TARGET_VARIABLE} = {default!r}: must be local or cluster"
         )
     if local or (not cluster_flags and default == "local"):
+        if local or not fallback:  # `plan` and `export` can also read a trace file
+            require_linux()
         return LocalBackend(state_root(state_dir))
     if cluster_flags or default == "cluster":
         return remote

@@ -2,6 +2,8 @@
 
 import io
 import os
+import re
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
@@ -28,6 +30,8 @@ from backupsync_client.cluster.types import File
 from backupsync_client.cluster.watch import find_job
 
 _CHUNK: Final = 1 << 20
+_INVALID_ON_WINDOWS: Final = re.compile(r'(?i)[\\:*?"<>|]|[. ]$|^(con|prn|aux|nul|com\d|lpt\d)$')
+"""Windows rejects these names, or reads them as another directory, a drive or a device."""
 # Runs in the pod. For each file it prints a line of JSON and, if asked to send, the content and a line that
 # says whether the file changed meanwhile. Unchanged copies of uploaded files are left out, and so are links
 # that leave the directory, as to the program.
@@ -134,6 +138,10 @@ def _write(stream: IO[bytes], file: File, out: Path) -> File:
     path = PurePosixPath(file.path)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise ClusterError(f"the download failed: the pod sent a path outside its directory, {file.path!r}")
+    if sys.platform == "win32" and any(map(_INVALID_ON_WINDOWS.search, path.parts)):
+        raise ClusterError(
+            f"{file.path}: Windows does not allow this name; select the other files, or use WSL"
+        )
     target = out / path
     part = target.with_name(f".backupsync-{os.getpid()}")
     try:

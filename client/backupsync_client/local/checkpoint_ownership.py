@@ -4,7 +4,6 @@ A run never silently resumes from another run's checkpoints. Only the lock holde
 those that BackupSync wrote for the same job.
 """
 
-import fcntl
 import os
 import re
 import shutil
@@ -21,6 +20,9 @@ from backupsync.checkpoints.layout import CLAIMS, INITIAL, MODELS, PATTERN, PROG
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync_client.local.files import write_atomically
+
+with suppress(ImportError):  # the command line also imports this module on Windows
+    import fcntl
 
 MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"

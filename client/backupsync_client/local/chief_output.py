@@ -5,14 +5,16 @@ If an output is a terminal, the chief writes to a pseudo-terminal, so that it dr
 
 import os
 import selectors
-import termios
 import threading
-import tty
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, Literal
+
+with suppress(ImportError):  # the command line also imports this module on Windows
+    import termios
+    import tty
 
 ChiefOutput = Literal["shown", "stderr", "hidden"]
 """Whether the chief's output is shown as it was written, entirely on stderr, or only in its log."""

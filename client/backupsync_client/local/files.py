@@ -1,14 +1,16 @@
 """Atomic writes and file locks for the state directory."""
 
-import fcntl
 import os
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from backupsync.errors import BackupSyncError
+
+with suppress(ImportError):  # the command line also imports this module on Windows
+    import fcntl
 
 _LOCK_TIMEOUT_SECONDS = 1.0
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerProcess
+from multiprocessing.process import BaseProcess
 from multiprocessing.util import get_temp_dir
 from typing import Any, Final
 
@@ -28,7 +28,6 @@ such as a gradient into shared memory, take half the time when they bypass the c
 """
 SAFE_PATH: Final = ("PYTHONSAFEPATH", "backupsync")
 """Keeps the working directory off the forkserver's path. `preload` unsets it for the user's subprocesses."""
-_TERMINAL_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
 PRELOADED: Final = "backupsync_client.local.forkserver_preload"
 _started: dict[str, str] = {}
 """The hash seed of this process's forkserver, once it has been started."""
@@ -58,7 +57,7 @@ def ignore_terminal_signals() -> Iterator[None]:
     try:
         # Raised outside the main thread, where there is no terminal to guard against.
         with suppress(ValueError):
-            for number in _TERMINAL_SIGNALS:
+            for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
                 saved[number] = signal.signal(number, signal.SIG_IGN)
         yield
     finally:
@@ -124,7 +123,8 @@ def _forget_forkserver() -> None:
         forkserver.ForkServer.__init__(forkserver._forkserver)
 
 
-os.register_at_fork(after_in_child=_forget_forkserver)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_forkserver)
 
 
 def _is_running() -> bool:
@@ -132,7 +132,7 @@ def _is_running() -> bool:
     return pid is not None and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
 
 
-def start_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -> ForkServerProcess:
+def start_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
     """Run `target` in a fork of the forkserver, starting the server if necessary."""
     start_forkserver()
     process = multiprocessing.get_context("forkserver").Process(target=target, args=args, name=name)

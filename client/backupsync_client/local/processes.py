@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from multiprocessing.context import ForkServerProcess
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
 
@@ -131,9 +131,9 @@ ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
 class _Entry:
     """One replica's process, or its exit status."""
 
-    def __init__(self, replica: ReplicaId, process: ForkServerProcess, log: Path, starts: int) -> None:
+    def __init__(self, replica: ReplicaId, process: BaseProcess, log: Path, starts: int) -> None:
         self.id = replica
-        self.process: ForkServerProcess | None = process
+        self.process: BaseProcess | None = process
         self.pid = process.pid or 0
         self.log = log
         self.copier: OutputCopier | None = None

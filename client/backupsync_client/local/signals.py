@@ -11,9 +11,6 @@ class SecondInterrupt(BaseException):
     """The second Ctrl-C. It is not an Exception, so error handlers do not catch it."""
 
 
-_STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
 class StopSignals:
     """Turns SIGINT, SIGTERM and SIGHUP into a stop request; a further SIGINT raises SecondInterrupt.
 
@@ -42,7 +39,7 @@ class StopSignals:
         self._final = True
 
     def __enter__(self) -> Self:
-        for number in _STOP:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
                 continue
             with suppress(ValueError):  # not the main thread: no signals arrive there

@@ -7,6 +7,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.runtime.operating_system import require_linux
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob, JobSpec, Problem
 from backupsync_client.local.forkserver import call_in_fork
@@ -19,7 +20,8 @@ _FILES_WITH_SHARED_MEMORY: Final = 3
 
 
 def require_training_packages() -> None:
-    """Raise ModuleNotFoundError now for a package whose lack would crash each of a job's processes."""
+    """Raise now if the system or a missing package would crash each of a job's processes."""
+    require_linux()
     for name in ("torch", "numpy", "zmq", "safetensors"):
         if find_spec(name) is None:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)

@@ -21,6 +21,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WORKER_VARIABLE
 from backupsync.report import Report
 from backupsync.runtime.inherited_attributes import VARIABLE
+from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob, load_manifest
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.manifest import parse_manifest_file
@@ -91,6 +92,7 @@ def run(
         KeyboardInterrupt: The call was interrupted. The job writes a checkpoint first, and the same call
             resumes from it. Only the main thread gets Ctrl-C, so a job in another thread keeps training.
     """
+    require_linux()
     if WORKER_VARIABLE in os.environ:
         raise BackupSyncError(
             'run() was called inside a worker; guard the call with `if __name__ == "__main__":`'

@@ -13,6 +13,7 @@ from rich.console import Console
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile, load_profile
 from backupsync.runtime.import_path import program_directory_of
+from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync.spec.overrides import Overrides
@@ -148,6 +149,7 @@ def run(
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
     job, manifest = _read(source, dry_run), source.manifest
+    require_linux()
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
     if replay is not None:
         # Imported late, because it needs torch.
