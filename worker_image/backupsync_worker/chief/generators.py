@@ -26,7 +26,7 @@ from backupsync.runtime.patches import Function, Patch, around
 from backupsync.spec import JobSpec
 from backupsync.spec.job import RANDOM_SEED_LABEL
 from backupsync.spec.pods import value_at
-from backupsync_worker.chief.loop.position import call_site
+from backupsync_worker.chief.call_sites import call_site, checksum_of
 from backupsync_worker.chief.process import is_chief, script_frames
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 from backupsync_worker.chief.training import Training
@@ -166,7 +166,7 @@ class Generators:
         def shuffle(*arguments: Any, **keywords: Any) -> Any:
             applies = not torch.compiler.is_compiling() and not self._separate and self._in_script()
             if applies and next(script_frames(), None) is sys._getframe(1):
-                self._synchronize(call_site())
+                self._synchronize(checksum_of(call_site()))
             return original(*arguments, **keywords)
 
         return shuffle
@@ -178,7 +178,7 @@ class Generators:
                 if self._separate and (is_chief() or self._can_switch()):
                     self._switch()
                     stack.callback(self._switch)
-                self._synchronize(call_site())
+                self._synchronize(checksum_of(call_site()))
             return original(*arguments, **keywords)
 
     def _can_switch(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from backupsync_worker.chief.loop.position import Position
+from backupsync_worker.chief.call_sites import Position
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 
 UNKNOWN_LOSS: Final = 1.0

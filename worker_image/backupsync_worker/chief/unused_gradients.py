@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync_worker.chief.distributed.script_source import all_sources, name_of, running_sources
 from backupsync_worker.chief.process import notice, script_line
+from backupsync_worker.chief.script_source import all_sources, name_of, running_sources
 from backupsync_worker.tensors.tensor_memory import fingerprints
 
 _FEW_STEPS: Final = 5

@@ -18,8 +18,8 @@ from torch.compiler import is_compiling
 from backupsync import reasons
 from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.distributed import ranks
-from backupsync_worker.chief.distributed.script_source import Source, name_of, running_sources, source_of
 from backupsync_worker.chief.process import is_chief, notice, script_frames, script_line, world_size
+from backupsync_worker.chief.script_source import Source, name_of, running_sources, source_of
 
 _PROCESSES: Final = frozenset({"num_processes", "world_size"})
 _RATE: Final = re.compile(r"(.*_)?(lr|rate|decay|momentum)|.*accum.*", re.IGNORECASE)

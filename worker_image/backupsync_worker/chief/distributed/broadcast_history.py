@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from backupsync import reasons
-from backupsync_worker.chief.distributed.call_sites import CallSite, are_alternatives, loop_counters
+from backupsync_worker.chief.call_sites import CallSite, are_alternatives, loop_counters
 from backupsync_worker.chief.process import notice
 from backupsync_worker.chief.store import STORE
 

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync_worker.chief.call_sites import CallSite, call_site, decides_exit
 from backupsync_worker.chief.distributed.broadcast_history import RECEIVED, SENT, START, Call, key_of
-from backupsync_worker.chief.distributed.call_sites import CallSite, call_site, decides_exit
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
 from backupsync_worker.chief.files.overlay import OVERLAY
 from backupsync_worker.chief.loop.state import LOOP

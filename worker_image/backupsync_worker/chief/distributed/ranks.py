@@ -15,7 +15,6 @@ from torch.utils.data import get_worker_info
 
 from backupsync import reasons
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
-from backupsync_worker.chief.distributed.script_source import callee_contains, script_contains
 from backupsync_worker.chief.process import (
     current_job,
     is_chief,
@@ -24,6 +23,7 @@ from backupsync_worker.chief.process import (
     script_line,
     world_size,
 )
+from backupsync_worker.chief.script_source import callee_contains, script_contains
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR

@@ -26,8 +26,8 @@ from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.chief.distributed import collectives, ranks
-from backupsync_worker.chief.distributed.script_source import catches_errors, guarded_calls, script_contains
 from backupsync_worker.chief.process import script_line, world_size
+from backupsync_worker.chief.script_source import catches_errors, guarded_calls, script_contains
 from backupsync_worker.runtime.program_digests import is_user_file
 
 _VARIABLES: Final = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})
@@ -83,7 +83,7 @@ def _for_variables(read: Function, original: Function) -> Function:
 
 
 def _required_variable(frame: FrameType, name: str) -> int | None:
-    if catches_errors(frame):
+    if catches_errors(frame, directly=True):
         return _optional_variable(frame, name)
     if name == "WORLD_SIZE":
         return None if ranks.selects_data_by_rank() else world_size()
@@ -127,7 +127,7 @@ def _is_initialized(frame: FrameType) -> bool:
 
 
 def _get_world_size(frame: FrameType, *_: Any, **__: Any) -> Any:
-    if catches_errors(frame):
+    if catches_errors(frame, directly=True):
         ranks.warn_of_world_size("the error of get_world_size()")
         return NotImplemented
     return NotImplemented if ranks.selects_data_by_rank() else world_size()

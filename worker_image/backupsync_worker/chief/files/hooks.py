@@ -19,8 +19,8 @@ from types import FrameType, ModuleType
 from typing import Any, Final
 
 from backupsync.runtime.patches import Function, Patch
-from backupsync_worker.chief.distributed.script_source import may_catch
 from backupsync_worker.chief.process import script_frames
+from backupsync_worker.chief.script_source import catches_errors
 
 WORKER_BIT: Final = stat.S_ISVTX
 
@@ -141,7 +141,7 @@ def is_unguarded() -> bool:
     """Return whether the script itself has called the current operation, and would fail with its error."""
     frames = list(script_frames())
     direct = all(name.startswith(("os.", "pathlib.", "backupsync")) for name in _library_callers())
-    return bool(frames) and direct and not any(map(may_catch, frames))
+    return bool(frames) and direct and not any(map(catches_errors, frames))
 
 
 def _library_callers() -> Iterator[str]:

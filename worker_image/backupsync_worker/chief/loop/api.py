@@ -23,7 +23,7 @@ from backupsync_worker.chief.start import check_accumulate, check_model, check_s
 from backupsync_worker.chief.state.sums import check_loop_sums, encode_sums
 from backupsync_worker.chief.state.sync import chief_state, own_state, worker_state
 from backupsync_worker.chief.torch_hooks import HOOKS
-from backupsync_worker.chief.training import Loss
+from backupsync_worker.chief.training import Loss, Training
 from backupsync_worker.session import log_without_session
 from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.training.loss_weights import loss_and_weight
@@ -130,10 +130,29 @@ def backward(
         if role() is not None:
             raise ProgramError("backward() was called before prepare(model); call backupsync.prepare() first")
         return _backward_alone(forward, scaler)
+    return torch.tensor(_backward_in_job(forward, step))
+
+
+def _backward_in_job(forward: Callable[[], Any], step: int | None) -> float:
     _use_batch(current := LOOP.current)
-    training, checks, tracker = LOOP.training or LOOP.join(), LOOP.checks, LOOP.tracker
+    training, tracker = LOOP.training or LOOP.join(), LOOP.tracker
     assert tracker is not None
     GENERATORS.separate()  # the pass may have ended already, as with next(iter(loader))
+    training.skip_if_failed()
+    takes_part = tracker.enter_step(current)
+    if current is not None:
+        current.taken = 0
+    if not takes_part:
+        return training.history.loss(training.steps_done - 1) or 0.0
+    loss = _micro_step(training, current, forward, step)
+    tracker.after_step(current)
+    return loss
+
+
+def _micro_step(
+    training: Training, current: Pass | None, forward: Callable[[], Any], step: int | None
+) -> float:
+    checks = LOOP.checks
 
     def compute(_: object) -> Loss:
         assert checks is not None, "the chief ran a forward pass"
@@ -141,12 +160,6 @@ def backward(
             loss = checks.run(forward, training)
         return loss._replace(output=encode_sums(changes)) if changes else loss
 
-    training.skip_if_failed()
-    takes_part = tracker.enter_step(current)
-    if current is not None:
-        current.taken = 0
-    if not takes_part:
-        return torch.tensor(training.history.loss(training.steps_done - 1) or 0.0)
     if checks is None and current is not None and not training.stepped:
         check_loop_sums()
     (chief_state() if checks is None else worker_state()).variables.forward = forward
@@ -154,9 +167,8 @@ def backward(
     result = training.micro_step(_NOT_THE_TICKET if has_placeholder else compute, step)
     if result.outputs and not training.micro_batch:
         chief_state().add_sums((output for output, _ in result.outputs), training.accumulate)
-    tracker.after_step(current)
     LOOP.logged = result.logged
-    return torch.tensor(result.loss)
+    return result.loss
 
 
 def _use_batch(current: Pass | None) -> None:

@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Function, Patch, around
+from backupsync_worker.chief.call_sites import call_site, checksum_of, position_of_pass
 from backupsync_worker.chief.generators import GENERATORS
 from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.loaders.wrappers import inner_loader
-from backupsync_worker.chief.loop.position import call_site, position_of_pass
 from backupsync_worker.chief.loop.state import LOOP
 from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass, WorkerTracker
 from backupsync_worker.chief.process import is_chief, notice, script_line, world_size
@@ -41,7 +41,7 @@ class PreparedLoader:
         """Raises ProgramError for a loader that the job cannot divide between its workers."""
         self._measured = HOOKS.was_measured(inner_loader(loader))
         self.original, self._data = loader, TrainingData.of(loader)
-        self._skipped, self._site = 0, call_site()
+        self._skipped, self._site = 0, checksum_of(call_site())
         self._placeholder, self._epochs = _Placeholder(), itertools.count()
         self._thread = threading.current_thread()
         if self._data.steps_per_epoch(1, 1) is None:
@@ -132,7 +132,9 @@ class PreparedLoader:
         elif (accelerate := sys.modules.get("accelerate")) and accelerate.PartialState._shared_state:
             self._data.set_epoch(next(self._epochs))
         length = len(self) + self._skipped
-        return training, Pass(self._site, call_site(), position_of_pass(self._site), length, self._skipped)
+        return training, Pass(
+            self._site, checksum_of(call_site()), position_of_pass(self._site), length, self._skipped
+        )
 
     def _read(self, training: Training, current: Pass, offset: int) -> Any:
         """Return a copy of the ticket's batch or of a placeholder, because the script may change it."""

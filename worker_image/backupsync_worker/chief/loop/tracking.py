@@ -9,8 +9,8 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync_worker.chief.call_sites import Position, call_site, checksum_of, position_of_step
 from backupsync_worker.chief.chief_training import ChiefTraining
-from backupsync_worker.chief.loop.position import Position, call_site, position_of_step
 from backupsync_worker.chief.process import notice, script_line
 from backupsync_worker.chief.step_history import LoopStep, Step
 from backupsync_worker.chief.training import Training
@@ -76,7 +76,7 @@ class ChiefTracker:
         if current.number is None:
             self._read.add(current.site)
         if current.taken == 1:
-            self._second_site = call_site()
+            self._second_site = checksum_of(call_site())
         if current.number == self._training.passes.number:  # a sampler's length may have been an estimate
             current.length = (self._training.passes.steps or 0) * self._training.accumulate
         return current.index < current.length

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
+from backupsync_worker.chief.script_source import TESTS_ROLE, source_of
 from backupsync_worker.runtime.program_digests import is_user_file
 
 PER_BATCH: Final = (
@@ -24,7 +25,6 @@ _MUTATING: Final = (
     _ADDING | _COLLECTING | {"pop", "popleft", "clear", "setdefault", "insert", "remove", "copy_"}
 )
 _PER_PROCESS: Final = re.compile(r"rand(?!n)|rng|time\b|perf_counter|monotonic|rank|getpid|sample\(")
-TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 _ROLE: Final = re.compile(r"(not )?[\w.]*(is_chief|main_process|rank|process_index|_zero)(\(\))?( [=!]= 0)?")
 _LOCAL: Final = re.compile(r"\b(getpid|gethostname|mkdtemp|os\.open|fileno|current_device)\(")
 _REDUCES: Final = re.compile(r"reduce_fx=\S*sum|all_gather|accelerator\.gather|reduce\(")
@@ -42,7 +42,7 @@ class Usage(NamedTuple):
     lines: frozenset[tuple[str, int]]
 
 
-class Source:
+class NameIndex:
     """The uses of each variable, attribute and key in the files that have been added, whatever its owner."""
 
     def __init__(self) -> None:
@@ -78,12 +78,9 @@ class Source:
         """The methods of each class that a forward pass calls through a variable."""
 
     def add(self, filename: str) -> ast.Module:
-        """Read a file once, and return its tree, which is empty if there is no valid source."""
+        """Index a file once, and return its tree, which is empty if there is no valid source."""
         if filename not in self.files:
-            try:
-                self.files[filename] = ast.parse("".join(linecache.getlines(filename)))
-            except (SyntaxError, ValueError):
-                self.files[filename] = ast.Module([], [])
+            self.files[filename] = source_of(filename).tree
             self._index(filename)
         return self.files[filename]
 
@@ -144,7 +141,7 @@ class Source:
                 self.updated.add(chain[-1])
 
 
-SOURCE: Final = Source()
+SOURCE: Final = NameIndex()
 
 
 @cache

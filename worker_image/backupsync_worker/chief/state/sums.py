@@ -14,6 +14,7 @@ from torch import Tensor
 from backupsync import reasons
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
 from backupsync_worker.chief.process import notice, script_frames, world_size
+from backupsync_worker.chief.script_source import source_of
 from backupsync_worker.chief.state.attributes import (
     MISSING,
     Attributes,
@@ -177,12 +178,10 @@ def _counts_steps(expression: str) -> bool:
 def check_loop_sums() -> None:
     """Warn if the loop that calls this adds up `loss * len(batch)`, and divides it by the dataset's size."""
     for frame in script_frames() if world_size() > 1 else ():
-        tree = SOURCE.add(frame.f_code.co_filename)
-        statements = (node for node in ast.walk(tree) if isinstance(node, ast.stmt))
-        around = [node for node in statements if node.lineno <= frame.f_lineno <= (node.end_lineno or 0)]
-        if loops := [node for node in around if isinstance(node, ast.For | ast.While)]:
-            scope = [tree, *(node for node in around if isinstance(node, ast.FunctionDef))][-1]
-            if found := divided_by_all_examples(loops[-1], scope):
+        SOURCE.add(frame.f_code.co_filename)
+        source = source_of(frame.f_code.co_filename)
+        if loops := [one for one in source.around(frame.f_lineno) if isinstance(one, ast.For | ast.While)]:
+            if found := divided_by_all_examples(loops[0], source.scope(frame.f_lineno)):
                 notice(
                     reasons.SUM_COVERS_ONE_PROCESS,
                     f"{PurePath(frame.f_code.co_filename).name}, line {found[1].lineno}: {found[0]} is "

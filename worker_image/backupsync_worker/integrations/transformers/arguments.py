@@ -18,7 +18,7 @@ from backupsync.runtime.patches import Patch
 from backupsync_worker import chief
 from backupsync_worker.chief.distributed.collectives import main_process_first
 from backupsync_worker.chief.distributed.ranks import warn_of_rank
-from backupsync_worker.chief.distributed.script_source import script_contains
+from backupsync_worker.chief.script_source import script_contains
 
 _WHOLE_MODEL: Final = "every worker holds the whole model, and the chief holds the optimizer"
 _UNSUPPORTED: Final = {

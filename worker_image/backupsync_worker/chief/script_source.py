@@ -1,4 +1,4 @@
-"""Reads from the script's source what it does with a rank or a number of processes.
+"""Parses the script's files, and finds their loops, branches and assignments.
 
 The analysis goes by names and ignores scopes and branches, so it is only an estimate.
 """
@@ -8,12 +8,15 @@ import linecache
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from types import FrameType
+from typing import Final, NamedTuple
 
 from backupsync_worker.chief.process import script_frames
 from backupsync_worker.runtime.program_digests import imported_user_files
+
+TESTS_ROLE: Final = re.compile(r"chief|main_process|master|rank|_zero")
 
 
 def name_of(node: ast.AST) -> str:
@@ -22,15 +25,58 @@ def name_of(node: ast.AST) -> str:
     return str(getattr(node, "id", None) or getattr(node, "attr", ""))
 
 
+def lines_of(*nodes: ast.stmt | ast.expr) -> range:
+    """Return the lines from the first node to the end of the last one."""
+    return range(nodes[0].lineno, (nodes[-1].end_lineno or 0) + 1)
+
+
+def _code_of(node: ast.AST) -> str:
+    for part in ast.walk(copy := ast.parse(ast.unparse(node))):
+        if isinstance(part, ast.Constant) and isinstance(part.value, str) and " " in part.value:
+            part.value = ""
+    return ast.unparse(copy)
+
+
+class Loop(NamedTuple):
+    """A `for` or `while` statement."""
+
+    header: range
+    body: range
+    variables: list[str]
+    """Its targets, or the names in its condition."""
+    items: list[str]
+    """Those that only the `for` statement assigns."""
+    counts: bool
+    """Whether its first variable only rises."""
+
+
+def _describe(loop: ast.For | ast.While) -> Loop:
+    if isinstance(loop, ast.While):
+        return Loop(range(0), lines_of(*loop.body), _variables(ast.Load, loop.test), [], counts=False)
+    targets, reassigned = _variables(ast.Store, loop.target), _variables(ast.Store, *loop.body)
+    items = [name for name in targets if name not in reassigned]
+    call = loop.iter if isinstance(loop.iter, ast.Call) and len(loop.iter.args) < 3 else None
+    counts = call is not None and ast.unparse(call.func) in ("range", "trange", "enumerate")
+    has_counter = bool(items) and items[0] == targets[0]
+    return Loop(lines_of(loop, loop.iter), lines_of(*loop.body), targets, items, counts and has_counter)
+
+
+def _variables(context: type, *nodes: ast.AST) -> list[str]:
+    parts = (part for node in nodes for part in ast.walk(node))
+    return [part.id for part in parts if isinstance(part, ast.Name) and isinstance(part.ctx, context)]
+
+
 class Source:
     """One file of the script. It is empty if the file cannot be read."""
 
     def __init__(self, text: str) -> None:
         try:
-            tree = ast.parse(text)
-        except SyntaxError:  # it has been edited since the script started
-            tree = ast.parse("")
-        self.nodes = list(ast.walk(tree))
+            self.tree = ast.parse(text)
+        except (SyntaxError, ValueError):  # it has been edited since the script started
+            self.tree = ast.parse("")
+        self.nodes = list(ast.walk(self.tree))
+        self.loops = [_describe(node) for node in self.nodes[::-1] if isinstance(node, ast.For | ast.While)]
+        """Inner ones come before outer ones."""
         self.values: defaultdict[str, list[ast.AST]] = defaultdict(list)
         """What is assigned to each name."""
         for node in self.nodes:
@@ -38,15 +84,30 @@ class Source:
                 self.values[node.name].append(node)
             elif isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign) and node.value:
                 self._assign(node.targets[0] if isinstance(node, ast.Assign) else node.target, node.value)
-            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and " " in node.value:
-                node.value = ""
-        self.code = ast.unparse(tree)
+
+    @cached_property
+    def code(self) -> str:
         """The text in a standard format, without comments, docstrings and messages."""
+        return _code_of(self.tree)
 
     def around(self, line: int) -> list[ast.AST]:
         """Return the module and the statements that contain a line, the innermost first."""
         statements = (node for node in self.nodes[::-1] if isinstance(node, ast.stmt))
-        return [*(one for one in statements if one.lineno <= line <= (one.end_lineno or 0)), self.nodes[0]]
+        return [*(one for one in statements if line in lines_of(one)), self.tree]
+
+    def scope(self, line: int) -> ast.FunctionDef | ast.Module:
+        """Return the innermost function that contains a line, or else the module."""
+        return next(node for node in self.around(line) if isinstance(node, ast.FunctionDef | ast.Module))
+
+    def alternatives(self, line: int) -> Iterator[tuple[ast.If, range]]:
+        """Yield each `if` whose body runs instead of a later line, with the lines of that line's branch."""
+        scope = self.scope(line)
+        for node in (node for node in ast.walk(scope) if isinstance(node, ast.If)):
+            if node.orelse and line in lines_of(*node.orelse):
+                yield node, lines_of(*node.orelse)
+            elif isinstance(node.body[-1], ast.Return) and line >= (end := lines_of(node).stop):
+                if self.scope(node.lineno) is scope:
+                    yield node, range(end, lines_of(*scope.body).stop)
 
     def inputs(self, expression: ast.AST) -> Iterator[ast.AST]:
         """Yield the parts of an expression, and of the values of all variables that it depends on."""
@@ -93,10 +154,10 @@ def callee_contains(argument: str, pattern: str) -> bool:
 @cache
 def _callee_contains(source: Source, argument: str, pattern: str) -> bool:
     calls = (node for node in source.nodes if isinstance(node, ast.Call))
-    names = {name_of(call) for call in calls if re.search(argument, ast.unparse(call), re.IGNORECASE)}
+    names = {name_of(call) for call in calls if re.search(argument, _code_of(call), re.IGNORECASE)}
     nodes = (node for other in all_sources() for node in other.nodes)
     callees = (one for one in nodes if isinstance(one, ast.FunctionDef | ast.ClassDef) and one.name in names)
-    return any(re.search(pattern, ast.unparse(callee), re.IGNORECASE) for callee in callees)
+    return any(re.search(pattern, _code_of(callee), re.IGNORECASE) for callee in callees)
 
 
 def script_contains(pattern: str) -> bool:
@@ -109,22 +170,17 @@ def _contains(source: Source, pattern: str) -> bool:
     return re.search(pattern, source.code, re.IGNORECASE) is not None
 
 
-def catches_errors(frame: FrameType) -> bool:
-    """Return whether a frame's current statement is directly inside a `try` with an `except`."""
-    return _catches_errors(frame.f_code.co_filename, frame.f_lineno)
+def catches_errors(frame: FrameType, *, directly: bool = False) -> bool:
+    """Return whether a frame's current statement is inside a `try` with an `except`, or a `suppress`."""
+    return _catches_errors(frame.f_code.co_filename, frame.f_lineno, 2 if directly else None)
 
 
 @cache
-def _catches_errors(filename: str, line: int) -> bool:
-    return any(isinstance(node, ast.Try) and node.handlers for node in source_of(filename).around(line)[:2])
-
-
-def may_catch(frame: FrameType) -> bool:
-    """Return whether a frame's current statement is anywhere inside a `try` or a `suppress`."""
+def _catches_errors(filename: str, line: int, depth: int | None) -> bool:
     return any(
         (isinstance(node, ast.Try) and node.handlers)
         or (isinstance(node, ast.With) and any("suppress" in ast.unparse(item) for item in node.items))
-        for node in source_of(frame.f_code.co_filename).around(frame.f_lineno)
+        for node in source_of(filename).around(line)[:depth]
     )
 
 
@@ -148,7 +204,7 @@ def _nearest_calls(filename: str, line: int, conditions: frozenset[str]) -> froz
     expressions: list[ast.AST] = [
         node
         for node in ast.walk(statements[0])
-        if isinstance(node, ast.IfExp | ast.BoolOp) and node.lineno <= line <= (node.end_lineno or 0)
+        if isinstance(node, ast.IfExp | ast.BoolOp) and line in lines_of(node)
     ]
     for scope in [expressions, *([statement] for statement in statements)]:
         calls = {name_of(part) for node in scope for part in ast.walk(node) if isinstance(part, ast.Call)}

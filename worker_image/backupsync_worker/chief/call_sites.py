@@ -1,0 +1,147 @@
+"""Identifies a call by its place in the script, so that a worker can find the chief's matching call."""
+
+import ast
+import inspect
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import cache
+from types import FrameType
+from typing import Any, NamedTuple
+
+from backupsync_worker.chief.process import script_frames
+from backupsync_worker.chief.script_source import TESTS_ROLE, Loop, lines_of, source_of
+
+
+class Line(NamedTuple):
+    """One frame of a call stack."""
+
+    file: str
+    function: str
+    number: int
+
+
+CallSite = tuple[Line, ...]
+"""The script's own frames, the innermost first."""
+
+
+class Position(NamedTuple):
+    """A place in the run of a script, as checksums."""
+
+    loader: int
+    """The calls that led to `prepare`."""
+    lines: int
+    """The calls that led to the training loop."""
+    outer: int
+    """The variables of the outer loops, such as the fold or the phase."""
+    inner: int
+    """The variables of the innermost loop, such as the epoch."""
+
+    def differences(self, other: "Position") -> set[str]:
+        """Return the names of the fields that differ."""
+        if self == other:
+            return set()
+        return {name for name, own, its in zip(self._fields, self, other, strict=True) if own != its}
+
+
+def call_site(frames: Iterable[FrameType] | None = None) -> CallSite:
+    """Return the place in the script that has led to this call, or that of `frames`."""
+    frames = script_frames() if frames is None else frames
+    return tuple(Line(f.f_code.co_filename, f.f_code.co_qualname, f.f_lineno) for f in frames)
+
+
+@cache
+def checksum_of(site: CallSite) -> int:
+    """Return a number that is the same for a call that both branches of an `if` make."""
+    return _checksum([(line.function.rpartition(".")[2], _common_line(line)) for line in site])
+
+
+def loop_counters() -> tuple[int, ...]:
+    """Return the integer variables of the loops around this call, such as `epoch`, the outermost first."""
+    values = (one for frame, loop in _loops(script_frames())[::-1] for one in _values(frame, loop.variables))
+    return tuple(value for value in values if type(value) is int and value.bit_length() < 64)
+
+
+def position_of_pass(loader: int) -> Position | None:
+    """Return the position of the `for` statement that asks for a batch; None if the script calls `next`."""
+    site = call_site(frames := _frames())
+    if site and any(site[0].number in loop.header for loop in source_of(site[0].file).loops):
+        values = [_values(frame, loop.items) for frame, loop in _loops(frames)]
+        return Position(loader, checksum_of(site), _checksum(values[1:]), _checksum(values[:1]))
+    return None
+
+
+def position_of_step(loader: int) -> tuple[Position, int | None]:
+    """Return the position of the innermost loop around this call, and its counter if it has one."""
+    if not (loops := _loops(frames := _frames())):
+        return Position(loader, 0, 0, 0), None
+    inner, *outer = (_values(frame, loop.items) for frame, loop in loops)
+    frame, loop = loops[0]
+    lines = _checksum((loop.body.start, checksum_of(call_site(frames[frames.index(frame) + 1 :]))))
+    counter = inner[0] if loop.counts and type(inner[0]) is int else None
+    return Position(loader, lines, _checksum(outer), 0), counter
+
+
+@cache
+def are_alternatives(first: CallSite, second: CallSite) -> bool:
+    """Return whether two calls are in opposite branches of an `if`, such as `if is_chief()`."""
+    for one, other in zip(reversed(first), reversed(second), strict=False):
+        if one != other:
+            earlier, later = sorted((one.number, other.number))
+            branches = source_of(one.file).alternatives(later)
+            return one[:2] == other[:2] and any(earlier in lines_of(*node.body) for node, _ in branches)
+    return False
+
+
+@cache
+def decides_exit(site: CallSite) -> bool:
+    """Return whether a call is in, or just before, the condition of an `if` that leaves a loop."""
+    return any(
+        isinstance(node, ast.If)
+        and isinstance(node.body[-1], ast.Break | ast.Return)
+        and node.lineno - 1 <= line.number <= (node.test.end_lineno or 0)
+        for line in site[:1]
+        for node in source_of(line.file).nodes
+    )
+
+
+@cache
+def _common_line(line: Line) -> int:
+    """Return one line for a call that both branches of an `if` make, such as with and without a profiler."""
+    for node, branch in source_of(line.file).alternatives(line.number):
+        by_role = TESTS_ROLE.search(ast.unparse(node.test)) is not None
+        first = _calls(line.file, lines_of(*node.body), arguments=not by_role)
+        for call, lines in _calls(line.file, branch, arguments=not by_role).items():
+            if line.number in lines and len(first[call]) == len(lines):
+                return sorted(first[call])[sorted(lines).index(line.number)]
+    return line.number
+
+
+def _calls(file: str, branch: range, *, arguments: bool) -> dict[str, list[int]]:
+    """Return the lines of each call that is a statement, or whose result is assigned or returned."""
+    lines = defaultdict(list)
+    for node in source_of(file).nodes:
+        call = node.value if isinstance(node, ast.Expr | ast.Assign | ast.Return) else None
+        if isinstance(call, ast.Call) and call.lineno in branch:
+            lines[ast.unparse(call if arguments else call.func)].append(call.lineno)
+    return lines
+
+
+def _frames() -> list[FrameType]:
+    """Generators only pass batches on, and only the chief may use one, for example to show progress."""
+    return [frame for frame in script_frames() if not frame.f_code.co_flags & inspect.CO_GENERATOR]
+
+
+def _loops(frames: Iterable[FrameType]) -> list[tuple[FrameType, Loop]]:
+    """Return the loops around the frames' current lines, the innermost first."""
+    return [
+        (f, one) for f in frames for one in source_of(f.f_code.co_filename).loops if f.f_lineno in one.body
+    ]
+
+
+def _values(frame: FrameType, names: list[str]) -> list[Any]:
+    return [one if isinstance(one, int | float | str) else None for one in map(frame.f_locals.get, names)]
+
+
+def _checksum(value: Any) -> int:
+    return zlib.crc32(ascii(value).encode())
