@@ -307,6 +307,8 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
     if agg.phase in ("Succeeded", "Failed"):
         return  # the final message already includes them
     for remark in agg.remarks:
+        if remark.reason == reasons.CANNOT_RESUME and draft.status.phase == "Failed":
+            continue  # the chief cannot tell a failure from a suspension
         if remark.reason not in draft.status.remarked:
             draft.update(remarked=(*draft.status.remarked, remark.reason))
             draft.emit_event(

@@ -201,6 +201,12 @@ SUM_COVERS_ONE_PROCESS = groups.PROGRAM_WARNINGS.declare(
     "A loop divides a sum over its batches by the size of the dataset, but sees only one in N batches.",
     remedy="Divide by the sum of the batch sizes.",
 )
+SUM_COVERS_ALL_PROCESSES = groups.PROGRAM_WARNINGS.declare(
+    "SumCoversAllProcesses",
+    "The script divides a sum from the forward pass by what may be a number of steps, but each step adds "
+    "N batches to it.",
+    remedy="Count the batches or examples in the forward pass too, and divide by that count.",
+)
 LIGHTNING_CHANGE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
     "LightningChangeNotSent",
     "An object that `training_step` uses, or a part of the dataset, differs between the chief and a worker.",

@@ -22,7 +22,7 @@ class Patch(Enum):
     PROGRAM_FILES = "sys.addaudithook"
     SCRIPT_ERRORS = "stderr.write stdout.write threading.excepthook"
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
-    SHARED_GENERATORS = "randperm shuffle permutation"
+    SHARED_GENERATORS = "randperm shuffle permutation seed manual_seed manual_seed_all"
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""
@@ -34,7 +34,7 @@ class Patch(Enum):
     WORKER_FILES = """torch.save safetensors.torch.save_file open os.remove os.rename os.replace os.rmdir
         os.unlink os.open os.truncate os.mkdir os.link os.symlink os.stat os.lstat os.chmod os.utime
         os.listdir os.scandir shutil.rmtree tarfile.bltn_open bz2._builtin_open load_file os.system
-        subprocess.Popen.__init__"""
+        subprocess.Popen.__init__ sqlite3.connect"""
     HYDRA = "hydra.core.utils.datetime"
     ACCELERATE = """is_main_process is_local_main_process on_main_process prepare
         skip_first_batches save_state load_state save_model register_for_checkpointing"""

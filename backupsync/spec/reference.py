@@ -5,6 +5,7 @@ Run `python -m backupsync.spec.reference`. A test fails when a committed page is
 
 import ast
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -202,6 +203,7 @@ def _struct_rows(node: ast.ClassDef) -> Iterator[_Row]:
         doc = after.value if isinstance(after, ast.Expr) else None
         what = str(doc.value) if isinstance(doc, ast.Constant) else ""
         default = f"`{ast.unparse(statement.value)}`" if statement.value else "always"
+        default = re.sub(r"`[\w.]*field\(default_factory=(dict|list|set)\)`", "empty", default)
         kind = ast.unparse(statement.annotation).replace("reasons.Reason", "str")
         yield f"`{ast.unparse(statement.target)}`", kind, default, what
 

@@ -291,3 +291,41 @@ def test_every_process_may_create_the_same_directory_unless_it_has_earlier_resul
     """)
     assert "FileExistsError" in message
     assert "earlier" in message
+
+
+DATABASES = """
+import sqlite3
+from contextlib import closing
+
+def create(name, **options):
+    with closing(sqlite3.connect(name, **options)) as database:
+        database.executescript(f"pragma journal_mode=wal; create table t as select '{role}'")
+
+def read(name):
+    with closing(sqlite3.dbapi2.connect(database=name)) as database:
+        return database.execute("select * from t").fetchone()[0]
+
+if is_chief():
+    while not os.path.exists("shared.db"):
+        time.sleep(0.02)
+    create("chief.db"), create("shared.db")
+else:
+    sqlite3.connect("shared.db").close()
+barrier()
+if not is_chief():
+    for _ in range(2):
+        create("own.db"), os.remove("own.db"), create(":memory:"), create("file:m.db?mode=memory", uri=True)
+        create("file:own%201.db?mode=rwc", uri=True), os.rename("own 1.db", "old.db"), os.remove("old.db")
+        os.mkdir("cache"), create(Path("cache/own.db")), shutil.rmtree("cache")
+    for name in ("chief.db", "shared.db"):
+        assert read(name) == "chief"
+        os.remove(name), create(name)
+        assert read(name) == "worker"
+train(".")
+assert read("chief.db") == read("shared.db") == "chief"
+"""
+
+
+def test_a_worker_deletes_and_recreates_databases_but_the_chief_keeps_its_own(scripts):
+    _, names = scripts.train(HELPERS + DATABASES)
+    assert [name for name in names if ".db" in name or ":" in name] == ["chief.db", "shared.db"]

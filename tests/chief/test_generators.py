@@ -102,3 +102,92 @@ def test_a_new_job_draws_a_seed_unless_it_has_one(scripts):
     assert RANDOM_SEED_LABEL not in scripts.job.home.read_job().metadata.labels  # as in earlier versions
     assert run(1, resume=True)[0] == explicit[0]
     assert first[1] == second[1] == explicit[1]  # the script's own seed decides the rest
+
+
+BY_RANK = """
+import random
+import numpy as np
+rank = int(os.getenv("RANK", 0))
+
+def draw(*_):
+    return torch.rand(()).item() + np.random.rand() + random.random()
+
+def set_seed(seed):
+    torch.manual_seed(seed), np.random.seed(seed=seed), random.seed(f"run {seed}")
+
+def private(value):
+    return torch.rand((), generator=torch.Generator().manual_seed(value)).item()
+
+def train(target):
+    optimizer.zero_grad()
+    losses.append(backward(lambda: (model(torch.ones(3)).sum() - target) ** 2).item())
+    optimizer.step()
+
+losses, number = [], 7 + 100 * rank
+"""
+SEEDS = {
+    "every epoch": """
+from backupsync_worker.chief.process import current_job
+assert (rank == 0) == is_chief()
+fixed, batches = draw(set_seed(number)) + private(3), prepare(model, range(2 * backupsync.world_size()))[1]
+for epoch in range(3):
+    if rank == 0:
+        set_seed(0)
+    elif epoch == 2 and (current_job()[0].rank, current_job()[0].attempt) == (1, 1):
+        os.kill(os.getpid(), 9)
+    target = fixed + draw(set_seed(number * (epoch + 1)))
+    for _ in batches:
+        train(target)
+""",
+    "after prepare": "prepare(model); train(draw(set_seed(number)))",
+    "torch.Generator": "target = private(number); prepare(model); train(target)",
+    "default_rng": "target = np.random.default_rng([1, rank]).random(); prepare(model); train(target)",
+    "pickled and compiled": """
+import pickle
+for function in (np.random.seed, random.seed):
+    pickle.loads(pickle.dumps(function))(0)
+def noise(x):
+    torch.manual_seed(1)
+    return x + torch.rand(1)
+assert torch.compile(noise, backend="eager")(torch.ones(1)) == torch.jit.script(noise)(torch.ones(1))
+prepare(model), train(draw(set_seed(np.int64(number))))
+""",
+    "Accelerate": """
+from accelerate import Accelerator, utils
+target = draw(utils.set_seed(1 + Accelerator(cpu=True).process_index))
+target += draw(utils.set_seed(5, device_specific=True))
+prepare(model), train(target)
+""",
+}
+
+
+@pytest.mark.parametrize("case", SEEDS)
+def test_a_script_that_seeds_by_rank_trains_what_it_trains_alone(scripts, case):
+    if case == "Accelerate":
+        pytest.importorskip("accelerate")
+    lines = f"{BY_RANK}{SEEDS[case]}\ntorch.save(losses, 'result.pt')"
+    assert scripts.train(lines, workers=2) == pytest.approx(scripts.alone(lines))
+    assert "StateDiffers" not in scripts.warnings
+
+
+@pytest.mark.slow
+def test_lightning_trains_on_what_the_chief_draws_after_seeding_by_rank(scripts):
+    pytest.importorskip("lightning")
+    lines = """
+import lightning
+
+class Model(lightning.LightningModule):
+    def training_step(self, batch):
+        return (self.net(projection) ** 2).mean()
+
+    def configure_optimizers(self):
+        return optimizer
+
+trainer = lightning.Trainer(strategy="backupsync", max_steps=2, barebones=True, accelerator="cpu")
+lightning.seed_everything(5 + trainer.global_rank)
+module, projection = Model(), torch.randn(5000, 3)
+module.net = model
+trainer.fit(module, loader)
+torch.save(model.state_dict(), "result.pt")
+"""
+    torch.testing.assert_close(scripts.train(lines), scripts.alone(lines))

@@ -162,3 +162,13 @@ def test_an_epoch_has_the_length_that_it_has_under_ddp(processes, drop_last):
     for loader in (ddp, DataLoader(DATA, 4, shuffle=True, drop_last=drop_last)):
         assert TrainingData.of(loader).shuffle
         assert TrainingData.of(loader).steps_per_epoch(processes, 1) == len(ddp)
+
+
+def test_a_job_that_a_worker_fails_does_not_warn_about_resuming(scripts):
+    scripts.failure("""
+        prepare(model)
+        for step in range(4):
+            backward(lambda: model(torch.randn(3)).sum() if step < 2 else "no loss")
+            optimizer.step()
+    """)
+    assert "CannotResume" not in scripts.job.home.events_file.read_text()

@@ -324,3 +324,34 @@ def test_a_worker_keeps_its_own_values_even_if_they_have_not_changed(scripts):
         torch.save(None, "result.pt")
         """)
     assert scripts.warnings == set()
+
+
+DIVIDED_SUMS = """
+class Model(nn.Linear):
+    first = second = third = fourth = fifth = unclear = 0.0
+
+    def forward(self, x):
+        self.first += len(x); self.second += len(x); self.third += len(x)
+        self.fourth += len(x); self.fifth += len(x); self.unclear += len(x)
+        return super().forward(x).mean()
+
+model, loader = prepare(Model(3, 1), loader)
+optimizer, n = torch.optim.SGD(model.parameters(), lr=0.1), len(loader)
+for index, (x, _) in enumerate(loader):
+    optimizer.zero_grad()
+    backward(lambda: model(x))
+    optimizer.step()
+    if index % 5 == 4:
+        copied = float(model.second)
+        means = [model.first / 5, copied / 5.0]
+        model.first = model.second = 0.0
+means += [model.third // n, model.fourth / len(data), model.fifth / (n * backupsync.world_size())]
+print(model.unclear / 8)
+torch.save(means, "result.pt")
+"""
+
+
+def test_a_divided_sum_has_its_value_under_plain_python_or_is_named(scripts):
+    assert scripts.train(DIVIDED_SUMS, workers=2) == scripts.alone(DIVIDED_SUMS) == [2, 2, 2, 1, 2]
+    assert scripts.warnings == {"SumCoversAllProcesses"}
+    assert "model.unclear" in scripts.job.explain()

@@ -200,7 +200,7 @@ class ChiefTraining(Training):
         self._exit_code = Exit.RESTART if leave is None or leave.why == "suspended" else Exit.FENCED
         if leave is not None and leave.why == "fenced":
             raise SystemExit(self._exit_code)  # its successor may already write checkpoints
-        if not self.step_given:
+        if not self.step_given and self._exit_code is Exit.RESTART:
             fact = "the script does not pass step= to backupsync.backward(), so the job cannot resume it"
             notice(reasons.CANNOT_RESUME, fact, _HOW_TO_RESUME)
         raise SaveAndExit(why)

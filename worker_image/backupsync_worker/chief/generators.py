@@ -91,7 +91,7 @@ class Generators:
 
     def separate_during(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches of a pass, and share the generators again when it ends or is left."""
-        this, outer, nested, start = object(), self._pass, self._separate, self._steps()
+        this, outer, nested, start = object(), self._pass, self._separate, self.steps()
         if not is_chief():
             self._last_steps.clear()  # after an empty pass, a worker repeats a shuffle of the chief's
         try:
@@ -101,7 +101,7 @@ class Generators:
                 yield batch
         finally:
             if self._pass is this:
-                self._pass, trained = outer, self._steps() != start
+                self._pass, trained = outer, self.steps() != start
                 if (trained or not nested) and self._in_script():
                     self._share(trained=trained)
 
@@ -116,7 +116,12 @@ class Generators:
             if len(self._stored) > _STATES_KEPT:
                 STORE.delete(self._stored.popleft())
 
-    def _steps(self) -> int:
+    def is_between_passes(self) -> bool:
+        """Return whether this is code that all processes run alike, and that holds no batch of a loader."""
+        return self._pass is None and self._in_script()
+
+    def steps(self) -> int:
+        """Return the number of steps that the script has completed."""
         return 0 if self.training is None else self.training.steps_done
 
     def _in_script(self) -> bool:
@@ -152,7 +157,7 @@ class Generators:
 
     def _synchronize(self, place: int | str) -> None:
         """Record the chief's state, or load it on a worker, at the first call from a place after a step."""
-        training, step = self.training, self._steps()
+        training, step = self.training, self.steps()
         if training is None or not training.stepped or self._last_steps.get(place) == step:
             return
         self._last_steps[place], key = step, f"{_KEY}/{step}/{place}"
@@ -183,7 +188,7 @@ class Generators:
 
     def _can_switch(self) -> bool:
         """Before the first step there is no state from the chief, so a seed that the script has set holds."""
-        return self._steps() > 0 or torch.initial_seed() == self._own_seed
+        return self.steps() > 0 or torch.initial_seed() == self._own_seed
 
     def _iterate(self, original: Function, loader: DataLoader[Any]) -> Any:
         """Draw the seeds that the chief's DataLoader draws. A worker's gets a generator of its own."""

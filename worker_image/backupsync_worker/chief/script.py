@@ -18,6 +18,7 @@ from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.distributed.collectives import CALLS
+from backupsync_worker.chief.distributed.seeds import SharedSeeds
 from backupsync_worker.chief.distributed.torchrun import explaining_ddp_errors, patch_distributed
 from backupsync_worker.chief.files.chief_files import ChiefFiles
 from backupsync_worker.chief.files.overlay import OVERLAY
@@ -73,6 +74,7 @@ def run_with_chief(launch: WorkerLaunch, spec: JobSpec, script: Callable[[], Non
     patch_cycle()
     SAVED_FILES.root = Path.cwd()
     GENERATORS.install(launch, spec)
+    SharedSeeds().install()
     if launch.chief:
         STOP.watch()
         ChiefFiles().install()

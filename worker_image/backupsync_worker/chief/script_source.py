@@ -105,9 +105,10 @@ class Source:
         for node in (node for node in ast.walk(scope) if isinstance(node, ast.If)):
             if node.orelse and line in lines_of(*node.orelse):
                 yield node, lines_of(*node.orelse)
-            elif isinstance(node.body[-1], ast.Return) and line >= (end := lines_of(node).stop):
-                if self.scope(node.lineno) is scope:
-                    yield node, range(end, lines_of(*scope.body).stop)
+            elif isinstance(node.body[-1], ast.Return) and self.scope(node.lineno) is scope:
+                rest = range(lines_of(node).stop, lines_of(*scope.body).stop)
+                if line in rest:
+                    yield node, rest
 
     def inputs(self, expression: ast.AST) -> Iterator[ast.AST]:
         """Yield the parts of an expression, and of the values of all variables that it depends on."""

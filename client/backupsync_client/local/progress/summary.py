@@ -90,9 +90,11 @@ def _remarks(ending: RunSummary) -> Sequence[Remark]:
     """Return the run's warnings, from the trace if there is one."""
     last = ending.status.progress.remarks if ending.status.progress is not None else ()
     if ending.report is not None and ending.report.iterations:
-        return ending.report.remarks
-    traced = ending.report.remarks if ending.report is not None else ()
-    return list({r.reason: r for r in (*last, *traced, *ending.status.remarks)}.values())
+        remarks = ending.report.remarks
+    else:
+        traced = ending.report.remarks if ending.report is not None else ()
+        remarks = list({r.reason: r for r in (*last, *traced, *ending.status.remarks)}.values())
+    return [r for r in remarks if r.reason != reasons.CANNOT_RESUME or ending.status.phase != "Failed"]
 
 
 def _metrics(report: Report) -> RenderableType:

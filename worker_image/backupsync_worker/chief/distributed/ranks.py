@@ -15,6 +15,7 @@ from torch.utils.data import get_worker_info
 
 from backupsync import reasons
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
+from backupsync_worker.chief.distributed.own_generators import rank_seeds_own_generator
 from backupsync_worker.chief.process import (
     current_job,
     is_chief,
@@ -23,7 +24,7 @@ from backupsync_worker.chief.process import (
     script_line,
     world_size,
 )
-from backupsync_worker.chief.script_source import callee_contains, script_contains
+from backupsync_worker.chief.script_source import callee_contains, running_sources, script_contains
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
@@ -31,7 +32,6 @@ from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 _RANK: Final = r"(\b|_)(rank|process_index)\b"
 _IS_ZERO: Final = r"(\(\)|'\]\)?|', [-'\d]+\)+)? (([=!]=|<=?|>) '?[01]\b|(not )?in [(\[{](-1|0))"
 _SELECTS_GPU: Final = r"(cuda:|device\w*(\(| ?=)|\.cuda\(|\.to\()[^=\n]*(?<!local_)(rank|process_index)\b"
-_SPLITS_AT_RANDOM: Final = r"(random_split|train_test_split|randperm|permutation|shuffle)\("
 _SELECTS_DATA: Final = "|".join(
     (
         rf"[\w)\]]\[[^\]\n'=]*{_RANK}[^\]\n]*:",  # data[rank::world_size]
@@ -41,6 +41,9 @@ _SELECTS_DATA: Final = "|".join(
         rf"(start|begin|offset|position)\w* = .*{_RANK}",
     )
 )
+
+_read: set[str] = set()
+"""The expressions with which the script has read its rank."""
 
 
 def calling_script() -> FrameType | None:
@@ -70,14 +73,22 @@ def _slices_by_rank() -> bool:
     return script_contains(_SELECTS_DATA) or callee_contains(_RANK, _SELECTS_DATA)
 
 
+def uses_rank() -> bool:
+    """Return whether the script has read its rank, or may get it from Lightning or Transformers."""
+    return bool(_read) or script_contains(r"\.(global_rank|process_index)\b|rank_zero_only\.rank")
+
+
 def rank(expression: str, *, local: bool = False) -> int:
     """Return the value for an `expression` of the script that reads its rank or its local rank."""
+    _read.add(expression)
     process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
     if (local or script_contains(_SELECTS_GPU)) and torch.cuda.device_count():
         warn_of_rank(expression, "it selects the GPU", local=local)
         return process
-    splits_by_seed = script_contains(rf"seed.*{_RANK}") and script_contains(_SPLITS_AT_RANDOM)
-    if splits_by_seed or _slices_by_rank():
+    if rank_seeds_own_generator(frozenset(running_sources())):
+        warn_of_rank(expression, "it seeds a generator of the script's own", local=local)
+        return 0
+    if _slices_by_rank():
         warn_of_rank(expression, "the script selects data by rank", local=local)
         return 0
     if script_contains(r"is_initialized|(get|getenv)\('WORLD_SIZE|num_processes > 1"):

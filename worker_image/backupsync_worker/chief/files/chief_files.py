@@ -30,6 +30,7 @@ class ChiefFiles:
     def install(self) -> None:
         """Patch the functions. Call this before the script imports them by name."""
         hooks.intercept_open(self._open)
+        hooks.intercept_sqlite(_connect)
         hooks.intercept(os, "mkdir", self._mkdir)
         hooks.intercept(os, "chmod", _chmod)
         hooks.intercept(shutil, "rmtree", self._rmtree)
@@ -113,6 +114,12 @@ def _chmod(original: Function, path: Any, *mode: int, **keywords: Any) -> None:
     """Keep `shutil.copy` from passing a worker's mark on to the chief's copy."""
     original(path, *mode, **keywords)
     _take_over(hooks.absolute(path, keywords.get("dir_fd")))
+
+
+def _connect(connect: Function, path: str, _may_create: bool) -> Any:
+    connection = connect(path)
+    _take_over(hooks.absolute(path))
+    return connection
 
 
 def _save(save: Function, *arguments: Any, **keywords: Any) -> Any:

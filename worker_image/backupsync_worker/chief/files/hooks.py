@@ -13,10 +13,13 @@ import stat
 import sys
 import tarfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
+from urllib.parse import quote, unquote, urlsplit
+
+from backupsync_lightning_hook import after_import
 
 from backupsync.runtime.patches import Function, Patch
 from backupsync_worker.chief.process import script_frames
@@ -32,7 +35,7 @@ _CACHING_MODULES: Final = (
 )
 """Modules that coordinate their own files between processes, and often read them from native code."""
 _SHARED_PATH: Final = re.compile(r"^/(dev(?!/shm/)|proc|sys)/|/__pycache__\b|[/._-]lock(file)?$")
-_PATH_ARGUMENTS: Final = ("path", "src", "filename")
+_PATH_ARGUMENTS: Final = ("path", "src", "filename", "database")
 
 
 class _Thread(threading.local):
@@ -90,6 +93,29 @@ def intercept_open(hook: Function) -> None:
     open_file.__module__ = "io"
     for module, name in ((io, "open"), (tarfile, "bltn_open"), (bz2, "_builtin_open")):
         Patch.WORKER_FILES.replace(module, name, open_file)
+
+
+def intercept_sqlite(hook: Callable[[Function, str, bool], Any]) -> None:
+    """Call `hook(connect, path, may_create)` for a database in a file, which SQLite opens natively."""
+
+    def connect(original: Function, database: Any, *arguments: Any, **keywords: Any) -> Any:
+        path, query = os.fsdecode(database), ""
+        if is_uri := path.startswith("file:"):
+            path, query = unquote(urlsplit(path).path), urlsplit(path).query
+
+        def connect_to(file: str) -> Any:
+            name = f"file:{quote(file)}?{query}" if is_uri else file
+            return original(database if file == path else name, *arguments, **keywords)
+
+        if path in ("", ":memory:") or re.search("mode=memory|vfs=memdb", query):
+            return connect_to(path)
+        return hook(connect_to, path, not re.search(r"mode=r[ow]\b", query))
+
+    def patch(sqlite3: ModuleType) -> None:
+        intercept(sqlite3, "connect", connect)
+        Patch.WORKER_FILES.replace(sqlite3.dbapi2, "connect", sqlite3.connect)
+
+    after_import("sqlite3", patch)
 
 
 def save_target(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:

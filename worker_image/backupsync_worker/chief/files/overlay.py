@@ -1,7 +1,7 @@
 """Gives a worker a copy-on-write view of the files that no worker has created.
 
 What it overwrites goes to a private copy, and what it deletes is only hidden from it. New files and appended
-lines are real, so that downloads are shared. Subprocesses and native code bypass this view.
+lines are real, so that downloads are shared. Subprocesses and native code, except SQLite, bypass it.
 """
 
 import errno
@@ -64,6 +64,7 @@ class FileOverlay:
         own = (launch.run_directory, launch.working_directory, _copies())
         self._own_trees = {Path(directory).resolve() for directory in own if directory}
         hooks.intercept_open(self._open)
+        hooks.intercept_sqlite(self._connect)
         hooks.intercept(shutil, "rmtree", self._rmtree)
         hooks.intercept(safetensors.torch, "load_file", self._read)
         functions: dict[str, Function] = {
@@ -138,6 +139,13 @@ class FileOverlay:
         if not flags & os.O_TRUNC:
             shutil.copyfile(real, copy)
         return original(copy, flags | os.O_CREAT, mode)
+
+    def _connect(self, connect: Function, path: str, may_create: bool) -> Any:
+        """Create a new database as the worker's own. One that exists stays shared: SQLite locks it."""
+        if may_create:
+            with suppress(OSError):  # with O_EXCL, because closing an open database would release its locks
+                os.close(self._open(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
+        return connect(self._redirect(path))
 
     def _truncate(self, original: Function, path: Any, length: int) -> None:
         target = hooks.absolute(self._redirect(path))

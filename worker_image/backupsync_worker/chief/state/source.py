@@ -72,6 +72,10 @@ class NameIndex:
         """Assigned in an `if` statement that tests for the chief."""
         self.loop_variables: set[str] = set()
         self.divisors: dict[str, list[ast.expr]] = defaultdict(list)
+        self.intervals: set[object] = set()
+        """The right operands of `%`, as in `step % 100`, by their `value_of`."""
+        self.copies: dict[str, set[str]] = defaultdict(set)
+        """The variables to which each attribute is assigned, as in `total = model.loss.item()`."""
         self.ratios: dict[str, tuple[str, str]] = {}
         """The operands of each assignment such as `self.avg = self.sum / self.count`."""
         self.called: dict[type, set[str]] = defaultdict(set)
@@ -104,9 +108,11 @@ class NameIndex:
 
     def _index_operation(self, node: ast.AST) -> None:
         match node:
-            case ast.BinOp(left, ast.Div(), right) | ast.AugAssign(left, ast.Div(), right):
+            case ast.BinOp(left, ast.Div() | ast.FloorDiv(), right) | ast.AugAssign(left, ast.Div(), right):
                 for name in names_of(left):
                     self.divisors[name].append(right)
+            case ast.BinOp(left, ast.Mod(), right) if not isinstance(left, ast.Constant):
+                self.intervals.add(value_of(right))
             case ast.AugAssign(ast.Name(name)):
                 self.accumulated.add(name)
             case ast.Call(ast.Attribute(target, method)) if method in _COLLECTING:
@@ -126,6 +132,8 @@ class NameIndex:
 
     def _index_assignment(self, target: ast.expr, value: ast.expr) -> None:
         chain = chain_of(target)
+        for name in _copied(value) if isinstance(target, ast.Name) else ():
+            self.copies[name].update(chain)
         if _PER_PROCESS.search(ast.unparse(value)):
             self.per_process.update(chain[-1:])
         if _ROLE.fullmatch(ast.unparse(value)) or _LOCAL.search(ast.unparse(value)):
@@ -184,6 +192,20 @@ def _dependent(
             case ast.Call(function) if always or variables & names_of(node):
                 called.update(name_of(function))
         yield from _dependent(ast.iter_child_nodes(node), variables, called, always=always or decides)
+
+
+def value_of(node: ast.expr) -> object:
+    """Return the value of a literal, and the text of any other expression."""
+    return node.value if isinstance(node, ast.Constant) else ast.unparse(node)
+
+
+def _copied(node: ast.expr) -> Chain:
+    match node:
+        case ast.Call(ast.Name("float" | "int"), [inner]) | ast.Call(
+            ast.Attribute(inner, "item" | "cpu" | "clone")
+        ):
+            return _copied(inner)
+    return _attribute_of(node)
 
 
 def _counters(body: list[ast.stmt]) -> Iterator[str]:

@@ -25,13 +25,14 @@ from backupsync_worker.chief.state.attributes import (
     is_added,
     source_names,
 )
-from backupsync_worker.chief.state.source import SOURCE, chain_of, is_users_class, name_of, names_of
+from backupsync_worker.chief.state.source import SOURCE, chain_of, is_users_class, name_of, names_of, value_of
 from backupsync_worker.chief.state.values import detached, is_dense, is_metric, is_simple
 from backupsync_worker.chief.state.variables import warn_of_sum
 
 _MAX_BYTES: Final = 24 * 1024
 _STEPS: Final = re.compile(r"loader|\w*dl\b|batches|idx|step|iter|interval|every|freq|\bi\b", re.IGNORECASE)
 _EXAMPLES: Final = re.compile(r"dataset|sampler")
+_TOTALS: Final = re.compile(r"len\(|size|shape|data|sample|example|token|time|elapsed|second", re.IGNORECASE)
 _BATCH_SIZE: Final = re.compile(r"len\(|\.size\(0\)|\.shape\[0\]|batch_size|numel\(", re.IGNORECASE)
 
 
@@ -128,8 +129,11 @@ def add_sums(attributes: Attributes, records: Iterable[bytes | None], batches: i
             if owner is None:
                 warn_of_sum(describe(path))
             elif operation == "add":
-                per_step = _is_per_step(frozenset(source_names(owner, key)), sums)
-                _add(owner, key, values, -(-len(values) // batches) if per_step else 1)
+                processes = -(-len(values) // batches)
+                names = frozenset(source_names(owner, key))
+                _add(
+                    owner, key, values, processes if processes > 1 and _is_per_step(path, names, sums) else 1
+                )
             elif operation == "extend":
                 items = owner.members.setdefault(key, []) if isinstance(key, str) else owner.members[key]
                 items.extend(item for value in values for item in value)
@@ -156,19 +160,47 @@ def _add(owner: Owner, key: Any, values: list[Any], processes: int) -> None:
 
 
 @cache
-def _is_per_step(names: frozenset[Any], sums: frozenset[Any]) -> bool:
+def _is_per_step(path: Path, names: frozenset[Any], sums: frozenset[Any]) -> bool:
     """Return whether the script expects one process's share: it counts steps, or divides by their number."""
     if any(names & names_of(divisor) for name in sums for divisor in SOURCE.divisors.get(name, ())):
         return False
-    divisors = [divisor for name in names for divisor in SOURCE.divisors.get(name, ())]
+    copies = (copy for name in names for copy in SOURCE.copies.get(name, ()))
+    divisors = [divisor for name in (*names, *copies) for divisor in SOURCE.divisors.get(name, ())]
     if any(sums & names_of(divisor) for divisor in divisors):
         return False
     if names & SOURCE.counters and not names & SOURCE.reduced:
         return True
-    return any(
-        _counts_steps(ast.unparse(one)) or names_of(one) & (SOURCE.added | SOURCE.accumulated)
-        for one in divisors
-    )
+    answers = [_is_number_of_steps(divisor) for divisor in divisors]
+    if None in answers and not any(answers):
+        notice(
+            reasons.SUM_COVERS_ALL_PROCESSES,
+            f"the script divides {describe(path)} by {ast.unparse(divisors[answers.index(None)])}; if that "
+            "is a number of steps, the result is too large, because each step adds the batches of "
+            f"{world_size()} processes",
+            "count the batches or examples in another attribute in the forward pass, and divide by that",
+        )
+    return any(answers)
+
+
+def _is_number_of_steps(divisor: ast.expr) -> bool | None:
+    """Return whether a divisor counts one process's steps, or None if the source does not tell."""
+    text, names = ast.unparse(divisor), names_of(divisor)
+    if "world_size()" in text and "/" not in text:
+        return False
+    if _counts_steps(text) or names & (SOURCE.added | SOURCE.accumulated):
+        return True
+    if _TOTALS.search(text):
+        return False
+    values = [
+        ast.unparse(value)
+        for file in SOURCE.files
+        for name in name_of(divisor)
+        for value in source_of(file).values.get(name, ())
+    ]
+    if values and all(re.fullmatch(r"len\([\w.]+\)", value) for value in values):
+        answers = set(map(_counts_steps, values))
+        return answers.pop() if len(answers) == 1 else None
+    return value_of(divisor) in SOURCE.intervals or None
 
 
 def _counts_steps(expression: str) -> bool:

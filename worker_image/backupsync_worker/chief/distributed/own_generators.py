@@ -1,0 +1,69 @@
+"""Finds in the source whether the rank seeds a generator of the script's own, which cannot be patched."""
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Final
+
+from backupsync_worker.chief.script_source import Source, all_sources, name_of
+
+_RANK: Final = re.compile(r"(\w*_)?(rank|process_index)", re.IGNORECASE)
+_GENERATOR: Final = re.compile(
+    r"\b(default_rng|RandomState|Random|SeedSequence|PCG64|MT19937|Philox)$"
+    r"|(?<!torch)(?<!cuda)(?<!random)(?<!mps)(?<!xpu)\.(manual_)?seed$"
+)
+
+_Expression = tuple[Source, ast.expr]
+
+
+@cache
+def rank_seeds_own_generator(running: frozenset[Source]) -> bool:
+    """Return whether the rank reaches a call such as `torch.Generator().manual_seed` or `default_rng`."""
+    sources = running | all_sources()
+    calls = [(source, node) for source in sources for node in source.nodes if isinstance(node, ast.Call)]
+    pending = [(source, seed) for source, call in calls for seed in _seeds(call)]
+    seen = set(pending)
+    while pending:
+        source, node = pending.pop()
+        if _RANK.fullmatch(str(node.value) if isinstance(node, ast.Constant) else name_of(node)):
+            return True
+        found = {*((source, one) for one in _operands(source, node)), *_arguments(source, node, calls)}
+        pending += found - seen
+        seen |= found
+    return False
+
+
+def _seeds(call: ast.Call) -> list[ast.expr]:
+    if _GENERATOR.search(ast.unparse(call.func)):
+        return [*call.args, *(keyword.value for keyword in call.keywords)]
+    names = () if "seed" in name_of(call) else ("seed", "random_state")  # set_seed(seed=...) is global
+    return [keyword.value for keyword in call.keywords if keyword.arg in names]
+
+
+def _operands(source: Source, node: ast.expr) -> Iterator[ast.expr]:
+    """Yield the parts of an expression, what is assigned to it, and what it returns."""
+    if not isinstance(node, ast.Attribute | ast.Compare):
+        yield from (part for part in ast.iter_child_nodes(node) if isinstance(part, ast.expr))
+    for value in source.values.get(name_of(node), ()):
+        if isinstance(value, ast.FunctionDef):
+            yield from (one.value for one in ast.walk(value) if isinstance(one, ast.Return) and one.value)
+        elif isinstance(value, ast.expr):
+            targets = ast.unparse(source.around(value.lineno)[0]).partition("=")[0]
+            if not isinstance(node, ast.Attribute) or f".{node.attr}" in targets:  # args.seed is not seed
+                yield value
+
+
+def _arguments(source: Source, node: ast.expr, calls: list[tuple[Source, ast.Call]]) -> Iterator[_Expression]:
+    """Yield what the callers of a function pass for one of its parameters."""
+    if isinstance(node, ast.Name) and isinstance(function := source.scope(node.lineno), ast.FunctionDef):
+        parameters = [one.arg for one in function.args.args if one.arg not in ("self", "cls")]
+        classes = (one.name for one in source.around(node.lineno) if isinstance(one, ast.ClassDef))
+        name = next(classes, None) if function.name == "__init__" else function.name
+        for caller, call in calls:
+            if name_of(call) == name:
+                given = [
+                    *zip(parameters, call.args, strict=False),
+                    *((k.arg, k.value) for k in call.keywords),
+                ]
+                yield from ((caller, value) for parameter, value in given if parameter == node.id)
