@@ -52,7 +52,7 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
             "Template", directory, durable, text if durable else f"{text}, which {_NOT_DURABLE[role]}", role
         )
     if claim is not None:
-        directory = _join(CHECKPOINT_DIRECTORY, below, uid)
+        directory = _join(CHECKPOINT_DIRECTORY, below, run_directory(job, uid))
         text = f"{stored} {directory} on the job's PersistentVolumeClaim"
         return CheckpointLocation("Claim", directory, True, text, role)
     text = (
@@ -60,6 +60,11 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
         "them"
     )
     return CheckpointLocation("Scratch", _join(CHECKPOINT_DIRECTORY, below), False, text, role)
+
+
+def run_directory(job: BackupSyncJob, uid: str) -> str:
+    """Return the name of the job's directory on its claim. A script can take over an earlier job's."""
+    return (job.spec.checkpoint.run_directory if job.spec.script_owns_state else None) or uid
 
 
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
@@ -71,7 +76,8 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     if place.role == "aggregator":
         return place
     if can_share(job, place, "aggregator"):
-        return place._replace(directory=_join(place.directory, OWN_DIRECTORY), role="aggregator")
+        below = uid if job.spec.checkpoint.run_directory else ""  # apart from the earlier job's trace
+        return place._replace(directory=_join(place.directory, OWN_DIRECTORY, below), role="aggregator")
     return CheckpointLocation("Scratch", SCRATCH_DIRECTORY, False, "")
 
 

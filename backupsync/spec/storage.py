@@ -73,6 +73,9 @@ class CheckpointSpec(SpecModel):
     or a volume at `path`, checkpoints are lost with the aggregator's pod. In a job with a chief, it holds the
     chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
     """
+    run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
+    """With a chief or in a DDP job, the name of the working directory on that claim; by default the job's
+    UID. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the others."""
 
     @field_validator("volume_claim_template")
     @classmethod

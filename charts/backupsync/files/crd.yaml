@@ -1717,6 +1717,14 @@ spec:
                         description: Any field of a PersistentVolumeClaimSpec.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
+                  runDirectory:
+                    description: >-
+                      With a chief or in a DDP job, the name of the working directory on that claim; by
+                      default the job's UID. `submit --replace` sets it to the earlier job's, and `backupsync
+                      checkpoints` lists the others.
+                    type: string
+                    pattern: ^[a-z0-9][a-z0-9-]*$
+                    maxLength: 63
               trace:
                 description: >-
                   Size limit of the trace, from which reports, plots and replays are built.

@@ -19,7 +19,8 @@ def main() -> None:
         sys.exit(2)
     trains = sys.argv[1:2] == ["run"] and supports_local_jobs()
     handle_broken_pipes(keep_running=trains)  # training must survive a closed output pipe
-    if trains:
+    # torch reads some variables when it is imported, so --env must be applied first.
+    if trains and not any(word.partition("=")[0] == "--env" for word in sys.argv):
         _begin_to_import_torch()
     try:
         # Imported late, so that the package loads without typer and an early Ctrl-C shows no traceback.

@@ -1,10 +1,12 @@
-"""Renders the `--help` screens, in the same layout with every version of typer."""
+"""Renders the `--help` screens alike with every version of typer, and warns of repeated options."""
 
 import inspect
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import typer
 from rich.console import Console
 from rich.padding import Padding
 from rich.table import Table
@@ -14,6 +16,18 @@ from typer.core import TyperCommand
 
 class HelpCommand(TyperCommand):
     """A command whose help shows metavars instead of Python types."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments, and warn of each repeated option that takes only one value."""
+        values, _, given = self.make_parser(ctx).parse_args(args=[*args])
+        for option, times in Counter(given).items():
+            if times > 1 and not (
+                option.multiple or getattr(option, "is_flag", True) or ctx.resilient_parsing
+            ):
+                # It is no error, because the last value may be meant to override that of a shell alias.
+                name, last = max(option.opts, key=len), values[option.name or ""]
+                typer.echo(f"warning: {name} is given {times} times; only {last!r} is used", err=True)
+        return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002
         """Return the parts of the usage line after the command's name."""

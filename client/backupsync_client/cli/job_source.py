@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -14,7 +15,7 @@ from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.overrides import Override, Overrides
 from backupsync.spec.validation import read_text
 from backupsync_client.cli.help import HelpCommand
-from backupsync_client.cli.options import NameOption, SetOption
+from backupsync_client.cli.options import NameOption, SetOption, parse_overrides
 
 _MAX_NAME_LENGTH: Final = 45
 
@@ -53,6 +54,8 @@ class JobSource(NamedTuple):
     changes: Overrides
     is_module: bool = False
     """Whether `file` is the name of a module."""
+    env: Sequence[str] = ()
+    """The values of `--env`."""
 
     @property
     def is_script(self) -> bool:
@@ -72,17 +75,18 @@ class JobSource(NamedTuple):
     @property
     def command_line(self) -> str:
         """The arguments that select the same job again."""
+        options = self.changes.as_options + "".join(f" --env {shlex.quote(each)}" for each in self.env)
         if not self.is_script:
-            return f"{self.file}{self.changes.as_options}"
+            return f"{self.file}{options}"
         words = [*["-m"] * self.is_module, str(self.file), *self.argv]
-        return f"{self.changes.as_options} {shlex.join(words)}".lstrip()
+        return f"{options} {shlex.join(words)}".lstrip()
 
     def text(self, **sections: Any) -> str:
         """Return the manifest without the changes; a script's gets these sections of `spec` too."""
         if not self.is_script:
             return read_text(self.file, ManifestError)
         kind, mode = "module" if self.is_module else "script", "ddp" if self.enables("ddp") else "chief"
-        program = {kind: str(self.file), mode: True} | ({"argv": self.argv} if self.argv else {})
+        program = {kind: self.file.as_posix(), mode: True} | ({"argv": self.argv} if self.argv else {})
         spec = {"program": program | sections.pop("program", {}), "aggregation": {"workers": 1}} | sections
         name = job_name_of(Path(f"{self.file}.py") if self.is_module else self.file)
         return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
@@ -150,11 +154,20 @@ class JobOptions(NamedTuple):
     ] = False
     name: NameOption = None
     settings: SetOption = None
+    env: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--env",
+            metavar="NAME=VALUE",
+            help="Set an environment variable for your code; can be repeated. NAME alone passes on this "
+            "shell's value.",
+        ),
+    ] = None
 
     def source(self, processes: int | None = None) -> JobSource:
         """Combine the options and the number of processes per worker. Raises BackupSyncError."""
         file, module = self.file, self.module
-        source = JobSource(file, self.arguments or [], self._changes(processes), module)
+        source = JobSource(file, self.arguments or [], self._changes(processes), module, self.env or ())
         if source.argv and not source.is_script:
             raise BackupSyncError(
                 f"unexpected extra argument {source.argv[0]!r}: only a script (.py) takes arguments; for a "
@@ -180,8 +193,7 @@ class JobOptions(NamedTuple):
             for option, (field, value) in fields.items()
             if value is not None
         ]
-        changes = Overrides.parse(self.settings, self.name)
-        return changes._replace(settings=(*given, *changes.settings))
+        return parse_overrides(self.settings, self.name, given)
 
 
 def job_name_of(script: Path) -> str:

@@ -1,12 +1,15 @@
 """Options that several commands share."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import StrEnum
+from itertools import combinations
 from pathlib import Path
 from typing import Annotated, Any, Final, get_origin
 
 import typer
+
+from backupsync.spec.overrides import Override, Overrides
 
 PANEL: Final = "Backend options"
 """Help panel of the options that select local jobs or a cluster."""
@@ -63,6 +66,18 @@ StateDir = Annotated[
         "$XDG_STATE_HOME/backupsync, then ~/.local/state/backupsync)",
     ),
 ]
+
+
+def parse_overrides(
+    settings: list[str] | None, name: str | None, implied: Sequence[Override] = ()
+) -> Overrides:
+    """Parse `--set` and `--name`, and warn of values that they replace. Other options give `implied`."""
+    every = (*implied, *Overrides.parse(settings, name).settings)
+    for first, later in combinations(every, 2):
+        if first.path[: len(later.path)] == later.path and first.value not in (None, later.value):
+            dropped = first.option or f"--set {first.argument}"
+            typer.echo(f"warning: {dropped} is replaced by --set {later.argument}", err=True)
+    return Overrides(every, name)
 
 
 def options_of(build: Callable[..., object]) -> dict[str, inspect.Parameter]:

@@ -1,26 +1,39 @@
-"""Builds what `backupsync submit SCRIPT.py` sends: the pod templates, the volume and the files to upload."""
+"""Builds what `backupsync submit` sends from its options: the pod template, the volume and the files."""
 
-import ast
-from collections.abc import Iterator
+import re
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
 from backupsync.errors import BackupSyncError
+from backupsync.kube.template_validation import template_problems
+from backupsync.runtime.import_path import program_directory_of
+from backupsync.spec.manifest import parse_manifest_file
+from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
+from backupsync_client.cli.requirements_file import Requirements
+from backupsync_client.cli.validation import check_entrypoint, raise_problems
+from backupsync_client.cli.worker_template import WorkerTemplate, parse_variables
+from backupsync_client.cluster.project_scan import absolute
+from backupsync_client.cluster.project_selection import Selection, root_of_script, select_project
+from backupsync_client.cluster.references import Reference, references_in
 from backupsync_client.cluster.submission import Submission, read_submission
 
 DEFAULT_STORAGE: Final = "10Gi"
 _GPU: Final = "nvidia.com/gpu"
+_pod_option: Final = partial(typer.Option, rich_help_panel="Pods of the workers and the chief")
+_upload_option: Final = partial(typer.Option, rich_help_panel="Files to upload")
 
 
 class PodOptions(NamedTuple):
-    """The options of `submit` that describe a job's pods and the code that is uploaded for them."""
+    """The options of `submit` that describe a job's pods."""
 
     image: Annotated[
         str | None,
-        typer.Option(
+        _pod_option(
             "--image",
             metavar="IMAGE",
             help="With a script, the image of the workers and the chief. Any image with Python 3.11 to 3.13 "
@@ -29,16 +42,53 @@ class PodOptions(NamedTuple):
     ] = None
     packages: Annotated[
         list[str] | None,
-        typer.Option(
+        _pod_option(
             "--package",
             metavar="REQUIREMENT",
-            help="With a script, a package that pip installs when a pod starts, such as 'peft>=0.15'; can be "
-            "repeated.",
+            help="A package that pip installs when a pod starts, such as 'peft>=0.15'; can be repeated.",
         ),
+    ] = None
+    requirements: Annotated[
+        list[Path] | None,
+        _pod_option(
+            "--requirements",
+            metavar="FILE",
+            help="A requirements file whose packages pip installs when a pod starts; can be repeated. The "
+            "image's torch is kept.",
+        ),
+    ] = None
+    secrets: Annotated[
+        list[str] | None,
+        _pod_option(
+            "--secret",
+            metavar="NAME",
+            help="Set an environment variable for each key of this Secret, or for one key with "
+            "VARIABLE=NAME:KEY; can be repeated.",
+        ),
+    ] = None
+    mounts: Annotated[
+        list[str] | None,
+        _pod_option(
+            "--mount",
+            metavar="CLAIM:/PATH",
+            help="Mount an existing PersistentVolumeClaim, read-only with CLAIM:/PATH:ro; can be repeated.",
+        ),
+    ] = None
+    cpus: Annotated[
+        str | None,
+        _pod_option(
+            "--cpus",
+            metavar="COUNT",
+            help="Number of CPUs to request per worker, such as 4 or 0.5. It also sets torch's threads.",
+        ),
+    ] = None
+    memory: Annotated[
+        str | None,
+        _pod_option("--memory", metavar="SIZE", help="Memory request and limit per worker, such as 16Gi."),
     ] = None
     gpus: Annotated[
         int | None,
-        typer.Option(
+        _pod_option(
             min=0,
             metavar="COUNT",
             help="With a script, the number of NVIDIA GPUs per worker, which runs one process for each. A "
@@ -47,34 +97,18 @@ class PodOptions(NamedTuple):
     ] = None
     processes: Annotated[
         int | None,
-        typer.Option(
+        _pod_option(
             min=1, metavar="COUNT", help="Number of processes per worker. (default: --gpus, or else 1)"
         ),
     ] = None
     storage: Annotated[
         str | None,
-        typer.Option(
+        _pod_option(
             metavar="SIZE",
             help="With a script, the size of the volume that holds its working directory. With "
             f"--script-resumes, it is ReadWriteMany. (default: {DEFAULT_STORAGE})",
         ),
     ] = None
-    program: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="PATH",
-            help="File or directory with your training code. It is uploaded in a ConfigMap and mounted at "
-            "/program. (default: a script with the modules beside it that it imports; for a manifest, the "
-            "code that spec.program names, unless the worker template has a custom image or mounts /program)",
-        ),
-    ] = None
-    no_program: Annotated[
-        bool,
-        typer.Option(
-            "--no-program",
-            help="Do not upload the training code. Use this if the worker image already contains it.",
-        ),
-    ] = False
 
     def sections(self, *, shared_volume: bool = False) -> dict[str, Any]:
         """Return the sections of `spec` that these options stand for. Raises BackupSyncError."""
@@ -93,9 +127,44 @@ class PodOptions(NamedTuple):
             sections["worker"] = ({"processes": "Auto"} if self.gpus else {}) | {"template": template}
         if self.image:
             sections["worker"]["installBackupSync"] = True
-        if self.packages:
-            sections["program"] = {"requirements": self.packages}
         return sections
+
+    def added_to(
+        self, template: dict[str, Any] | None, env: Sequence[str], pip: Requirements
+    ) -> dict[str, Any] | None:
+        """Return the workers' template with these options, or None if they change nothing."""
+        worker = WorkerTemplate(template)
+        worker.add_variables("--env", parse_variables(env))
+        worker.add_variables("--requirements", pip.variables)
+        for secret in dict.fromkeys(self.secrets or ()):
+            worker.add_secret(secret)
+        for mount in dict.fromkeys(self.mounts or ()):
+            worker.add_mount(mount)
+        if self.cpus is not None:
+            worker.set_cpus(self.cpus)
+        if self.memory is not None:
+            worker.set_memory(self.memory)
+        # --set may have replaced the container of `sections`.
+        if self.image:
+            worker.container.setdefault("image", self.image)
+        if self.gpus:
+            worker.resources("limits").setdefault(_GPU, self.gpus)
+        return None if worker.template == WorkerTemplate(template).template else worker.template
+
+    @property
+    def references(self) -> list[Reference]:
+        """The Secrets and claims that these options name."""
+        return list(references_in(self.added_to(None, (), Requirements(()))))
+
+    def read_requirements(self) -> Requirements:
+        """Combine --requirements and --package. Raises BackupSyncError."""
+        pip = Requirements(self.requirements or ())
+        for package in self.packages or ():
+            if re.fullmatch(r"-r.*|[^:]*\.(txt|in|lock|toml)", package):
+                file = package.removeprefix("-r").strip()
+                raise BackupSyncError(f"--package {package}: names a file; pass --requirements {file}")
+            pip.packages.append(pip.with_upload(package))
+        return pip
 
     def reject_script_options(self, manifest: Path) -> None:
         """Raise BackupSyncError if an option for scripts was given for a manifest."""
@@ -103,7 +172,6 @@ class PodOptions(NamedTuple):
             "--image": (self.image, "spec.worker.template"),
             "--gpus": (self.gpus, "spec.worker.template"),
             "--storage": (self.storage, "spec.checkpoint.volumeClaimTemplate"),
-            "--package": (self.packages[0] if self.packages else None, "spec.program.requirements"),
         }
         for option, (value, field) in fields.items():
             if value is not None:
@@ -112,75 +180,153 @@ class PodOptions(NamedTuple):
                 )
 
 
+class UploadOptions(NamedTuple):
+    """The options of `submit` that select the files to upload."""
+
+    project: Annotated[
+        Path | None,
+        _upload_option(
+            "--project",
+            metavar="DIRECTORY",
+            help="Upload this directory as the job's working directory, up to 256 MiB. Files in "
+            ".gitignore, environments and files that usually hold secrets are left out, and links are "
+            "uploaded as copies. (default: in a git work tree, the current directory or the "
+            "manifest's)",
+        ),
+    ] = None
+    exclude: Annotated[
+        list[str] | None,
+        _upload_option(
+            "--exclude",
+            metavar="PATTERN",
+            help="Leave out what matches this .gitignore pattern, such as data/ or '*.pt'; can be repeated.",
+        ),
+    ] = None
+    include: Annotated[
+        list[Path] | None,
+        _upload_option(
+            "--include",
+            metavar="PATH",
+            help="Also upload this file or directory, even if it is in .gitignore; can be repeated.",
+        ),
+    ] = None
+    programs: Annotated[
+        list[Path] | None,
+        _upload_option(
+            "--program",
+            metavar="PATH",
+            help="Upload only this file or directory; can be repeated. Unlike with --project, a directory "
+            "of up to 1 MiB keeps all files that are not hidden.",
+        ),
+    ] = None
+    no_program: Annotated[
+        bool,
+        _upload_option(
+            "--no-program",
+            help="Do not upload the training code. Use this if the worker image already contains it.",
+        ),
+    ] = False
+
+    def selection(self, source: JobSource, *, dry_run: bool) -> Selection | None:
+        """Combine the options; None stands for no upload. Raises BackupSyncError."""
+        # The last --program that contains the script is the program, and the others are included.
+        programs = sorted(self.programs or (), key=lambda path: _inside(path, source.file) is not None)
+        program = programs.pop() if programs and self.project is None else None
+        include = (*programs, *(self.include or ()))
+        selection = Selection(self.project, program, include, self.exclude or (), dry_run=dry_run)
+        if self.no_program and (option := selection.option or (self.exclude and "--exclude")):
+            raise BackupSyncError(f"{option} and --no-program are mutually exclusive; pass only one")
+        selection.check()
+        return None if self.no_program else selection
+
+
 def submission_of(
-    source: JobSource, pods: PodOptions, namespace: str | None, default_namespace: str
-) -> Submission:
-    """Validate the job of a manifest or a script, and pack its program. Raises BackupSyncError."""
-    program, pack = pods.program, not pods.no_program
-    modules: list[Path] = []
+    source: JobSource,
+    pods: PodOptions,
+    selection: Selection | None,
+    namespace: str | None,
+    default_namespace: str,
+) -> tuple[Submission, list[str]]:
+    """Validate a job and pack the selected files, if any. Also returns notes. Raises BackupSyncError."""
+    pip = pods.read_requirements()
     if not source.is_script:
         pods.reject_script_options(source.file)
-    elif source.is_module:
-        modules = _files_of_module(str(source.file)) if pack and program is None else []
-    elif program is not None:
-        source = source._replace(file=_inside(program, source.file))
-    elif pack and source.file.is_file():
-        program, modules = source.file, imported_modules(source.file)
-        source = source._replace(file=Path(source.file.name))
-    elif pack and pods.image is None:
+    if selection is not None:
+        selection = selection._replace(include=(*selection.include, *pip.uploads))
+        if source.is_script and not source.is_module:
+            source, selection = _locate_script(source, selection, pods.image)
+    text = source.text(**pods.sections(shared_volume=source.enables("resumes")))
+    changes = _with_options(source, text, pods, pip, selection)
+    job = parse_manifest_file(text, str(source.manifest), changes).job
+    project = select_project(source.manifest, job, selection) if selection else None
+    if selection and project:
+        pip.check_uploaded(project)
+        if entrypoint := job.spec.program.entrypoint:
+            root = selection.root or program_directory_of(source.manifest)
+            raise_problems(source.manifest, check_entrypoint(entrypoint, root)[0])
+    submission = read_submission(
+        source.manifest,
+        namespace,
+        default_namespace,
+        None,
+        selection is not None,
+        changes,
+        text,
+        project=project,
+    )
+    notes = [*dict.fromkeys(pip.notes), *(project.notes if project else ())]
+    if submission.archive and selection and not selection.option:
+        notes.append("a project of this size needs a volume; to upload less, pass --exclude or --program")
+    return submission, notes
+
+
+def _with_options(
+    source: JobSource, text: str, pods: PodOptions, pip: Requirements, selection: Selection | None
+) -> Overrides:
+    """Return the source's changes, followed by those of the options that add to any job."""
+    job = parse_manifest_file(text, str(source.manifest), source.changes).job
+    raise_problems(source.manifest, list(template_problems(job)))
+    program = job.spec.program
+    fields: dict[str, Any] = {
+        "worker.template": pods.added_to(job.spec.worker.template, source.env, pip),
+        "program.requirements": list(dict.fromkeys([*(program.requirements or ()), *pip.packages])),
+    }
+    if selection and selection.project and not source.is_script and program.script:
+        script = _inside(selection.project, program_directory_of(source.manifest) / program.script)
+        fields["program.script"] = script and script.as_posix()
+    added = (Override.of(field, value) for field, value in fields.items() if value)
+    return source.changes._replace(settings=(*source.changes.settings, *added))
+
+
+def _locate_script(source: JobSource, selection: Selection, image: str | None) -> tuple[JobSource, Selection]:
+    """Give a script the path that it has in the job's working directory. Raises BackupSyncError."""
+    if uploaded := selection.program or selection.project:
+        if (script := _inside(uploaded, source.file)) is None:
+            raise BackupSyncError(
+                f"{selection.option}: does not contain {source.file}; name the script's directory, or add "
+                "files with --include"
+            )
+        return source._replace(file=script), selection
+    if source.file.is_file():
+        root = root_of_script(source.file, source.argv, includes=bool(selection.include))
+        script = absolute(source.file).relative_to(root)
+        return source._replace(file=script), selection._replace(script_root=root)
+    if image is None:
         raise BackupSyncError(
             f"{source.file}: no such script in {Path.cwd()}; if an image contains it, name that with --image"
         )
-    text = source.text(**pods.sections(shared_volume=source.enables("resumes")))
-    return read_submission(
-        source.manifest, namespace, default_namespace, program, pack, source.changes, text, modules
-    )
+    return source, selection
 
 
-def _inside(program: Path, script: Path) -> Path:
-    """Return the script's path within the uploaded file or directory. Raises BackupSyncError."""
-    root, found = (program if program.is_dir() else program.parent).resolve(), script.resolve()
-    if not found.is_file():
-        found = (root / script).resolve()
-    if not found.is_file() or not found.is_relative_to(program.resolve()):
-        raise BackupSyncError(
-            f"--program {program}: does not contain {script}; name the script's directory, or omit the option"
-        )
-    return found.relative_to(root)
-
-
-def imported_modules(script: Path) -> list[Path]:
-    """Return the Python files beside a script that it imports, directly or through each other."""
-    return _with_imports([script], script.parent)[1:]
-
-
-def _files_of_module(module: str) -> list[Path]:
-    """Return the Python files in the working directory that `python -m` needs for a module."""
-    return _with_imports(_sources_of(module.partition(".")[0], Path.cwd()), Path.cwd())
-
-
-def _with_imports(files: list[Path], root: Path) -> list[Path]:
-    for file in files:  # the list grows
-        for name in _imported_names(file):
-            files += [each for each in _sources_of(name, root) if each not in files]
-    return files
-
-
-def _sources_of(name: str, root: Path) -> list[Path]:
-    found = (root / f"{name}.py", *sorted((root / name).glob("**/*.py")))
-    return [each for each in found if each.is_file()]
-
-
-def _imported_names(file: Path) -> Iterator[str]:
-    """Yield the top-level name of each absolute import. Raises BackupSyncError."""
-    try:
-        tree = ast.parse(file.read_bytes(), str(file))
-    except OSError as error:
-        raise BackupSyncError(f"{file}: cannot be read: {error.strerror}") from error
-    except (SyntaxError, ValueError):  # the image may have a newer Python
-        return
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (alias.name.partition(".")[0] for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield node.module.partition(".")[0]
+def _inside(uploaded: Path, script: Path) -> Path | None:
+    """Return a script's path within an uploaded file or directory; None if it is not there."""
+    root = uploaded if uploaded.is_dir() else uploaded.parent
+    script = script if script.is_file() else root / script
+    for full in (Path.resolve, absolute):
+        if (
+            script.is_file()
+            and full(script).is_relative_to(full(uploaded))
+            and full(script).is_relative_to(full(root))
+        ):
+            return full(script).relative_to(full(root))
+    return None

@@ -11,7 +11,7 @@ import msgspec
 
 from backupsync.checkpoints.layout import MODEL, PATTERN
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_uid
+from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
 from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name, pod_name
 from backupsync.kube.security_context import container_security, pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
@@ -354,7 +354,8 @@ def list_runs(connection: Connection, job: Object, remove: Sequence[str], image:
             f"list; {place.message}"
         )
     with pod_with_checkpoints(connection, job, place, image, writable=bool(remove)) as (pod, container):
-        return _run_script(connection, (info.namespace, pod, container), run_uid(job), remove)
+        current = run_directory(parse_job(job), run_uid(job))
+        return _run_script(connection, (info.namespace, pod, container), current, remove)
 
 
 def retained_runs(connection: Connection, name: str, remove: Sequence[str], image: str | None) -> list[Run]:

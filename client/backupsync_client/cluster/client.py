@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -27,7 +28,9 @@ from backupsync_client.cluster.explain import explain_job, list_leases, operator
 from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
-from backupsync_client.cluster.submission import Submission, read_submission, send
+from backupsync_client.cluster.references import Reference, check_references
+from backupsync_client.cluster.replacement import replace_job
+from backupsync_client.cluster.submission import Submission, check_on_server, read_submission, send
 from backupsync_client.cluster.types import Event, File, Job, LogLine, Run, job_of
 from backupsync_client.cluster.upload import UploadProgress
 from backupsync_client.cluster.watch import Until, find_job, has_reached, watch_job
@@ -109,7 +112,8 @@ class Client:
         Args:
             manifest: Path to the manifest.
             program: File or directory to upload. Defaults to the one that `spec.program` names, next to the
-                manifest.
+                manifest, with the modules that it imports. A directory above 1 MiB is filtered as by
+                `submit --project`.
             pack: Set to False if the program is already in the worker image.
 
         Returns:
@@ -126,6 +130,40 @@ class Client:
     def send(self, submission: Submission, progress: UploadProgress | None = None) -> Job:
         """Create a job from the result of `read_submission`. Returns and raises as `submit` does."""
         return send(self._connection, submission, progress)
+
+    def check(self, submission: Submission, required: Sequence[Reference] = ()) -> Sequence[str]:
+        """Check a submission against the cluster, and create nothing.
+
+        Args:
+            submission: The result of `read_submission`.
+            required: The Secrets and claims that must exist already.
+
+        Returns:
+            Warnings, such as about another missing Secret or claim.
+
+        Raises:
+            Invalid: The API server rejected the job.
+            NotFound: A required Secret or claim is missing.
+        """
+        check_on_server(self._connection, submission)
+        return check_references(self._connection, submission.job, submission.others, required)
+
+    def replace(self, submission: Submission, progress: UploadProgress | None = None) -> tuple[Job, str]:
+        """Like `send`, but first delete a finished or suspended job with the same name, and keep its files.
+
+        Args:
+            submission: The result of `read_submission`.
+            progress: As for `send`.
+
+        Returns:
+            The new job, and a sentence about the earlier job's files, which is empty if there was no job.
+
+        Raises:
+            Conflict: The earlier job has not stopped, or its storage does not fit the new job.
+        """
+        client = self.within(submission.job["metadata"]["namespace"])
+        delete = partial(client.delete, submission.name, wait=True, timeout=300)
+        return replace_job(client._connection, submission, delete, progress)
 
     def get(self, name: str) -> Job:
         """Get a job.

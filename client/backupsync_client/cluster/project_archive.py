@@ -33,7 +33,7 @@ def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
     archive = build_archive(project)
     reference = {"sha256": hashlib.sha256(archive).hexdigest()}
     choices = []
-    if _fits_items(project) and not _builds_a_package(job):
+    if fits_items(project) and not _builds_a_package(job):
         files = {file.path: _read(file) for file in project.files}
         mounted = with_program(job, files, {file.path for file in project.files if file.executable})
         choices.append(PackedProject(mounted, config_map(name, namespace, files)))
@@ -47,7 +47,7 @@ def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
 
 def fits_manifest(project: Project) -> bool:
     """Whether a project fits into a ConfigMap, so that `--dry-run` can print it. Raises BackupSyncError."""
-    return _fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
+    return fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
 
 
 def fits_client_side_apply(document: dict[str, Any] | None) -> bool:
@@ -76,7 +76,7 @@ def build_archive(project: Project, limit: int | None = None) -> bytes:
     return buffer.getvalue()
 
 
-def _fits_items(project: Project) -> bool:
+def fits_items(project: Project) -> bool:
     """Whether a ConfigMap volume can represent the project. A key has at most 253 characters."""
     paths = [file.path for file in project.files]
     plain = all(path.isprintable() and len(path) < 248 and not path.startswith("..") for path in paths)

@@ -17,7 +17,6 @@ from backupsync.kube.template_validation import (
     template_problems,
     template_warnings,
 )
-from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ManifestError
 from backupsync.spec.manifest import NO_OVERRIDES, parse_manifest_file
 from backupsync.spec.overrides import Overrides
@@ -33,8 +32,9 @@ from backupsync_client.cluster.connection import (
     with_retries,
 )
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound, Unreachable
-from backupsync_client.cluster.project import Project, ProjectFile
+from backupsync_client.cluster.project import Project
 from backupsync_client.cluster.project_archive import PackedProject, pack_project
+from backupsync_client.cluster.project_selection import Selection, brings_its_program, select_project
 from backupsync_client.cluster.types import Job, job_of
 from backupsync_client.cluster.upload import UploadProgress, upload
 
@@ -42,6 +42,7 @@ _SHOWN = 5
 """Number of packed files to list by name."""
 _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
+_NEWER_FIELDS: Final = {"spec.program.archive": "this project", "spec.checkpoint.runDirectory": "--replace"}
 
 
 class Submission(Struct, frozen=True, kw_only=True):
@@ -101,9 +102,11 @@ def read_submission(
         raise BackupSyncError(f"{manifest}: {problem}")
     place = checkpoint_location(checked, "UID")
     note = "; ".join([*warnings, *([] if place.durable else [place.message])])
-    found = project or _program(manifest, checked, packed, pack, modules)
-    if isinstance(found, str):
-        return Submission(job=document, program=None, others=others, program_source=found, note=note)
+    selection = Selection(program=packed, include=modules, work_tree=False)
+    found = project or (select_project(manifest, checked, selection) if pack or packed else None)
+    if found is None:
+        source = _where_expected(checked, pack)
+        return Submission(job=document, program=None, others=others, program_source=source, note=note)
     result = pack_project(document, found)
     if result.config_map is not None:
         _check_name_clash(manifest, result.config_map, others)
@@ -134,56 +137,50 @@ def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[
         )
 
 
-def _program(
-    manifest: Path, job: BackupSyncJob, packed: Path | None, pack: bool, modules: Sequence[Path]
-) -> Project | str:
-    """Return the files to pack, or else a description of where the program comes from."""
-    if packed is None and (archive := job.spec.program.archive) and archive.config_map:
-        return f"the archive in ConfigMap {archive.config_map}"
-    worker = job.spec.worker
-    mounted = program_configmap.mounts_at(worker.template)
-    # An image that does not even contain BackupSync is unlikely to contain the program.
-    own = mounted if worker.install_backup_sync else program_configmap.mounts_program(worker.template)
-    if packed is not None:
-        if mounted:
-            raise BackupSyncError(
-                f"--program {packed}: the manifest's worker template already mounts "
-                f"{names.PROGRAM_DIRECTORY}; remove the option or the mount"
-            )
-        return _select(packed, packed if packed.is_dir() else packed.parent, modules)
-    if own or not pack:
+def _where_expected(job: BackupSyncJob, pack: bool) -> str:
+    """Describe where a program that is not uploaded comes from."""
+    program = job.spec.program
+    if program.archive and program.archive.config_map:
+        return f"the archive in ConfigMap {program.archive.config_map}"
+    if brings_its_program(job) or not pack:
         return "not uploaded; it is expected in the worker's image or in a volume of its template"
-    found = program_configmap.find_program(manifest, job.spec.program)
-    if found is None:
-        wanted = job.spec.program.target or job.spec.program.entrypoint
-        return (
-            f"not uploaded; it is expected in the worker's image, because {wanted} is not next to the "
-            "manifest"
-        )
-    return _select(found, program_directory_of(manifest), modules)
-
-
-def _select(path: Path, base: Path, modules: Sequence[Path]) -> Project:
-    files = program_configmap.read_files(path, base, modules)
-    return Project(
-        tuple(
-            ProjectFile(base / name, name, len(content), bool((base / name).stat().st_mode & 0o100))
-            for name, content in files.items()
-        )
+    return (
+        f"not uploaded; it is expected in the worker's image, because {program.target or program.entrypoint} "
+        "is not next to the manifest"
     )
+
+
+class OlderOperator(Invalid):
+    """The cluster's CRD lacks a field that `submit` has added to the job."""
+
+
+def check_on_server(connection: Connection, submission: Submission) -> bool:
+    """Let the API server validate the job. Returns whether its name is free, which is checked last."""
+    namespace = str(submission.job["metadata"]["namespace"])
+    what = f"job {submission.name} in namespace {namespace}"
+    try:
+        connection.request("POST", paths.jobs(namespace), what, query=_DRY_RUN, body=submission.job)
+    except Conflict:
+        return False
+    except Invalid as error:
+        for field, feature in _NEWER_FIELDS.items():
+            if f'unknown field "{field}"' in str(error):
+                raise OlderOperator(
+                    f"{what}: {feature} needs {field}, which this cluster does not know; upgrade the operator"
+                ) from error
+        raise
+    return True
 
 
 def send(connection: Connection, submission: Submission, progress: UploadProgress | None = None) -> Job:
     """Create a submission's job and its supporting objects; see `Client.submit`."""
     job, namespace = submission.job, str(submission.job["metadata"]["namespace"])
     path, what = paths.jobs(namespace), f"job {submission.name} in namespace {namespace}"
-    try:
-        connection.request("POST", path, what, query=_DRY_RUN, body=job)
-    except Conflict as error:
+    if not check_on_server(connection, submission):
         raise Conflict(
             f"{what}: already exists; delete it first (`backupsync delete {submission.name} --cluster -n "
-            f"{namespace}`), or choose another metadata.name (--name)"
-        ) from error
+            f"{namespace}`), choose another metadata.name (--name), or pass --replace to keep its files"
+        )
     for document in submission.others:
         with_retries(partial(_apply, connection, document, namespace))
     if submission.archive is not None:

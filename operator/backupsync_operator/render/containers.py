@@ -186,7 +186,7 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec["aggregation"].pop("shards", None)  # older images reject even `shards: 1`
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
-    for name in ("volumeClaimTemplate", "from"):
+    for name in ("volumeClaimTemplate", "from", "runDirectory"):
         spec["checkpoint"].pop(name, None)
     del spec["trace"]  # passed in the launch configuration instead
     return manifest

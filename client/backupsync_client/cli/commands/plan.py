@@ -15,7 +15,7 @@ from backupsync.trace import read_trace
 from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.backend_selection import with_local_default
 from backupsync_client.cli.job_source import JobSource
-from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption
+from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption, parse_overrides
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.validation import raise_problems, read_job
 from backupsync_client.local.job_setup import RunOptions
@@ -117,7 +117,7 @@ def plan(
             "--virtual; pass only one of them"
         )
     if job is not None and any(mark in job for mark in "./"):  # job names contain neither character
-        seen = _measure_trial(Path(job), Overrides.parse(settings, None), virtual)
+        seen = _measure_trial(Path(job), parse_overrides(settings, None), virtual)
     elif virtual is not None or settings:
         raise BackupSyncError(
             f"{job or trace}: is an existing run, but --virtual and --set apply only to a manifest"

@@ -1,5 +1,6 @@
 """`backupsync run` and `backupsync validate`."""
 
+import os
 import shlex
 import sys
 from contextlib import AbstractContextManager, nullcontext
@@ -16,12 +17,12 @@ from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
-from backupsync.spec.overrides import Overrides
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
-from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group
+from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group, parse_overrides
 from backupsync_client.cli.output import INTERRUPTED, print_message
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
+from backupsync_client.cli.worker_template import parse_variables
 from backupsync_client.formatting import plural, with_option
 from backupsync_client.local.events import NullObserver, Observer
 from backupsync_client.local.job_kinds import kind_of
@@ -143,14 +144,16 @@ def run(
 
     With --ddp, Ctrl-C sends SIGTERM to the script, and the job resumes only with --script-resumes.
     """
-    source = job_options.source()
-    if source.is_script:  # for a manifest, --processes belongs to --virtual
+    if job_options.module or is_script(job_options.file):
         source, processes = job_options.source(processes), None
+    else:  # --processes belongs to --virtual
+        source = job_options.source()
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
     job, manifest = _read(source, dry_run), source.manifest
     require_linux()
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
+    _export(parse_variables(source.env))
     if replay is not None:
         # Imported late, because it needs torch.
         from backupsync_client.local.replay import replay as recompute  # noqa: PLC0415
@@ -182,7 +185,7 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
 
     Your training code is not run, so errors in it or in spec.program.args appear only when the job starts.
     """
-    job = read_job(manifest, Overrides.parse(settings, None))
+    job = read_job(manifest, parse_overrides(settings, None))
     problems, warnings = check_job(manifest, job)
     raise_problems(manifest, problems)
     aggregation = job.spec.aggregation
@@ -211,8 +214,18 @@ def _read(source: JobSource, dry_run: bool) -> BackupSyncJob:
     if dry_run:
         parsed = parse_manifest_file(text, str(source.manifest), source.changes)
         typer.echo(to_yaml(*parsed.others, parsed.document), nl=False)
+        if parse_variables(source.env):
+            print_message("note: a local job's manifest does not hold --env; pass it again when you run it")
         raise typer.Exit
     return job
+
+
+def _export(variables: dict[str, str]) -> None:
+    """Set variables for the job's processes, which inherit this one's environment and import path."""
+    os.environ.update(variables)
+    sys.path += [
+        str(Path(each).absolute()) for each in variables.get("PYTHONPATH", "").split(os.pathsep) if each
+    ]
 
 
 def _reject_context(source: JobSource, context: str | None) -> None:

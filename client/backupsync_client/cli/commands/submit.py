@@ -1,27 +1,36 @@
 """`backupsync submit` and `backupsync wait`."""
 
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Annotated, Final
 
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync.runtime.import_path import program_directory_of
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line
-from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, to_yaml
+from backupsync_client.cli.job_source import DryRunOption, JobOptions, to_yaml
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_message
-from backupsync_client.cli.script_submission import PodOptions, submission_of
+from backupsync_client.cli.script_submission import PodOptions, UploadOptions, submission_of
 from backupsync_client.cli.upload_progress import upload_progress
-from backupsync_client.cli.validation import check_entrypoint, raise_problems
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.project_archive import fits_client_side_apply
-from backupsync_client.cluster.submission import Submission
+from backupsync_client.cluster.project_selection import Selection
+from backupsync_client.cluster.submission import OlderOperator, Submission
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 
 TIMED_OUT: Final = 124
 """Exit code for a timeout, as in timeout(1)."""
+_Replace = Annotated[
+    bool,
+    typer.Option(
+        "--replace",
+        help="Replace a finished or suspended job with this name, and keep its files. A script runs in the "
+        "same working directory, with the new code.",
+    ),
+]
 _Follow = Annotated[
     bool,
     typer.Option(
@@ -36,10 +45,13 @@ _Follow = Annotated[
 @with_cluster
 @option_group("job_options", JobOptions)
 @option_group("pods", PodOptions)
+@option_group("uploads", UploadOptions)
 def submit(
     target: ClusterBackend,
     job_options: JobOptions,
     pods: PodOptions,
+    uploads: UploadOptions,
+    replace: _Replace = False,
     follow: _Follow = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TEXT,
@@ -50,22 +62,22 @@ def submit(
 
     A script needs no manifest: `backupsync submit --workers 6 --backup-workers 2 train.py --lr 3e-4`.
     With --dry-run, the output includes the uploaded code, so that `kubectl apply` can create the job.
+
+    In a git work tree, or with --project, the whole project is uploaded. Otherwise, only the script, the
+    modules and packages beside it that it imports, and the files that its arguments name are uploaded.
     """
-    if pods.program is not None and pods.no_program:
-        raise BackupSyncError("--program and --no-program are mutually exclusive; pass only one")
     source = job_options.source(pods.processes)
+    selection = uploads.selection(source, dry_run=dry_run)
+    read = partial(submission_of, source, pods, namespace=target.namespace)
     if dry_run:
-        _print_objects(_read(source, pods, target.namespace, ""), output)
+        submission, notes = read(selection, default_namespace="")
+        _print_objects(submission, output)
+        print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
+        _print_notes([*notes, submission.note, "this output is for a new job, without --replace" * replace])
         return
     with target.client() as client:
-        submission = _read(source, pods, target.namespace, client.namespace)
-        with upload_progress(submission.archive) as progress:
-            job = client.send(submission, progress)
-        print_message(
-            f"job {job.name}: submitted to namespace {job.namespace}; program: {submission.program_source}"
-        )
-        if submission.note:
-            print_message(f"note: {submission.note}")
+        submission = _checked(client, partial(read, default_namespace=client.namespace), selection, pods)
+        job = _send(client, submission, replace)
         if follow:
             job = _follow(client.within(job.namespace), job, target)
     if output is Output.JSON:
@@ -108,16 +120,39 @@ def wait(
         typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(found))
 
 
-def _read(source: JobSource, pods: PodOptions, namespace: str | None, default_namespace: str) -> Submission:
-    """Return what is submitted. Raises ManifestError if the uploaded code lacks the entrypoint."""
-    submission = submission_of(source, pods, namespace, default_namespace)
-    entrypoint = submission.job["spec"]["program"].get("entrypoint")
-    if (submission.program or submission.archive) and entrypoint is not None:
-        place = program_directory_of(source.manifest)
-        if pods.program is not None:
-            place = pods.program if pods.program.is_dir() else pods.program.parent
-        raise_problems(source.manifest, check_entrypoint(entrypoint, place)[0])
+def _checked(
+    client: Client,
+    read: Callable[[Selection | None], tuple[Submission, list[str]]],
+    selection: Selection | None,
+    pods: PodOptions,
+) -> Submission:
+    """Return a submission that the cluster accepts, after printing what the user should know about it."""
+    submission, notes = read(selection)
+    try:
+        _print_notes([*notes, *client.check(submission, pods.references)])
+    except OlderOperator:
+        if selection is None or not selection.archives:
+            raise
+        return _checked(client, read, selection._replace(archives=False), pods)
     return submission
+
+
+def _send(client: Client, submission: Submission, replace: bool) -> Job:
+    with upload_progress(submission.archive) as progress:
+        job, files = (
+            client.replace(submission, progress) if replace else (client.send(submission, progress), "")
+        )
+    place = f"namespace {job.namespace} of context {client.context}"
+    if files:
+        print_message(f"job {job.name}: deleted the earlier job with this name; {files}")
+    print_message(f"job {job.name}: submitted to {place}; program: {submission.program_source}")
+    _print_notes([submission.note])
+    return job
+
+
+def _print_notes(notes: Iterable[str]) -> None:
+    for note in filter(None, notes):
+        print_message(f"note: {note}")
 
 
 def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> str:
@@ -138,8 +173,6 @@ def _print_objects(submission: Submission, output: Output) -> None:
         print_json({"apiVersion": "v1", "kind": "List", "items": objects})
     else:
         typer.echo(to_yaml(*objects), nl=False)
-    if submission.note:
-        print_message(f"note: {submission.note}")
 
 
 def _follow(client: Client, job: Job, target: ClusterBackend) -> Job:

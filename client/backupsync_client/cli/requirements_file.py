@@ -1,0 +1,159 @@
+"""Translates pip's requirements files into `spec.program.requirements` and pip's environment variables."""
+
+import codecs
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from pydantic import ValidationError
+
+from backupsync.errors import BackupSyncError
+from backupsync.spec import ProgramSpec
+from backupsync_client.cluster.project import Project
+from backupsync_client.cluster.project_imports import is_local
+
+_SHORT_OPTIONS: Final = {
+    "r": "requirement",
+    "c": "constraint",
+    "e": "editable",
+    "i": "index-url",
+    "f": "find-links",
+}
+_FLAGS: Final = ("pre", "no-index", "prefer-binary")
+_SEPARATORS: Final = {
+    "extra-index-url": " ",
+    "find-links": " ",
+    "trusted-host": " ",
+    "no-binary": ",",
+    "only-binary": ",",
+}
+"""The options that can be repeated, with what separates their values in a variable."""
+_OPTION: Final = re.compile(r"(?:--([\w-]+)=?|-(\w))\s*(.*)")
+_HASH: Final = re.compile(r"\s+--hash[= ]\S+|^--require-hashes$")
+
+
+class Requirements:
+    """What the files of `--requirements` ask for."""
+
+    def __init__(self, files: Sequence[Path]) -> None:
+        """Read the files, and those that they refer to. Raises BackupSyncError."""
+        self.packages: list[str] = []
+        self.variables: dict[str, str] = {}
+        self.uploads: list[Path] = []
+        """Local wheels and directories of wheels, which pip needs in the pod."""
+        self.directories: list[Path] = []
+        """Local packages that pip builds, such as `-e .`."""
+        self.notes: list[str] = []
+        self._constraints: list[str] = []
+        self._read_already: set[tuple[Path, bool]] = set()
+        for file in files:
+            self._read(file, constrains=False)
+        listed = set(map(_package_name, self.packages))
+        self.packages += [line for line in self._constraints if _package_name(line) in listed]
+
+    def with_upload(self, package: str) -> str:
+        """Return a requirement for the pod. If it is a local wheel or archive, that is uploaded."""
+        return (
+            self._upload(Path(package), package) if package.endswith((".whl", ".tar.gz", ".zip")) else package
+        )
+
+    def check_uploaded(self, project: Project) -> None:
+        """Raise BackupSyncError if pip would not find a local package in the pod."""
+        uploaded = {file.path for file in project.files}
+        for path in self.directories:
+            if uploaded.isdisjoint((path / name).as_posix() for name in ("pyproject.toml", "setup.py")):
+                raise BackupSyncError(
+                    f"--requirements: lists the directory {path.as_posix()}/, whose pyproject.toml is not "
+                    "uploaded; pass --project . in a directory that contains it, or remove that line"
+                )
+
+    def _read(self, file: Path, *, constrains: bool) -> None:
+        if (key := (file.resolve(), constrains)) in self._read_already:
+            return
+        self._read_already.add(key)
+        for written in _lines(file):
+            line, hashes = _HASH.subn("", written)
+            if hashes:
+                self.notes.append(f"{file}: its hashes are not checked; build an image if you need that")
+            if "${" in line:
+                raise _bad_line(
+                    file,
+                    line,
+                    "would store a variable's value in the job; put PIP_INDEX_URL or "
+                    "PIP_EXTRA_INDEX_URL into a Secret, and pass --secret",
+                )
+            if option := _OPTION.fullmatch(line):
+                self._option(
+                    file, line, option[1] or _SHORT_OPTIONS.get(option[2], ""), option[3].strip("'\"")
+                )
+            elif constrains:
+                self._constraints.append(line)
+            elif line:
+                self._package(file, line)
+
+    def _option(self, file: Path, line: str, name: str, value: str) -> None:
+        variable = f"PIP_{name.upper().replace('-', '_')}"
+        if bool(value) == (name in _FLAGS) or re.search(r"\s-", value):
+            raise _bad_line(file, line, "is not one option with its value; put each option on its own line")
+        if name in ("requirement", "constraint"):
+            self._read(file.parent / value, constrains=name == "constraint")
+            if name == "constraint":
+                self.notes.append(
+                    f"{file}: {value} constrains the listed packages, but not their dependencies"
+                )
+        elif name == "editable":
+            self._package(file, value if "/" in value else f"./{value}")
+        elif name in _SEPARATORS:
+            value = self._upload(file.parent / value, value) if name == "find-links" else value
+            self.variables[variable] = _SEPARATORS[name].join(
+                filter(None, (self.variables.get(variable), value))
+            )
+        elif name not in (*_FLAGS, "index-url"):
+            raise _bad_line(file, line, f"is not supported; remove it, and pass --env {variable}=VALUE")
+        elif self.variables.setdefault(variable, value or "1") != (value or "1"):
+            raise _bad_line(file, line, "contradicts an earlier --index-url; use --extra-index-url")
+
+    def _package(self, file: Path, line: str) -> None:
+        path = Path(line.partition("[")[0])
+        if _package_name(line) == "backupsync":  # the pods get the operator's version
+            return
+        if line.startswith(".") and path.is_dir():
+            self.directories.append(path)
+            line = line if "/" in line else f"./{line}"
+        line = self.with_upload(line)
+        try:
+            ProgramSpec(script="train.py", requirements=[line])
+        except ValidationError:
+            raise _bad_line(
+                file, line, "is not a requirement such as peft>=0.15; correct or remove it"
+            ) from None
+        self.packages.append(line)
+
+    def _upload(self, path: Path, written: str) -> str:
+        """Return how the pod refers to a path or a URL."""
+        if "://" in written or not is_local(path) or not path.exists():
+            return written
+        self.uploads.append(path)
+        return f"./{path.as_posix()}"
+
+
+def _lines(file: Path) -> Iterator[str]:
+    """Return the logical lines, without comments. PowerShell writes the output of `pip freeze` as UTF-16."""
+    try:
+        data = file.read_bytes()
+    except OSError as error:
+        raise BackupSyncError(
+            f"--requirements {file}: cannot be read: {error.strerror}; name a local file"
+        ) from error
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    lines = (re.sub(r"(^|\s)#.*", "", line) for line in data.decode(encoding, "replace").splitlines())
+    return filter(None, (" ".join(line.split()) for line in "\n".join(lines).replace("\\\n", "").split("\n")))
+
+
+def _package_name(line: str) -> str:
+    return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", line)[0]).lower()
+
+
+def _bad_line(file: Path, line: str, problem: str) -> BackupSyncError:
+    return BackupSyncError(f"--requirements {file}: {line!r} {problem}")

@@ -1,0 +1,139 @@
+"""Adds the variables, Secrets, claims and resources of the command line to the workers' pod template."""
+
+import copy
+import os
+import posixpath
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+from backupsync.errors import BackupSyncError
+from backupsync.kube import names
+from backupsync.kube.quantities import is_quantity, parse_quantity
+from backupsync.kube.template_validation import ADDED_ANNOTATION
+
+_VARIABLE: Final = r"[A-Za-z_][A-Za-z0-9_.-]*"
+_OBJECT_NAME: Final = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
+_SECRET_KEY: Final = re.compile(rf"(?:({_VARIABLE})=)?({_OBJECT_NAME}):([A-Za-z0-9_.-]+)")
+_MOUNT: Final = re.compile(rf"({_OBJECT_NAME}):(/[^:]*)(?::(ro|rw))?")
+_RESERVED_PATHS: Final = (
+    PurePosixPath(names.PROGRAM_DIRECTORY),
+    PurePosixPath(names.SCRATCH_DIRECTORY).parent,
+)
+
+
+def parse_variables(arguments: Sequence[str]) -> dict[str, str]:
+    """Parse the values of `--env`. Raises BackupSyncError, which never shows a variable's value."""
+    variables: dict[str, str] = {}
+    for argument in arguments:
+        name, separator, value = argument.partition("=")
+        if not re.fullmatch(_VARIABLE, name):
+            raise BackupSyncError(f"--env {name!r}: is not the name of a variable; write --env NAME=VALUE")
+        if not separator and name not in os.environ:
+            raise BackupSyncError(f"--env {name}: is not set in this shell; write --env {name}=VALUE")
+        _check_not_reserved("--env", name)
+        value = value if separator else os.environ[name]
+        if variables.setdefault(name, value) != value:
+            raise BackupSyncError(f"--env {name}: is given twice with different values; remove one")
+    return variables
+
+
+def _check_not_reserved(option: str, name: str) -> None:
+    if name.startswith("BACKUPSYNC_"):
+        raise BackupSyncError(f"{option} {name}: the prefix BACKUPSYNC_ is reserved; choose another name")
+
+
+class WorkerTemplate:
+    """Edits a copy of a well-formed template. Each method raises BackupSyncError for a bad argument."""
+
+    def __init__(self, template: dict[str, Any] | None) -> None:
+        self.template = copy.deepcopy(template or {})
+        self._pod = _child(self.template, "spec", {})
+        containers = _child(self._pod, "containers", [])
+        if all(each.get("name") != "worker" for each in containers):
+            if containers:  # lets the operator warn that one of them may have been meant as the worker
+                _child(_child(self.template, "metadata", {}), "annotations", {})[ADDED_ANNOTATION] = "worker"
+            containers.append({"name": "worker"})
+        self.container: dict[str, Any] = next(each for each in containers if each.get("name") == "worker")
+        self._variables: dict[str, dict[str, Any]] = {}
+
+    def add_variables(self, option: str, variables: Mapping[str, str]) -> None:
+        """Set variables to exactly these values."""
+        for name, value in variables.items():
+            # The kubelet expands $(NAME) and unescapes $$.
+            self._set_variable(option, name, {"value": value.replace("$", "$$")})
+
+    def add_secret(self, argument: str) -> None:
+        """Apply `--secret NAME` or `--secret VARIABLE=NAME:KEY`."""
+        if re.fullmatch(_OBJECT_NAME, argument):
+            _child(self.container, "envFrom", []).append({"secretRef": {"name": argument}})
+        elif found := _SECRET_KEY.fullmatch(argument):
+            variable, name, key = found.groups()
+            _check_not_reserved("--secret", variable or key)
+            self._set_variable(
+                "--secret", variable or key, {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}
+            )
+        else:
+            shown = re.sub(r"(?s)=.*", "=...", argument)  # it may be the secret value itself
+            raise BackupSyncError(
+                f"--secret {shown!r}: does not name a Secret; write --secret NAME or --secret "
+                "VARIABLE=NAME:KEY, after `kubectl create secret generic NAME --from-literal KEY=VALUE`"
+            )
+
+    def add_mount(self, argument: str) -> None:
+        """Apply `--mount CLAIM:/PATH[:ro]`."""
+        if not (found := _MOUNT.fullmatch(argument)):
+            raise BackupSyncError(
+                f"--mount {argument!r}: must be the name of a PersistentVolumeClaim and an absolute path, "
+                "such as datasets:/data or datasets:/data:ro"
+            )
+        claim, read_only = found[1], found[3] == "ro"
+        path = PurePosixPath(posixpath.normpath(f"/{found[2].lstrip('/')}"))
+        mounts = _child(self.container, "volumeMounts", [])
+        reserved = any(path.is_relative_to(own) or own.is_relative_to(path) for own in _RESERVED_PATHS)
+        if reserved or any(PurePosixPath(str(each.get("mountPath"))) == path for each in mounts):
+            raise BackupSyncError(f"--mount {argument}: the pods already use {path}; choose another path")
+        mount = {"name": self._volume_of(claim, read_only), "mountPath": str(path)}
+        mounts.append(mount | {"readOnly": True} if read_only else mount)
+
+    def set_cpus(self, count: str) -> None:
+        """Request CPUs. No limit is added, because throttling would slow a worker down."""
+        if not is_quantity(count) or parse_quantity(count) <= 0 or not re.fullmatch(r"[\d.]+m?", count):
+            raise BackupSyncError(f"--cpus {count!r}: must be a positive number, such as 4, 0.5 or 500m")
+        self.resources("requests")["cpu"] = count
+        if "cpu" in (self.container["resources"].get("limits") or {}):
+            self.resources("limits")["cpu"] = count
+
+    def set_memory(self, size: str) -> None:
+        """Request memory, and limit it to the same size."""
+        if not is_quantity(size) or parse_quantity(size) < 2**20:
+            raise BackupSyncError(f"--memory {size!r}: must be a size with a unit, such as 16Gi or 512Mi")
+        self.resources("requests")["memory"] = self.resources("limits")["memory"] = size
+
+    def resources(self, kind: str) -> Any:
+        """Return the container's `requests` or `limits`, to be changed in place."""
+        return _child(_child(self.container, "resources", {}), kind, {})
+
+    def _set_variable(self, option: str, name: str, source: dict[str, Any]) -> None:
+        if self._variables.setdefault(name, source) != source:
+            raise BackupSyncError(f"{option}: sets {name}, which another option sets too; remove one of them")
+        variables = {each.get("name"): each for each in self.container.get("env") or ()}
+        self.container["env"] = list((variables | {name: {"name": name} | source}).values())
+
+    def _volume_of(self, claim: str, read_only: bool) -> str:
+        """Return the name of a claim's volume. A pod with two volumes for one claim may never start."""
+        volumes = _child(self._pod, "volumes", [])
+        for volume in volumes:
+            if (source := volume.get("persistentVolumeClaim") or {}).get("claimName") == claim:
+                source["readOnly"] = read_only and source.get("readOnly", False)
+                return str(volume.get("name"))
+        name = f"mounted-claim-{len(volumes)}"
+        volumes.append({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}})
+        return name
+
+
+def _child(parent: dict[str, Any], key: str, empty: Any) -> Any:
+    """Like `setdefault`, but also replaces null."""
+    parent[key] = parent.get(key) or empty
+    return parent[key]

@@ -1,0 +1,69 @@
+"""Finds the local files that a program imports or that its arguments name, without running it."""
+
+import ast
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from backupsync.errors import BackupSyncError
+from backupsync.spec import ProgramSpec
+from backupsync_client.cluster.project_scan import absolute
+
+
+def program_code(root: Path, program: ProgramSpec) -> tuple[dict[str, Path], set[Path]]:
+    """Return a program's Python files by their path below `root`, and the directories of its packages."""
+    if program.script is None:
+        top = (program.entrypoint or program.module or "").partition(":")[0].partition(".")[0]
+        beside, found = root, _with_imports(_sources_of(top, root), root)
+    elif (script := absolute(root / program.script)).is_file() and script.is_relative_to(root):
+        beside, found = script.parent, _with_imports([script], script.parent)
+        if script.is_symlink():  # Python searches the directory of its target
+            target = script.resolve()
+            found = _with_imports([target], target.parent) | found
+    else:
+        return {}, set()
+    code = {(beside / name).relative_to(root).as_posix(): file for name, file in found.items()}
+    return code, {beside / name.parts[0] for name in found if (beside / name.parts[0]).is_dir()}
+
+
+def named_paths(argv: Sequence[str]) -> list[Path]:
+    """Return the existing paths in arguments such as `a.yaml`, `--config=a.yaml`, `@a.txt` or `a,b`."""
+    values = [value for word in argv for value in (word, word.partition("=")[2], word.removeprefix("@"))]
+    parts = [part for value in values for part in (value, *value.split(","))]
+    found = (Path(os.path.normpath(part)) for part in parts if os.path.exists(part))  # noqa: PTH110 -- never raises
+    return list(dict.fromkeys(path for path in found if path.name))
+
+
+def is_local(path: Path) -> bool:
+    """Whether a path is relative and stays in the working directory."""
+    return not path.anchor and ".." not in path.parts
+
+
+def _with_imports(files: list[Path], root: Path) -> dict[Path, Path]:
+    """Return the files and what they import from `root`, directly or not, by their path below it."""
+    seen: set[str] = set()
+    for file in files:  # the list grows
+        for name in sorted(set(_imported_names(file)) - seen):
+            seen.add(name)
+            files += _sources_of(name, root)
+    return {file.relative_to(root): file for file in files}
+
+
+def _sources_of(name: str, root: Path) -> list[Path]:
+    found = (root / f"{name}.py", *sorted((root / name).glob("**/*.py")))
+    return [each for each in found if each.is_file()]
+
+
+def _imported_names(file: Path) -> Iterator[str]:
+    """Yield the top-level name of each absolute import. Raises BackupSyncError."""
+    try:
+        tree = ast.parse(file.read_bytes(), str(file))
+    except OSError as error:
+        raise BackupSyncError(f"{file}: cannot be read: {error.strerror}") from error
+    except (SyntaxError, ValueError):  # the image may have a newer Python
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0]

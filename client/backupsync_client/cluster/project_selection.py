@@ -1,0 +1,334 @@
+"""Decides which files `submit` uploads, and explains what it leaves out.
+
+The program's own files are always uploaded. The rest of the project is added if an option asks for it, or
+if the program is in a git work tree and the project is not too large.
+"""
+
+import os
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+from backupsync.errors import BackupSyncError
+from backupsync.kube.names import PROGRAM_DIRECTORY
+from backupsync.runtime.import_path import program_directory_of
+from backupsync.spec import BackupSyncJob, ProgramSpec
+from backupsync_client.cluster import program_configmap
+from backupsync_client.cluster.project import MAX_PROJECT_BYTES, Project, ProjectFile
+from backupsync_client.cluster.project_archive import build_archive, fits_items, fits_manifest
+from backupsync_client.cluster.project_imports import is_local, named_paths, program_code
+from backupsync_client.cluster.project_scan import (
+    MAX_FILES,
+    Omission,
+    Scan,
+    absolute,
+    project_file,
+    work_tree_of,
+)
+from backupsync_client.formatting import size
+
+_SMALL_FILE_BYTES: Final = 64_000
+_APPLY_ARCHIVE_BYTES: Final = 190_000
+"""In base64, this fits into the annotation of 256 KiB in which `kubectl apply` keeps a copy."""
+_LISTED: Final = 8
+_REMEDIES: Final = (
+    "leave files out with --exclude PATTERN or .gitignore, put data on a volume and pass --mount "
+    "CLAIM:/PATH, or build a custom image"
+)
+_Files = dict[str, ProjectFile]
+
+
+class Selection(NamedTuple):
+    """The options of `submit` that select files."""
+
+    project: Path | None = None
+    program: Path | None = None
+    include: Sequence[Path] = ()
+    exclude: Sequence[str] = ()
+    script_root: Path | None = None
+    """For a script without a manifest, the directory that its path is relative to."""
+    dry_run: bool = False
+    work_tree: bool = True
+    """Whether a git work tree is uploaded although no option asks for it."""
+    archives: bool = True
+    """Whether the cluster's operator is new enough to unpack an archive."""
+
+    @property
+    def root(self) -> Path | None:
+        """The directory that becomes the working directory, unless that is the manifest's."""
+        if self.program is not None:
+            return self.program if self.program.is_dir() else self.program.parent
+        return self.project or self.script_root
+
+    @property
+    def option(self) -> str:
+        """The option that asks for an upload, for messages; empty if there is none."""
+        given = [
+            ("--project", self.project),
+            ("--program", self.program),
+            *(("--include", p) for p in self.include),
+        ]
+        return next((f"{option} {path}" for option, path in given if path is not None), "")
+
+    def check(self) -> None:
+        """Raise BackupSyncError if an option names a path that does not exist."""
+        if self.project is not None and not self.project.is_dir():
+            raise BackupSyncError(f"--project {self.project}: no such directory in {Path.cwd()}")
+        for option, path in (("--program", self.program), *(("--include", each) for each in self.include)):
+            if path is not None and not path.exists():
+                raise BackupSyncError(f"{option} {path}: no such file or directory")
+
+
+def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path:
+    """Return the current directory if more than a script's code is uploaded, and otherwise the script's."""
+    folder = absolute(script).parent
+    more = includes or work_tree_of(folder) or any(is_local(p) and p.is_file() for p in named_paths(argv))
+    return Path.cwd() if more and folder.is_relative_to(Path.cwd()) else folder
+
+
+def brings_its_program(job: BackupSyncJob) -> bool:
+    """Whether the workers get the program from their image, a volume or the manifest's own archive."""
+    worker = job.spec.worker
+    # An image that does not even contain BackupSync is unlikely to contain the program.
+    check = program_configmap.mounts_at if worker.install_backup_sync else program_configmap.mounts_program
+    archive = job.spec.program.archive
+    return check(worker.template) or bool(archive and archive.config_map)
+
+
+def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> Project | None:
+    """Return the files to upload, or None if the pods must bring the program. Raises BackupSyncError."""
+    selection.check()
+    program, main = job.spec.program, selection.program
+    asked = selection.option or (selection.script_root and program.script)
+    if asked and program_configmap.mounts_at(job.spec.worker.template):
+        raise BackupSyncError(
+            f"{asked}: the manifest's worker template already mounts {PROGRAM_DIRECTORY}; remove that "
+            "mount, or upload nothing with --no-program"
+        )
+    root = absolute(selection.root or program_directory_of(manifest))
+    if main is None and selection.project is None:
+        script = selection.script_root and program.script
+        main = root / script if script else program_configmap.find_program(manifest, program)
+    if not asked and (main is None or brings_its_program(job)):
+        return None
+    try:
+        project = _Selector(root, absolute(manifest), program, selection).select(main and absolute(main))
+    except OSError as error:
+        raise BackupSyncError(
+            f"{error.filename}: cannot be read: {error.strerror}; change its permissions, or pass --exclude"
+        ) from error
+    if not project.files:
+        raise BackupSyncError(f"{asked or main}: contains no files")
+    return project
+
+
+class _Selector:
+    """Tries ever smaller sets of files, until one is within the limit."""
+
+    def __init__(self, root: Path, manifest: Path, program: ProgramSpec, selection: Selection) -> None:
+        self._manifest = manifest
+        self._root, self._program, self._selection = root, program, selection
+        self._named = named_paths(program.argv or ())
+        self._included = Scan(selection.exclude)
+        for path in selection.include:
+            self._include(path)
+
+    def select(self, main: Path | None) -> Project:
+        """Select the files, given the file or directory that is the program."""
+        selection, own = self._selection, self._own_files(main)
+        least = own | self._included.files
+        if selection.program is not None and selection.program.is_file():
+            self._require(least)
+            return self._project(least, self._included)
+        paths, packages = program_code(self._root, self._program)
+        code = {name: project_file(path, name) for name, path in paths.items()}
+        if selection.script_root or self._program.module or not own:
+            least = code | least
+        elif self._program.script in code:  # --exclude cannot remove the script
+            least = {self._program.script: code[self._program.script]} | least
+        if (whole := self._whole_project()) is None:
+            return self._essentials(least, code, packages, "")
+        scan = self._scan(whole, [each for each in packages if not each.is_relative_to(whole)])
+        files = code | least | scan.files
+        required = bool(selection.project or (selection.program and not own))
+        if not (problem := self._size_problem(files, scan, required=required or files == least)):
+            return self._project(files, scan, *self._rest_of_work_tree())
+        if required:
+            raise self._too_large(problem)
+        return self._essentials(least, code, packages, problem)
+
+    def _essentials(self, least: _Files, code: _Files, packages: Iterable[Path], problem: str) -> Project:
+        """Select the code, the data in its packages and the files that arguments name."""
+        scan = self._scan(None, packages)
+        small = {name: file for name, file in scan.files.items() if file.size <= _SMALL_FILE_BYTES}
+        files = code | least | scan.files
+        if excess := self._size_problem(files, scan, required=files == least):
+            self._require(least)
+            scan.directories.clear()
+            fewer = (code | least | small, code | least)
+            files = next((each for each in fewer if not self._size_problem(each, scan)), least)
+        rest = _listed(self._rest(files, scan))
+        if problem := problem or excess:
+            notes = [
+                f"only part of the project is uploaded, because {problem}",
+                f"left out (project too large): {rest}",
+            ]
+        else:
+            option = f"--project {_shown(self._root)}"
+            notes = [f"left out (not in a git work tree; upload them with {option}): {rest}"] if rest else []
+        return self._project(files, scan, *notes)
+
+    def _own_files(self, main: Path | None) -> _Files:
+        """Return all visible files of a program that fits into a ConfigMap. Only --exclude removes any."""
+        if main is None:
+            return {}
+        if main.is_file():
+            names = [main.relative_to(self._root).as_posix()]
+        else:
+            try:
+                names = list(
+                    filterfalse(self._included.excludes, program_configmap.read_files(main, self._root))
+                )
+            except BackupSyncError:
+                return {}
+        return {name: project_file(self._root / name, name) for name in names}
+
+    def _include(self, given: Path) -> None:
+        path = absolute(given)
+        base = next(each for each in (self._root, Path.cwd(), path.parent) if path.is_relative_to(each))
+        name = path.relative_to(base).as_posix()
+        if (other := self._root / name).exists() and not other.samefile(path):
+            raise BackupSyncError(
+                f"--include {given}: would replace {other} in the upload; rename one of them"
+            )
+        if path.is_dir():
+            self._included.add_directory(path, name, gitignore=False)
+        else:
+            self._included.files[name] = project_file(path, name)
+
+    def _whole_project(self) -> Path | None:
+        """Return the project's directory; None if only the program is uploaded."""
+        if self._selection.project or self._selection.program:
+            return self._root
+        trees = map(work_tree_of, (self._root, absolute(self._root / (self._program.script or "-")).parent))
+        for tree in filter(None, trees if self._selection.work_tree else ()):
+            directory = tree if tree.is_relative_to(self._root) else self._root
+            if directory != Path(os.path.expanduser("~")):  # noqa: PTH111 -- a repository of dotfiles
+                return directory
+        return None
+
+    def _rest_of_work_tree(self) -> Iterator[str]:
+        tree = work_tree_of(self._root)
+        if tree not in (None, self._root) and not (self._selection.project or self._selection.program):
+            yield (
+                f"left out: the git work tree outside {self._root.name}/; to upload all of it, and run the "
+                f"job at its top, pass --project {tree}"
+            )
+
+    def _scan(self, whole: Path | None, packages: Iterable[Path]) -> Scan:
+        scan = Scan(self._selection.exclude)
+        if whole is not None:
+            scan.add_directory(whole, whole.relative_to(self._root).as_posix())
+        for package in sorted(packages):
+            scan.add_package(package, package.relative_to(self._root).as_posix())
+        for path in self._named:
+            if is_local(path) and path.is_file():
+                inner = self._root / path
+                scan.add_file(inner if inner.exists() else absolute(path), path.as_posix())
+        return scan
+
+    def _size_problem(self, files: _Files, scan: Scan, *, required: bool = False) -> str:
+        """Say why these files cannot be uploaded, with the remedies; empty if they can."""
+        project, remedies = Project(tuple(files.values()), self._empty_directories(files, scan)), _REMEDIES
+        if project.size > MAX_PROJECT_BYTES:
+            limit = f"the limit is {MAX_PROJECT_BYTES // 2**20} MiB"
+        elif max(len(files), len(project.empty_directories)) > MAX_FILES:
+            limit = f"the limit is {MAX_FILES:,} files"
+        elif not (self._selection.archives or fits_items(project)):
+            limit, remedies = "this cluster's operator takes only a small project", f"upgrade it, {remedies}"
+        elif self._selection.dry_run and not (fits_manifest if required else _fits_kubectl_apply)(project):
+            limit, remedies = "--dry-run can print only a small project", f"omit --dry-run, {remedies}"
+        else:
+            return ""
+        largest = ", ".join(
+            f"{f.path} ({size(f.size)})" for f in sorted(project.files, key=lambda f: -f.size)[:3]
+        )
+        total = f"{'more than ' * scan.overflowed}{size(project.size)} in {len(files):,} files"
+        return f"it has {total}, but {limit}; largest files: {largest}; {remedies}"
+
+    def _too_large(self, problem: str) -> BackupSyncError:
+        return BackupSyncError(f"{self._selection.option or self._root}: the project is too large: {problem}")
+
+    def _require(self, files: _Files) -> None:
+        if problem := self._size_problem(files, self._included, required=True):
+            raise self._too_large(problem)
+
+    def _empty_directories(self, files: _Files, scan: Scan) -> tuple[str, ...]:
+        empty = {*scan.directories, *self._included.directories} - _parents(files)
+        return tuple(sorted(empty)) if self._selection.archives else ()
+
+    def _project(self, files: _Files, scan: Scan, *notes: str) -> Project:
+        left_out = {
+            name: why
+            for name, why in scan.left_out.items()
+            if name not in self._included.files and name.rstrip("/") not in self._included.directories
+        }
+        empty = self._empty_directories(files, scan)
+        present = {*files, *_parents(files), *empty}
+        notes += (*_omission_notes(left_out | self._included.left_out, files), *self._argument_notes(present))
+        return Project(tuple(files.values()), empty, notes)
+
+    def _rest(self, files: _Files, scan: Scan) -> Iterator[str]:
+        """Yield the visible neighbors of the uploaded files that no other note names."""
+        parents = _parents(files)
+        known = {*files, *parents, *scan.directories, *(name.rstrip("/") for name in scan.left_out)}
+        for entry in (
+            entry for parent in sorted(parents) for entry in sorted((self._root / parent).glob("[!.]*"))
+        ):
+            name = entry.relative_to(self._root).as_posix()
+            slash = "/" * os.path.isdir(entry)  # noqa: PTH112 -- never raises
+            if name not in known and entry != self._manifest and not scan.omission(entry, name, slash):
+                yield name + slash
+
+    def _argument_notes(self, present: set[str]) -> Iterator[str]:
+        for path in self._named:
+            if not is_local(path):
+                yield (
+                    f"an argument names {path}, which is not uploaded under that path; unless the pods have "
+                    "it too, name it by a relative path inside the project"
+                )
+            elif path.as_posix() not in present:
+                yield (
+                    f"an argument names {path}, which is not uploaded; if the script reads it, pass "
+                    f"--include {shlex.quote(str(path))}"
+                )
+
+
+def _fits_kubectl_apply(project: Project) -> bool:
+    return len(build_archive(project, _APPLY_ARCHIVE_BYTES)) <= _APPLY_ARCHIVE_BYTES
+
+
+def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
+    """Yield a line for each reason, and one for the files that are uploaded in spite of it."""
+    for reason in Omission:
+        names = {name for name, why in left_out.items() if why is reason is not Omission.CACHE}
+        if absent := sorted(names - files.keys()):
+            yield f"left out ({reason}): {_listed(absent)}"
+        directories = tuple(name for name in names if name.endswith("/"))
+        if kept := [name for name in files if name in names or name.startswith(directories)]:
+            yield f"uploaded anyway, as part of the program ({reason}): {_listed(kept)}"
+
+
+def _parents(names: Iterable[str]) -> set[str]:
+    return {str(parent) for name in names for parent in PurePosixPath(name).parents}
+
+
+def _listed(names: Iterable[str]) -> str:
+    shown = [name if name.isprintable() else ascii(name) for name in names]
+    return ", ".join(shown[:_LISTED]) + f" and {len(shown) - _LISTED:,} more" * (len(shown) > _LISTED)
+
+
+def _shown(directory: Path) -> str:
+    return "." if directory == Path.cwd() else str(directory)

@@ -1,0 +1,101 @@
+"""Checks that the Secrets and claims that a job's pods refer to exist."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from backupsync.kube.names import claim_name
+from backupsync_client.cluster import paths
+from backupsync_client.cluster.connection import Connection, Object, with_retries
+from backupsync_client.cluster.errors import Forbidden, NotFound
+
+_SECRET, _CLAIM = "Secret", "PersistentVolumeClaim"
+_FIELDS: Final = {
+    "secretRef": (_SECRET, "name"),
+    "secretKeyRef": (_SECRET, "name"),
+    "secret": (_SECRET, "secretName"),
+    "persistentVolumeClaim": (_CLAIM, "claimName"),
+}
+
+
+class Reference(NamedTuple):
+    """An object without which a pod cannot start."""
+
+    kind: str
+    name: str
+    key: str | None = None
+
+
+def references_in(template: Any) -> Iterator[Reference]:
+    """Yield the references in a pod template, or in a list of them, except optional ones."""
+    if isinstance(template, list):
+        for item in template:
+            yield from references_in(item)
+    for field, value in template.items() if isinstance(template, Mapping) else ():
+        if field in _FIELDS and isinstance(value, Mapping):
+            kind, name_field = _FIELDS[field]
+            if (name := value.get(name_field) or value.get("name")) and not value.get("optional"):
+                yield Reference(kind, str(name), str(value["key"]) if "key" in value else None)
+        else:
+            yield from references_in(value)
+
+
+def check_references(
+    connection: Connection, job: Object, others: Sequence[Object], required: Sequence[Reference]
+) -> list[str]:
+    """Return warnings about a job's references. Raises NotFound if any of `required` is missing.
+
+    A manifest may refer to an object that is created later, so that is no error.
+    """
+    templates = [
+        (job["spec"].get(role) or {}).get("template") for role in ("worker", "chief", "aggregator", "shard")
+    ]
+    created = {(each["kind"], (each.get("metadata") or {}).get("name")) for each in others}
+    created.add((_CLAIM, claim_name(job["metadata"]["name"])))
+    namespace, errors, warnings = job["metadata"]["namespace"], [], []
+    for reference in dict.fromkeys(each for each in references_in(templates) if each[:2] not in created):
+        what = f"{reference.kind} {reference.name} in namespace {namespace}"
+        try:
+            found = find_object(connection, namespace, reference.kind, reference.name)
+        except Forbidden:
+            if reference in required:
+                warnings.append(f"{what}: was not checked, because you may not read it")
+            continue
+        if (problem := _problem(reference, found, namespace)) and reference in required:
+            errors.append(f"{what}: {problem}")
+        elif problem:
+            warnings.append(f"the pods will wait for {what}: {problem}")
+        elif found and reference in required and (mode := _exclusive_mode(found)):
+            warnings.append(
+                f"{what}: is {mode}, so pods on several nodes cannot share it; if pods do not start, use a "
+                "claim that is ReadOnlyMany or ReadWriteMany"
+            )
+    if errors:
+        raise NotFound("\n".join(errors))
+    return warnings
+
+
+def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:
+    """Return a Secret or a claim, or None if it does not exist."""
+    path = paths.core(namespace, f"{kind.lower()}s", name)
+    with suppress(NotFound):
+        return with_retries(partial(connection.request, "GET", path, f"{kind} {name}"))
+    return None
+
+
+def _problem(reference: Reference, found: Object | None, namespace: str) -> str:
+    if found is None and reference.kind == _SECRET:
+        arguments = f"{reference.name} -n {namespace} --from-literal {reference.key or 'KEY'}=VALUE"
+        return f"not found; create it with `kubectl create secret generic {arguments}`"
+    if found is None or (reference.kind == _CLAIM and "deletionTimestamp" in found["metadata"]):
+        return f"not found; create it, or name one that `kubectl get pvc -n {namespace}` lists"
+    keys = sorted(found.get("data") or ())
+    if reference.key is not None and reference.key not in keys:
+        return f"has no key {reference.key}; add it, or use one of its keys: {', '.join(keys) or 'none'}"
+    return ""
+
+
+def _exclusive_mode(found: Object) -> str:
+    modes = (found.get("spec") or {}).get("accessModes") or ()
+    return "" if any(mode.endswith("Many") for mode in modes) else " and ".join(modes)

@@ -1,0 +1,119 @@
+"""`submit` against an API server: Secrets and claims, an older operator, and `--replace`."""
+
+from pathlib import Path
+
+import pytest
+from api_errors import status
+from documents import manifest_text
+from message_facts import mentions
+from typer.testing import CliRunner
+
+from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location
+from backupsync_client.cli.app import app
+from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
+
+from .cluster_objects import JOBS
+
+CORE = "/api/v1/namespaces/team"
+JOB, CLAIM = f"{JOBS}/train", f"{CORE}/persistentvolumeclaims/train-checkpoint"
+
+
+@pytest.fixture(autouse=True)
+def project(kubeconfig, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("first")
+
+
+def submit(options="", target="train.py"):
+    return CliRunner().invoke(app, ["submit", *options.split(), target])
+
+
+def earlier_job(fake, options="", state="Succeeded", *, owns_claim=False):
+    assert submit(options).exit_code == 0
+    job = fake.put(JOB, fake.objects[JOB] | {"status": {"state": state}})
+    fake.put(
+        CLAIM,
+        job["spec"]["checkpoint"]["volumeClaimTemplate"] | {"metadata": owned_by(job) if owns_claim else {}},
+    )
+    Path("train.py").write_text("edited")
+    return parse_job(job)
+
+
+def test_missing_secrets_keys_and_claims_are_named_before_anything_is_created(fake):
+    fake.put(f"{CORE}/secrets/wandb", {"data": {"token": "eA=="}})
+    before = fake.objects
+    refused = submit("--secret hub --secret A=wandb:api --mount sets:/data")
+    assert refused.exit_code == 2 and fake.objects == before
+    assert mentions(refused.stderr, "Secret hub") and mentions(refused.stderr, "PersistentVolumeClaim sets")
+    assert mentions(refused.stderr, "Secret wandb", "no key api", "token")
+    assert submit("--secret A=wandb:token").exit_code == 0
+
+
+def test_a_user_who_may_not_read_secrets_can_submit(fake):
+    fake.refusals.append(("GET", f"{CORE}/secrets/hub", 403, status(403, "Forbidden", "no")))
+    result = submit("--secret hub")
+    assert result.exit_code == 0 and mentions(result.stderr, "Secret hub", "not checked")
+
+
+def test_a_manifest_may_name_a_secret_that_is_created_later():
+    worker = "{template: {spec: {containers: [{name: worker, envFrom: [{secretRef: {name: hub}}]}]}}}"
+    Path("job.yaml").write_text(f"{manifest_text('workers: 1')}\n  worker: {worker}")
+    result = submit(target="job.yaml")
+    assert result.exit_code == 0 and mentions(result.stderr, "Secret hub", "not found")
+
+
+def test_an_older_operator_gets_the_script_without_its_large_work_tree(fake):
+    Path(".git").mkdir()
+    Path("rows.csv").write_bytes(bytes(2_000_000))
+    fake.refusals.append(
+        ("POST", JOBS, 400, status(400, "BadRequest", 'unknown field "spec.program.archive"'))
+    )
+    result = submit()
+    assert result.exit_code == 0 and mentions(result.stderr, "rows.csv", "upgrade")
+    assert fake.objects[f"{CORE}/configmaps/train-program"]["data"] == {"train.py": "first"}
+
+
+@pytest.mark.parametrize("kind", ["", "--ddp", "--ddp --script-resumes"])
+def test_a_replacement_runs_the_new_code_in_the_same_directory(fake, kind):
+    before = earlier_job(fake, kind)
+    assert "--replace" in submit(kind).stderr
+    assert submit(f"--replace {kind}").exit_code == 0
+    after = parse_job(fake.objects[JOB])
+    assert checkpoint_location(after, "new") == checkpoint_location(before, "uid-train")
+    assert fake.objects[f"{CORE}/configmaps/train-program"]["data"] == {"train.py": "edited"}
+    if "resumes" in kind:
+        assert aggregator_location(after, "new").traces != aggregator_location(before, "uid-train").traces
+
+
+def test_a_claim_that_its_job_owns_survives_the_replacement(fake):
+    earlier_job(fake, "--set checkpoint.retention=Delete", owns_claim=True)
+    assert submit("--replace --set checkpoint.retention=Delete").exit_code == 0
+    assert fake.objects[CLAIM]["metadata"]["ownerReferences"]
+
+
+def test_an_interrupted_replacement_can_be_repeated(fake):
+    earlier_job(fake, "--set checkpoint.runDirectory=oldest")
+    fake.refusals.append(("POST", f"{CORE}/configmaps", 403, status(403, "Forbidden", "quota")))
+    assert submit("--replace").exit_code == 2 and JOB not in fake.objects
+    assert submit("--replace").exit_code == 0
+    assert fake.objects[JOB]["spec"]["checkpoint"]["runDirectory"] == "oldest"
+
+
+@pytest.mark.parametrize(
+    ("state", "options", "remedy"),
+    [
+        ("Running", "", "backupsync suspend"),
+        ("Failed", "--secret hub", "Secret hub"),
+        ("Failed", "--storage 20Gi", "--storage 10Gi"),
+        ("Failed", "--ddp --script-resumes", "ReadWriteMany"),
+    ],
+)
+def test_a_refused_replacement_changes_nothing(fake, state, options, remedy):
+    earlier_job(fake, state=state)
+    before = fake.objects
+    assert remedy in submit(f"--replace {options}").stderr and fake.objects == before
+
+
+def test_replace_also_submits_the_first_job(fake):
+    assert submit("--replace").exit_code == 0
+    assert "runDirectory" not in fake.objects[JOB]["spec"]["checkpoint"]
