@@ -46,6 +46,8 @@ def cpu_quotas(cpus: Sequence[float]) -> Iterator[tuple[str, ...]]:
     tree = CGROUPS if unified else CGROUPS / "cpu"
     if not os.access(tree, os.W_OK):
         raise RuntimeError(f"this benchmark needs root and a writable {tree} to set CPU quotas")
+    if unified:
+        (tree / "cgroup.subtree_control").write_text("+cpu")
     groups = [tree / f"backupsync-bench-{os.getpid()}-{rank}" for rank in range(len(cpus))]
     with ExitStack() as created:
         for group, share in zip(groups, cpus, strict=True):

@@ -1,7 +1,7 @@
 """Cgroups for resource accounting: one per cluster, containing one per machine.
 
-In cgroup v1 (and hybrid mode) each controller has its own tree. In v2 there is one tree, and the kubelet and
-runc delegate the controllers themselves.
+In cgroup v1 (and hybrid mode) each controller has its own tree. In v2 there is one tree, in which a cgroup
+has only the controllers that its parent enables for it, and such a parent cannot hold processes.
 """
 
 from pathlib import Path
@@ -23,34 +23,58 @@ CONTROLLERS = (
     "hugetlb",
     "unified",
 )
+_V2_CONTROLLERS = {"cpu", "cpuset", "hugetlb", "io", "memory", "pids"}
+"""The kubelet refuses to start if its cgroup lacks one of these that the machine has; io is optional."""
+
+
+def is_v2() -> bool:
+    """Whether the machine uses only cgroup v2."""
+    return (ROOT / "cgroup.controllers").exists()
 
 
 def trees() -> list[Path]:
     """Return the root of every hierarchy that a kubelet uses."""
-    if (ROOT / "cgroup.controllers").exists():
+    if is_v2():
         return [ROOT]
     return [ROOT / name for name in CONTROLLERS if (ROOT / name).is_dir()]
 
 
 def make(group: str) -> list[Path]:
-    """Create a cgroup in every hierarchy, and return its directories."""
+    """Create a leaf cgroup in every hierarchy, and return its directories. Raises ClusterError."""
     found = trees()
     if not found:
         raise ClusterError(
             f"there are no cgroups under {ROOT}; mount them, or run in an environment that allows nested "
             "containers"
         )
+    create = _make_v2 if is_v2() else _make_v1
     for top in found:
         place = top
         for part in group.split("/"):
-            place = _make(place / part)
+            place = create(place / part)
     return [top / group for top in found]
 
 
-def _make(place: Path) -> Path:
+def _make_v2(place: Path) -> Path:
+    control = place.parent / "cgroup.subtree_control"
+    available = _V2_CONTROLLERS.intersection((place.parent / "cgroup.controllers").read_text().split())
+    missing = sorted(available.difference(control.read_text().split()))
+    try:
+        if missing:  # in one write, so that a failure changes nothing
+            control.write_text(" ".join(f"+{name}" for name in missing))
+    except OSError as error:
+        raise ClusterError(
+            f"cannot enable {', '.join(missing)} in {control}: {error.strerror}; in a container, use "
+            "--privileged and --cgroupns=host, or first move its processes into a child cgroup"
+        ) from error
+    place.mkdir(exist_ok=True)
+    return place
+
+
+def _make_v1(place: Path) -> Path:
     parent = place.parent
     place.mkdir(exist_ok=True)
-    # in v1 they start empty, which blocks every process from joining
+    # they start empty, which blocks every process from joining
     for file in ("cpuset.cpus", "cpuset.mems"):
         if (place / file).exists() and not (place / file).read_text().strip():
             (place / file).write_text((parent / file).read_text())

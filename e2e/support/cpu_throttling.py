@@ -7,7 +7,7 @@ lift the quota during a restart.
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.cgroups import ROOT
+from cluster.cgroups import ROOT, is_v2
 from support.api import Object, name_of
 from support.fault_injection import FaultInjector
 
@@ -41,7 +41,7 @@ class Throttler:
 
     def _file(self, pod: Object, container: str) -> Path:
         """Return a container's quota file in cgroup v2 or v1."""
-        tree = ROOT if (ROOT / "cgroup.controllers").exists() else ROOT / "cpu"
+        tree = ROOT if is_v2() else ROOT / "cpu"
         top = tree / self._machine.group_of(str(pod["spec"]["nodeName"]))
         id_ = next(s["containerID"] for s in pod["status"]["containerStatuses"] if s["name"] == container)
         groups = list(top.glob(f"kubepods/**/pod{pod['metadata']['uid']}/{id_.rpartition('/')[2]}"))
