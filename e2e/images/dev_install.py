@@ -14,6 +14,7 @@ import sys
 import tempfile
 import threading
 import time
+import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -50,6 +51,21 @@ class Target(NamedTuple):
         if self.kind == "kind":
             return ["kind", "load", "image-archive", str(archive), "--name", self.context[len("kind-") :]]
         return ["minikube", "image", "load", str(archive), "--profile", self.context]
+
+    def tag(self, version: str) -> str:
+        """Return the default tag. On minikube it is new, so that a failed load cannot leave old code."""
+        return f"{version}-{uuid.uuid4().hex[:8]}" if self.kind == "minikube" else version
+
+    def check_loaded(self, name: str) -> None:
+        """Raise InstallError if minikube lacks an image. It exits with 0 even if loading failed."""
+        if self.kind != "minikube":
+            return
+        command = ["minikube", "image", "ls", "--profile", self.context]
+        if name not in subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout:
+            raise InstallError(
+                f"minikube did not load {name}; check the free disk space of its nodes, and see "
+                f"`minikube logs --profile {self.context}`"
+            )
 
 
 def target_of(kubeconfig: Mapping[str, Any], own_context: str | None) -> Target:
@@ -130,6 +146,7 @@ def load(target: Target, tool: Tool, name: str) -> None:
         archive = Path(place) / "image.tar"
         tool.save(name, archive)
         _run(*target.load_command(archive))
+    target.check_loaded(name)
 
 
 def helm_command(target: Target, names: Sequence[str], arguments: Sequence[str]) -> list[str]:
@@ -155,6 +172,7 @@ def install(arguments: Sequence[str]) -> None:
     tool = Tool.found(os.environ.get("BUILDER") or ("buildah" if target.kind == "own" else ""))
     tool.shows_progress = True
     settings, sizes = build_settings(tool, os.environ)
+    settings["TAG"] = settings.get("TAG") or target.tag(building.project_version())
     print(f"\nInstalling BackupSync into {target}.\n{sizes}")
     print("Each node gets a copy. The first build downloads torch and takes several minutes.")
     with _step(f"[1/3] Building the images with {tool.name}"):

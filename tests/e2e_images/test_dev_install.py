@@ -27,6 +27,18 @@ def test_images_are_loaded_into_the_cluster_of_the_context(config, command):
     assert target_of(config, "bs89").load_command(Path("a.tar")) == command.split()
 
 
+def test_an_image_that_minikube_failed_to_load_is_not_mistaken_for_the_previous_one(tmp_path, monkeypatch):
+    target = Target("minikube", "dev")
+    previous, new = (f"localhost/backupsync-worker:{target.tag('0.1.0')}" for _ in range(2))
+    (tmp_path / "minikube").write_text(f"#!/bin/sh\necho {previous}\n")
+    (tmp_path / "minikube").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    target.check_loaded(previous)
+    with pytest.raises(InstallError, match=f"{new}.*minikube logs"):
+        target.check_loaded(new)
+
+
 @pytest.mark.parametrize(("context", "running"), [("production", "bs89"), ("bs89", None)])
 def test_any_other_cluster_is_refused(context, running):
     with pytest.raises(InstallError, match=rf"'{context}'.*not a kind cluster"):
