@@ -30,7 +30,7 @@ def build(out: Path, registry: str, *, python: bool) -> None:
     files.build_chart(out, registry)
     files.build_manifests(out)
     if python:
-        files.build_python(out)
+        files.build_python(out, os.environ.get("SOURCE", ""))
     files.write_checksums(out)
     print(f"BackupSync {project.version()} in {out}:")
     for file in (*files.release_files(out), out / files.CHECKSUMS):

@@ -5,10 +5,11 @@ import re
 import shutil
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Final
 
-from release.project import CHART, LOCAL_REGISTRY, helm, run, version
+from release.project import CHART, LOCAL_REGISTRY, ROOT, helm, run, version
 
 NAMESPACE: Final = "backupsync-system"
 MANIFESTS: Final = {"install.yaml": [], "install-with-prometheus.yaml": ["--set", "prometheus.bundled=true"]}
@@ -18,6 +19,7 @@ _PATTERNS: Final = ("backupsync-*.whl", "backupsync-*.tar.gz", "backupsync-*.tgz
 _HELM_LINES: Final = re.compile(
     r"^(# Source: .*| *helm\.sh/chart: .*| *app\.kubernetes\.io/managed-by: Helm)\n", re.MULTILINE
 )
+_RELATIVE_LINK: Final = re.compile(r"(!?)\[([^\]]*)\]\((?![a-z]+:|#)([^)\s]+)\)")
 _HEADER: Final = """\
 # BackupSync {version}. Install or upgrade it with: kubectl apply --server-side -f {name}
 # `kubectl delete -f {name}` also deletes the CRD, and therefore every job.
@@ -45,9 +47,32 @@ def clear(out: Path) -> None:
         file.unlink(missing_ok=True)
 
 
-def build_python(out: Path) -> None:
-    """Build the wheel and the sdist."""
-    run(sys.executable, "-m", "hatchling", "build", "--directory", out)
+def build_python(out: Path, source: str) -> None:
+    """Build the wheel and the sdist, from a copy whose README suits the package's page."""
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    included = settings["tool"]["hatch"]["build"]["targets"]["sdist"]["only-include"]
+    with tempfile.TemporaryDirectory() as place:
+        copy = Path(place)
+        for name in (*included, "pyproject.toml", "LICENSE", ".gitignore"):
+            if (ROOT / name).is_dir():
+                shutil.copytree(ROOT / name, copy / name)
+            else:
+                shutil.copy(ROOT / name, copy)
+        readme = (ROOT / "README.md").read_text(encoding="utf-8")
+        (copy / "README.md").write_text(package_description(readme, source), encoding="utf-8")
+        run(sys.executable, "-m", "hatchling", "build", "--directory", out.resolve(), cwd=copy)
+
+
+def package_description(readme: str, source: str) -> str:
+    """Point relative links at this version's tag in the repository `source`, or remove them without one."""
+
+    def replace(link: re.Match[str]) -> str:
+        image, text, path = link.groups()
+        if not source:
+            return "" if image else text
+        return f"{image}[{text}]({source.rstrip('/')}/{'raw' if image else 'blob'}/v{version()}/{path})"
+
+    return _RELATIVE_LINK.sub(replace, readme)
 
 
 def build_chart(out: Path, registry: str) -> None:

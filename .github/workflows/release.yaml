@@ -30,7 +30,7 @@ jobs:
       - run: make check-tag GIT_TAG="$GITHUB_REF_NAME"
       - if: vars.REGISTRY == ''
         run: echo "Set the repository variable REGISTRY" && exit 1
-      - run: make release
+      - run: make release SOURCE="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - uses: actions/upload-artifact@v5
         with:
           name: dist

@@ -104,6 +104,18 @@ def test_this_version_can_be_tagged():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.parametrize("source", ["https://git.example/team/backupsync", ""])
+def test_the_packages_page_has_no_relative_link(checkout, source):
+    program = "import sys, release.files; print(release.files.package_description(*sys.argv[1:]))"
+    command = [sys.executable, "-c", program, (ROOT / "README.md").read_text(), source]
+    links = re.findall(r"\]\((.*?)\)", subprocess.check_output(command, cwd=checkout, text=True))
+
+    assert "https://arxiv.org/abs/1604.00981" in links
+    assert all(link.startswith(("https://", "#")) for link in links)
+    for path in (f"raw/v{VERSION}/docs/images/demo.png", f"blob/v{VERSION}/CONTRIBUTING.md"):
+        assert (f"{source}/{path}" in links) is bool(source)
+
+
 def test_the_workflows_call_only_targets_that_exist():
     targets = set(re.findall(r"(?m)^([a-z0-9-]+):.*## ", (ROOT / "Makefile").read_text()))
     called = set()
