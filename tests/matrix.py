@@ -1,4 +1,4 @@
-"""`make test-all`: runs the tests on every supported Python, and with the lowest dependency versions.
+"""`make test-all`: runs the tests on every supported Python, the lowest dependencies and the newest torch.
 
 Each row gets its own virtual environment (.venv-3.12, .venv-lowest, ...) of some 5 GB, which is kept unless
 --remove is given. Prints a table, and exits with 1 if any row failed or its Python is missing.
@@ -24,7 +24,10 @@ ROWS = (
     # Without the extras whose client needs newer versions; tests/conftest.py omits their tests.
     ("lowest", "3.11", "constraints-lowest.txt", ".[test]"),
     ("frameworks", "3.11", "constraints-lowest.txt", ".[test,transformers,lightning]"),
+    ("newest", "3.13", "constraints.txt", ".[dev]"),
 )
+UNPINNED = {"newest": ("torch", "torchvision")}
+"""The packages that a row installs in their newest release, as a new user would."""
 FOLDERS = {
     "frameworks": ["tests/parity/test_trainer.py", "tests/lightning", "tests/chief/test_accelerate.py"]
 }
@@ -44,16 +47,28 @@ def interpreter(version: str) -> str | None:
     return None
 
 
-def run_row(version: str, constraints: str, what: str, venv: Path, pytest_args: list[str]) -> str:
+def version_options(row: str, constraints: str, venv: Path) -> list[str]:
+    """Return the arguments of pip that select a row's versions."""
+    if row not in UNPINNED:
+        return ["--constraint", constraints]
+    lines = (ROOT / constraints).read_text().splitlines(keepends=True)
+    venv.mkdir(exist_ok=True)
+    others = venv / constraints
+    others.write_text("".join(line for line in lines if line.partition("==")[0] not in UNPINNED[row]))
+    return ["--constraint", str(others), "--upgrade", *UNPINNED[row]]
+
+
+def run_row(version: str, versions: list[str], what: str, venv: Path, pytest_args: list[str]) -> str:
     """Create the row's environment, run the suite in it, and return the result."""
     python = interpreter(version)
     if python is None:
         return f"no Python {version} with venv here: put python{version} on PATH, or pyenv install {version}"
     inside = str(venv / "bin" / "python")
-    install = ["install", "--quiet", "--disable-pip-version-check", "--constraint", constraints]
+    install = ["install", "--quiet", "--disable-pip-version-check", *versions]
     steps = {
         "making the environment": [python, "-m", "venv", str(venv)],
         "installing": [inside, "-m", "pip", *install, "--editable", what],
+        "importing torch": [inside, "-c", "import torch; print(torch.__version__)"],
         "the tests": [inside, "-m", "pytest", "-q", "-m", "not parity", *SIDE_BY_SIDE, *pytest_args],
     }
     for step, command in steps.items():
@@ -78,7 +93,8 @@ def main() -> int:
         if options.rows and name not in options.rows:
             continue
         began, venv = time.monotonic(), ROOT / f".venv-{name}"
-        result = run_row(version, constraints, what, venv, [*FOLDERS.get(name, ()), *options.args.split()])
+        versions = version_options(name, constraints, venv)
+        result = run_row(version, versions, what, venv, [*FOLDERS.get(name, ()), *options.args.split()])
         if options.remove and result == "passed":
             shutil.rmtree(venv)
         results[name] = f"{result} ({time.monotonic() - began:.0f} s)"

@@ -34,6 +34,26 @@ jobs:
       - uses: azure/setup-helm@v4
       - run: make ${{ matrix.targets }}
 
+  newest-torch:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [fast, integration]
+    env:
+      OMP_WAIT_POLICY: PASSIVE
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: azure/setup-helm@v4
+      - run: make test-all ROWS=newest ARGS=--suite=${{ matrix.suite }}
+
   workflows:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

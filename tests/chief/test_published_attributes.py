@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from torchmetrics import MeanMetric
 
 from backupsync_worker.chief.state import variables
 from backupsync_worker.chief.state.source import SOURCE
@@ -139,7 +138,7 @@ def test_a_sum_that_is_divided_by_the_steps_is_one_processs_share(notices):
 
 def test_a_metric_that_stays_on_the_worker_is_named(notices):
     processes = Processes()
-    processes.workers[0][1].metric = MeanMetric()
+    processes.workers[0][1].metric = pytest.importorskip("torchmetrics").MeanMetric()
     processes.step()
     assert "model.metric" in notices["SumStaysOnWorker"]
 

@@ -7,11 +7,11 @@ import torch
 from fit_script import pl
 from torch import nn
 from torchmetrics import (
+    ExplainedVariance,
     MeanMetric,
     MetricCollection,
     MultioutputWrapper,
     PearsonCorrCoef,
-    R2Score,
 )
 from torchmetrics.regression import CosineSimilarity, MeanAbsoluteError, MeanSquaredError
 
@@ -40,7 +40,7 @@ def notices(monkeypatch):
     "metric",
     [
         MeanMetric(),
-        R2Score(),
+        ExplainedVariance(),
         PearsonCorrCoef(3),
         CosineSimilarity(),
         MultioutputWrapper(MeanSquaredError(), 3, remove_nans=False),

@@ -1,5 +1,6 @@
 """The versions that pyproject.toml promises are those that `make test-all` tries."""
 
+import runpy
 import tomllib
 from itertools import chain
 from pathlib import Path
@@ -57,6 +58,13 @@ def test_the_lowest_version_promised_is_the_lowest_version_tried(name):
 @pytest.mark.parametrize("name", sorted(promised()))
 def test_the_development_environment_pins_every_dependency(name):
     assert name in pinned("constraints.txt")
+
+
+def test_the_newest_row_upgrades_torch_and_keeps_the_other_pins(tmp_path):
+    matrix = runpy.run_path(str(ROOT / "tests" / "matrix.py"))
+    _, file, *others = matrix["version_options"]("newest", "constraints.txt", tmp_path)
+    assert set(pinned("constraints.txt")) - set(pinned(file)) == {"torch", "torchvision"}
+    assert {"--upgrade", "torch"} <= set(others)
 
 
 def test_every_python_promised_is_tried():

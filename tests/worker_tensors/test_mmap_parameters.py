@@ -145,7 +145,12 @@ def test_a_parameter_keeps_its_strides_when_it_moves():
     "make",
     [
         lambda: nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last),
-        lambda: torch.jit.script(nn.Linear(4, 4)),
+        pytest.param(
+            lambda: torch.jit.script(nn.Linear(4, 4)),
+            marks=pytest.mark.skipif(
+                not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"
+            ),
+        ),
     ],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

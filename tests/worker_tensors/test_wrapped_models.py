@@ -34,7 +34,12 @@ def compiled_in_place() -> nn.Module:
         checkpointed,
         compiled_in_place,
         lambda: torch.compile(network()),
-        lambda: torch.jit.script(network()),
+        pytest.param(
+            lambda: torch.jit.script(network()),
+            marks=pytest.mark.skipif(
+                not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"
+            ),
+        ),
         lambda: nn.SyncBatchNorm.convert_sync_batchnorm(network()),
         lambda: nn.Sequential(torch.nn.utils.parametrizations.weight_norm(nn.Linear(4, 2))),
     ],

@@ -1,0 +1,109 @@
+"""Every library whose private names we use has a version range, and its installed version has those names.
+
+The search goes by name alone, so it misses a new name that our own code also defines.
+"""
+
+import ast
+import re
+import tomllib
+from importlib.util import find_spec
+from itertools import chain
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PRIVATE = re.compile(r"_[A-Za-z]\w*")
+LIGHTNING = """_build_kwargs _call_callback_hooks _call_lightning_module_hook _call_strategy_hook
+    _current_fx_name _data_connector _get_train_description _hparams _on_before_batch_transfer _restarting
+    _results _should_accumulate _signal_connector _trainer"""
+NAMES = {
+    "accelerate": "_custom_objects _goes_first _is_accelerate_prepared _shared_state",
+    "datasets": "_distributed",
+    "hydra-core": "",  # we replace an import of hydra.core.utils
+    "kopf": "_cogs _core",
+    "lightning": LIGHTNING,
+    "numpy": "_mmap",
+    "pytorch-lightning": LIGHTNING,
+    "torch": """_apply _autograd _backward_hooks _BatchNorm _buffers _builtins _C _cdata
+        _checkpoint_wrapped_module _CheckpointFrame _comm_hooks _compile _current_graph_task_id
+        _delay_all_reduce_all_params _devices _disable_dynamo _dynamo _enabled _execution_engine
+        _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks _forward_hooks_always_called
+        _forward_hooks_with_kwargs _forward_pre_hooks _forward_pre_hooks_with_kwargs _functions _get_iterator
+        _get_sequence_nr _get_sequence_number_for_group _in_backward_optimizers _indices _inductor
+        _input_metadata _is_view _join_config _last_lr _metadata _module_parameters _modules _monitor_workers
+        _non_persistent_buffers_set _Options _orig _orig_mod _parameters _post_accumulate_grad_hooks
+        _post_forward _pre_forward _python_dispatch _pytree _raw_saved_ _register_builtin _saved_other _schema
+        _sequence_nr _start_workers _storage_Use_Count _timeout _u _use_python_reducer _utils _v _version
+        _worker_info _world""",
+    "torchmetrics": """_computed _defaults _enable_compute_groups _enable_grad _forward_cache _groups
+        _groups_checked _reductions _update_count""",
+    "transformers": """_load_callback_state _maybe_log_save_evaluate _n_gpu _rotate_checkpoints
+        _save_checkpoint _setup_devices""",
+    "trl": "_metrics _stored_metrics _total_train_tokens",
+}
+NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _rotate_checkpoints
+    _saved_other _stored_metrics"""
+"""Names that only compiled code defines, or that we use only in the versions that have them."""
+PYTHON = """_asdict _builtin_open _clear _current_frames _exit _fields _forkserver _forkserver_pid _getframe
+    _parent_process _replace _run_exitfuncs _threading_atexits"""
+OTHERS = "_backupsync_scaled _compat _per_second _preparation_time _request_timeout"
+"""Names that we set on other objects, suffixes, and a documented argument of the Kubernetes client."""
+
+
+def mentioned(node):
+    match node:
+        case ast.Attribute(attr=text) | ast.keyword(arg=str(text)) | ast.alias(name=text):
+            return text.split(".")
+        case ast.ImportFrom(module=str(text)) | ast.Constant(value=str(text)) if " " not in text:
+            return text.split(".")
+    return []
+
+
+def defined(node):
+    match node:
+        case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
+            return name
+        case ast.Name(name, ast.Store()) | ast.Attribute(ast.Name("self" | "cls"), name, ast.Store()):
+            return name
+    return None
+
+
+def test_the_table_lists_the_private_names_that_we_use():
+    used, ours = {}, set()
+    for package in PYPROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]:
+        for file in (ROOT / package).rglob("*.py"):
+            for node in ast.walk(ast.parse(file.read_bytes())):
+                used.update((name, file.name) for name in mentioned(node) if PRIVATE.fullmatch(name))
+                ours.add(defined(node))
+    listed = set(" ".join(NAMES.values()).split())
+    known = ours.union(listed, PYTHON.split(), OTHERS.split())
+
+    unknown = {name: file for name, file in used.items() if name not in known}
+    assert not unknown, f"add {unknown} to NAMES under their library, or to PYTHON or OTHERS"
+    assert not listed - set(used), "remove these from NAMES"
+
+
+@pytest.mark.parametrize("library", NAMES)
+def test_every_requirement_of_the_library_has_both_bounds(library):
+    project = PYPROJECT["project"]
+    requirements = map(
+        Requirement, chain(project["dependencies"], *project["optional-dependencies"].values())
+    )
+    bounds = [{one.operator for one in r.specifier} for r in requirements if r.name == library]
+    assert bounds
+    assert all({">=", "<"} <= operators for operators in bounds)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("library", [library for library, names in NAMES.items() if names])
+def test_the_installed_version_has_the_names(library):
+    if (spec := find_spec(library.replace("-", "_"))) is None:
+        pytest.skip(f"{library} is not installed")
+    missing = set(NAMES[library].split()) - set(NOT_IN_EVERY_SOURCE.split())
+    for file in Path(spec.origin).parent.rglob("*.py*"):
+        if missing and file.suffix in (".py", ".pyi"):
+            missing -= set(PRIVATE.findall(file.read_text(errors="replace")))
+    assert not missing
