@@ -1,6 +1,7 @@
 """The options of `submit` arrive in the script, and `--replace` runs edited code among the earlier files."""
 
 import json
+import os
 
 import pytest
 
@@ -36,6 +37,8 @@ def test_a_job_gets_its_options_and_is_replaced_after_an_edit(ns: Namespace, cli
     for folder in (".git", "tools", "out"):
         (cli.folder / folder).mkdir()
     (cli.folder / "tools/fit.py").write_text(SCRIPT.format(steps=STEPS[kind]))
+    if kind == "ddp":  # too large for a ConfigMap
+        (cli.folder / "rows.bin").write_bytes(os.urandom(3_000_000))
     options = ["--env", f"TEXT={TEXT}", "--secret", "hub", "--mount", "sets:/data", "--replace"]
     options += ["--cpus", "0.1", "--memory", "1Gi", "--storage", "1Gi", *["--ddp"] * (kind == "ddp")]
     refused = cli("submit", *options, script=("tools/fit.py", TEXT))
