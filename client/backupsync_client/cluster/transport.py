@@ -19,7 +19,6 @@ import certifi
 import urllib3
 import websocket
 from urllib3.util import Url, parse_url
-from urllib3.util.ssltransport import SSLTransport
 
 from backupsync_client.cluster.credentials import certificate_authority
 from backupsync_client.cluster.errors import ClusterError
@@ -36,6 +35,15 @@ _RETRIES: Final = urllib3.Retry(
 `logs` handle API server outages themselves."""
 _TCP_OPTIONS: Final = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 15}
 """A followed log can be idle for hours. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
+
+
+class _WebSocket(websocket.WebSocket):
+    def shutdown(self) -> None:
+        """Close the socket. The base class leaves one open that goes through an HTTPS proxy."""
+        sock, self.sock, self.connected = self.sock, None, False
+        if sock:
+            with suppress(OSError):
+                sock.close()
 
 
 class Transport:
@@ -90,11 +98,10 @@ class Transport:
                 connection.set_tunnel(self._server.host, _port(self._server), pool.proxy_headers, peer.scheme)
             connection.connect()
             connection.sock.settimeout(timeout)
-            if isinstance(connection.sock, SSLTransport):
-                vars(connection.sock)["_closed"] = False  # or websocket-client would never close it
             return websocket.create_connection(
                 f"ws{self._server.url.removeprefix('http')}{target}",
                 timeout,
+                class_=_WebSocket,
                 socket=connection.sock,
                 header=[f"{name}: {value}" for name, value in headers],
                 redirect_limit=0,
