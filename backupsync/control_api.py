@@ -17,7 +17,7 @@ TERMINATED: Final = reasons.TERMINATED
 written a checkpoint, and the workers wait for the next aggregator."""
 
 SHARD_LOST: Final = reasons.SHARD_LOST
-"""Status reason: a shard and its part of the parameters are gone. This aggregator cannot continue, and waits
+"""Status reason: the last copy of a shard's part is gone. This aggregator cannot continue, and waits
 for the backend to replace it. The next one fills all shards from the newest checkpoint."""
 
 WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
@@ -118,6 +118,20 @@ class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
     attempt: int
     state: Literal["Waiting", "Live", "Leaving", "Lost"]
     """Waiting: it holds nothing yet. Leaving: it is live, but has received SIGTERM."""
+    detail: str = ""
+    """Why it is lost."""
+
+
+class PartStatus(Struct, frozen=True, kw_only=True):
+    """Where the part that belongs to the shard `index` is."""
+
+    index: int
+    primary: int
+    """The shard that serves it to the workers."""
+    mirror: int | None = None
+    """The shard that holds a second, up-to-date copy, if there is one."""
+    same_node: bool = False
+    """Whether both copies are on one node."""
 
 
 class ChiefStatus(ChiefMetrics, frozen=True, kw_only=True):
@@ -181,6 +195,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
     members: tuple[MemberStatus, ...] = ()
     shards: tuple[ShardStatus, ...] = ()
+    parts: tuple[PartStatus, ...] = ()
+    """Empty until the shards are filled, and in a job whose shards cannot take over from each other."""
     chief: ChiefStatus | None = None
     refusals: tuple[Refusal, ...] = ()
     left_out: int = 0

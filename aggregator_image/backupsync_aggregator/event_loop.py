@@ -184,6 +184,9 @@ class EventLoop:
                 now = self._parts.clock.now()
                 for effect in self._round.on(self._events.popleft(), now):
                     self._parts.executor.execute(effect)
+                if (prepared := self._parts.executor.prepared) is not None:
+                    self._parts.executor.prepared = None
+                    self._events.appendleft(prepared)
                 if not self._events:
                     if self._parts.shards is not None:
                         self._parts.shards.links.flush_urgent()
@@ -229,9 +232,14 @@ class EventLoop:
 
     def _take_released(self) -> None:
         """Handle the messages that waited for the shards. An update releases those of late workers."""
-        while released := self._dispatcher.release_held():
-            for route, frames in released:
-                self._take(route, frames)
+        while (store := self._parts.executor.store) is not None:
+            if (resent := store.gradients.take_resent()) is not None:
+                self.feed(resent)
+            elif released := self._dispatcher.release_held():
+                for route, frames in released:
+                    self._take(route, frames)
+            else:
+                return
 
     def _queue_losses(self) -> None:
         """Turn lost connections and dismissed workers into events."""

@@ -21,8 +21,9 @@ from backupsync.wire import messages as wire
 from backupsync.wire.quantization import shared_blocks_warning
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.network.peers import Peer, Peers
+from backupsync_aggregator.network.shard_links import ShardLost
 from backupsync_aggregator.round import effects
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import MemberId, Prepared
 from backupsync_aggregator.store.interface import ModelStore, ParameterStore
 from backupsync_aggregator.telemetry.clocks import BusyClock, Clock, UpdateClock, VirtualClock
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -30,7 +31,14 @@ from backupsync_aggregator.tensors.training_spec_checks import compression_warni
 from backupsync_aggregator.worker_messenger import LeaveReason, Messenger
 
 _MAY_OVERTAKE: Final = frozenset(
-    {effects.Apply, effects.NotifyStale, effects.AssignTicket, effects.SendOutcome, effects.Record}
+    {
+        effects.Prepare,
+        effects.Apply,
+        effects.NotifyStale,
+        effects.AssignTicket,
+        effects.SendOutcome,
+        effects.Record,
+    }
 )
 """Effects that may run ahead of deferred outcomes and trace lines."""
 _WHY: Final[dict[str, LeaveReason]] = {"Succeeded": "succeeded", "Failed": "failed", "Suspended": "suspended"}
@@ -54,6 +62,8 @@ class Executor:
         """Whether this process must exit while the job continues, so that workers stay for its successor."""
         self.dismissed: list[MemberId] = []
         """Dismissed workers that the event loop has not reported to the round yet."""
+        self.prepared: Prepared | None = None
+        """The answer to `Prepare`, which must be the round's next event."""
         self.linear_levels = False
         """Whether the job began with the Int8 levels of wire version 5, which it keeps to resume exactly."""
         self.busy = BusyClock()
@@ -69,6 +79,7 @@ class Executor:
             effects.AssignTicket: self._assign,
             effects.SendOutcome: self._settle,
             effects.NotifyStale: lambda e: messenger.send(e.member, wire.Stale(e.iteration)),
+            effects.Prepare: self._prepare,
             effects.Apply: self._apply,
             effects.Dismiss: self._dismiss,
             effects.Evaluate: self._evaluate,
@@ -239,9 +250,14 @@ class Executor:
         else:
             self._messenger.send(effect.member, verdict)
 
+    def _prepare(self, effect: effects.Prepare) -> None:
+        self.prepared = self._require_store().prepare(effect.update)
+
     def _apply(self, effect: effects.Apply) -> None:
         self._saver.verify()
         begin = self._clock.now()
+        if not effect.prepared and self._require_store().prepare(effect).incomplete:
+            raise ShardLost("a shard was lost during a replay or in virtual time, which have no failover")
         stats = self._require_store().apply(effect)
         logged = self._recorder.record_update(stats, effect.iteration, self._clock.now())
         self._updates.applied(effect.iteration, self._clock.now() - begin, stats, logged)

@@ -207,6 +207,7 @@ class StatusPublisher:
             checkpoint_iteration=self._sources.saver.newest,
             members=_with_earlier_counts(self._members(round_.members), recorder.account),
             shards=self._sources.shards.statuses() if self._sources.shards else (),
+            parts=self._sources.shards.part_statuses() if self._sources.shards else (),
             chief=self._sources.chief.status() if self._sources.chief else None,
             refusals=self._sources.refusals.all(),
             left_out=recorder.account.left_out,

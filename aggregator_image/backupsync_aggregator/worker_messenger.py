@@ -34,6 +34,13 @@ class Messenger:
         if peer := self._peers.of(member):
             self._sender.send(peer, message)
 
+    def send_shard_moved(self, member: MemberId, message: wire.ShardMoved) -> bool:
+        """Send the message; return False if the worker is gone or too old for it."""
+        if (peer := self._peers.of(member)) is None or peer.hello.protocol < wire.FAILOVER:
+            return False
+        self._sender.send(peer, message)
+        return True
+
     def release_parameters(self, *, all_sections: bool = False) -> None:
         """Stop caching the current version, so that the store may overwrite it in place."""
         for section in ("moving", "frozen", "ema") if all_sections else ("moving",):
@@ -90,6 +97,8 @@ class Messenger:
             and peer.hello.protocol >= wire.RESULTS
         ):
             result = store.parameters.updates
+            if store.shards is not None:
+                store.shards.renew_if_moved(peer.member)
             self.send_layout(peer, store)
             self._send_frozen(peer, store)
             self._send_moving(peer, result, store, exact=True)

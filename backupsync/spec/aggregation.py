@@ -153,6 +153,10 @@ class AggregationSpec(SpecModel):
     shards: int | None = Field(default=None, ge=1, le=MAX_SHARDS)
     """Number of parameter server shards (S). Each holds an equal part of the parameters and of the optimizer
     state, and workers exchange tensors with all shards directly. Defaults to 1: the aggregator holds all."""
+    mirror_shards: bool | None = None
+    """Whether each shard's part is also kept on a second shard, on another node, which takes over if the
+    first is lost or slow. The job then loses no iteration, and each shard needs twice the memory. A job with
+    a chief needs no mirrors, and ignores this field. Defaults to false."""
     choose: Choose | None = None
     """Whether to look for a better split into workers and backups. After each window (`stragglers.window`),
     Recommend reports a split that would be at least 5 % faster. Adapt moves N toward it, by one per window
@@ -271,6 +275,11 @@ class AggregationSpec(SpecModel):
 
     @model_validator(mode="after")
     def _shards_fit(self) -> Self:
+        if self.mirror_shards and not self.shard_replicas:
+            raise ValueError(
+                f"mirrorShards needs at least 2 shards, but shards is {self.shards or 1}: set shards to 2 or "
+                "more, or remove mirrorShards"
+            )
         if self.shard_replicas and self.mode is Mode.ASYNC:
             raise ValueError(
                 "shards cannot be used with mode Async: set mode to BackupSync or Sync, or remove shards (it "

@@ -20,7 +20,7 @@ FIXED_SIZE: Final = (
 _CAUSES: Final = {
     "every worker runs the script's optimizer, so there is no chief": ("program.chief", "chief"),
     "the script reads only its command line, which is program.argv": ("program.args",),
-    "there is no parameter server to shard": ("aggregation.shards", "shard"),
+    "there is no parameter server to shard": ("aggregation.shards", "aggregation.mirrorShards", "shard"),
     "every update is synchronous": ("aggregation.mode",),
     "a worker skips a backward pass only if it is late, so there is no split to choose": (
         "aggregation.choose",
@@ -58,6 +58,7 @@ ALSO_ALLOWED: Final[dict[str, Any]] = {
     "program.chief": False,
     "aggregation.mode": "Sync",
     "aggregation.shards": 1,
+    "aggregation.mirrorShards": False,
     "aggregation.choose": "Never",
     "aggregation.localSteps": 1,
     "aggregation.droppedBatches": "Discard",

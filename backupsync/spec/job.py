@@ -127,6 +127,16 @@ class JobSpec(SpecModel):
         return bool(self.program.chief)
 
     @property
+    def has_mirrors(self) -> bool:
+        """Whether each shard's part has a second copy on another shard."""
+        return bool(self.aggregation.mirror_shards) and not self.has_chief
+
+    @property
+    def shards_fail_over(self) -> bool:
+        """Whether the other shards take over from a lost one, from their mirrors or the chief's weights."""
+        return self.has_mirrors or (self.has_chief and self.aggregation.shard_replicas > 0)
+
+    @property
     def is_ddp(self) -> bool:
         """Whether the workers run a DistributedDataParallel script, without a parameter server."""
         return bool(self.program.ddp)

@@ -10,9 +10,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-PROTOCOL: Final = 8
+PROTOCOL: Final = 9
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -51,6 +51,8 @@ CHIEF_STATE: Final = 8
 """First version in which a chief can publish state with each step, and has a key-value store."""
 SKIPPING: Final = 8
 """First version in which the worker of a chief can skip a mini-batch."""
+FAILOVER: Final = 9
+"""First version in which a worker keeps its work when a part moves to another shard."""
 
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
@@ -491,6 +493,15 @@ class Shards(Message, tag="shards", frozen=True):
     """For each parameter, the shards that hold its slices (see `backupsync.wire.partition`)."""
 
 
+class ShardMoved(Message, tag="shard-moved", frozen=True):
+    """Another shard now serves a part; attach to it under the same connection. Since version 9."""
+
+    shard: Index
+    address: tuple[Short, Nonce]
+    serial: Index | None = None
+    """The gradient whose chunks for this part must be sent again."""
+
+
 class Assign(Message, tag="assign", frozen=True):
     """Compute the gradient of this ticket on the parameters of this iteration."""
 
@@ -586,6 +597,7 @@ FromAggregator = (
     | Refused
     | Layout
     | Shards
+    | ShardMoved
     | Parameters
     | Assign
     | Verdict

@@ -3,11 +3,14 @@
 A shard decides nothing: it runs the aggregator's commands in order. A *connection* is a number under which
 the aggregator lets one worker attach to all shards. A *serial* is the number of one assignment of a ticket.
 Neither is reused by an aggregator.
+
+The model has one *part* per shard. The shard that serves a part to the workers is its *primary*; a *mirror*
+runs the same commands, but receives each mean from the primary.
 """
 
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import (
@@ -57,6 +60,13 @@ class GradientChunk(Message, tag="gradient-chunk", frozen=True):
     """Elements of each tensor in the payload."""
 
 
+class MeanPiece(Message, tag="mean-piece", frozen=True):
+    """To a mirror, the next bytes of the flat mean that has this number."""
+
+    number: Index
+    last: bool
+
+
 # ---- shard to aggregator -------------------------------------------------------------------------------
 
 
@@ -72,6 +82,7 @@ class ShardHello(Message, tag="shard-hello", frozen=True):
     nonce: Nonce
     writes_checkpoints: bool = False
     """It has access to the job's checkpoints."""
+    node: Short | UnsetType = UNSET
 
 
 class ShardProof(Message, tag="shard-proof", frozen=True):
@@ -101,6 +112,17 @@ class Report(Message, tag="report", frozen=True):
     sent_bytes: Index = 0
     leaving: bool = False
     """The shard has received SIGTERM."""
+    part: Index | UnsetType = UNSET
+    """The part that `gradients` and `steps` belong to."""
+
+
+class MirrorReport(Message, tag="mirror-report", frozen=True):
+    """A mirror has the state and every mean up to this number, or it has failed with `error`."""
+
+    part: Index
+    connection: Index
+    mean: Index = 0
+    error: Detail = ""
 
 
 class Reply(Message, tag="reply", frozen=True):
@@ -161,10 +183,12 @@ class Average(Message, tag="average", frozen=True):
     """Make the mean of these gradients, in this order, the one that `SquaredNorm` and `Step` use."""
 
     terms: tuple[MeanTerm, ...]
+    number: Index | UnsetType = UNSET
+    """In a job with mirrors, the number under which the primary sends them the mean."""
 
 
 class Step(Message, tag="step", frozen=True):
-    """Step the optimizer with the mean, publish the parameters, and free the gradients."""
+    """Step the optimizer with the mean, and publish the parameters."""
 
     iteration: Index
     groups: tuple[dict[str, float | tuple[float, ...]], ...]
@@ -205,7 +229,7 @@ Command = (
 
 
 class Commands(Message, tag="commands", frozen=True):
-    """Commands to run in order. An empty batch tests the connection."""
+    """Commands that every part runs in order. An empty batch tests the connection."""
 
     commands: tuple[Command, ...] = ()
 
@@ -241,7 +265,7 @@ class WriteParameters(Message, tag="write-parameters", frozen=True):
 
 
 class ComputeMean(Message, tag="compute-mean", frozen=True):
-    """With a chief, compute the mean of these gradients for `Read`, and free them."""
+    """With a chief, compute the mean of these gradients for `Read`."""
 
     iteration: Index
     terms: tuple[MeanTerm, ...]
@@ -297,24 +321,65 @@ class Request(Message, tag="request", frozen=True):
     question: Question
 
 
-WorkerToShard = Attach | GradientChunk
-ShardToWorker = Attached | Parameters | Leave | Refused
-ShardToAggregator = ShardHello | ShardProof | Report | Reply
-AggregatorToShard = (
-    Challenge
-    | ShardWelcome
-    | Refused
-    | Leave
-    | Commands
+class Serve(Message, tag="serve", frozen=True):
+    """Become the part's primary. The proofs of those who attach include this nonce."""
+
+    nonce: Nonce
+
+
+class Follow(Message, tag="follow", frozen=True):
+    """Become a mirror of the primary at this endpoint. An empty part first receives the state."""
+
+    connection: Index
+    endpoint: Short
+    nonce: Nonce
+    mean: Index
+    """The number of the last mean that the state includes."""
+
+
+class Replicate(Message, tag="replicate", frozen=True):
+    """Send every later mean to the mirror on this connection."""
+
+    connection: Index
+    send_state: bool = False
+    keeps_training: bool = False
+    """The state may change while it is being sent."""
+
+
+class Drop(Message, tag="drop", frozen=True):
+    """Free the part at once, and refuse those who are attached to it."""
+
+
+PartMessage = (
+    Serve
+    | Follow
+    | Replicate
+    | Drop
     | Write
     | Allocate
     | WriteParameters
+    | PublishParameters
     | ComputeMean
     | Request
 )
 
+
+class ForPart(Message, tag="for-part", frozen=True):
+    """A message for one of the shard's parts."""
+
+    part: Index
+    message: PartMessage
+
+
+WorkerToShard = Attach | GradientChunk
+ShardToWorker = Attached | Parameters | Leave | Refused
+ShardToAggregator = ShardHello | ShardProof | Report | MirrorReport | Reply
+AggregatorToShard = Challenge | ShardWelcome | Refused | Leave | Commands | ForPart
+PrimaryToMirror = Attached | Refused | Write | Restore | MeanPiece
+
 WORKER_TO_SHARD: Final[Decoder[WorkerToShard]] = Decoder(WorkerToShard)
 SHARD_TO_WORKER: Final[Decoder[ShardToWorker]] = Decoder(ShardToWorker)
+PRIMARY_TO_MIRROR: Final[Decoder[PrimaryToMirror]] = Decoder(PrimaryToMirror)
 SHARD_TO_AGGREGATOR: Final[Decoder[ShardToAggregator]] = Decoder(ShardToAggregator)
 AGGREGATOR_TO_SHARD: Final[Decoder[AggregatorToShard]] = Decoder(AggregatorToShard)
 

@@ -1,6 +1,6 @@
 """A program with known gradients, whose job is compared with one `ModelState` as it trains."""
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from itertools import count
 
 import torch
@@ -30,11 +30,10 @@ class CheckedTraining(Program):
         """What each rank does with its next mini-batches: "unfreeze" or "skip"."""
         self.mistakes: list[int] = []
         """Iterations that were evaluated with other parameters. A worker would catch an exception."""
+        self.applied: list[int] = []
         self.corrupts = False
         """The next chunk that arrives gets a NaN, which only its shard can notice."""
         self._computed: dict[tuple[int, int], dict[str, torch.Tensor]] = {}
-        self._delivered: dict[int, Counter[str]] = defaultdict(Counter)
-        self._corrupted: set[int] = set()
         self._tolerance = COMPRESSED if job.spec.aggregation.wire.compresses else EXACT
         first = FlatModel(self.model(0), "float32", 4096)
         spec = job_with({"workers": job.desired.workers}, {"training": settings.get("training", {})}).spec
@@ -72,10 +71,11 @@ class CheckedTraining(Program):
         return -float(iteration)
 
     def check_shards(self) -> None:
-        """Each live shard holds its slices of the reference, after as many updates as it has applied."""
+        """Each copy holds its slices of the reference, after as many updates as it has applied."""
         partition = self.job.store.parameters.partition
-        for index, name in enumerate(self.job.live):
-            if (model := self.job.servers[name]._state._model) is not None:
+        copies = [(name, *one) for name, server in self.job.servers.items() for one in server.parts.items()]
+        for name, index, part in copies:
+            if (model := part._state._model) is not None:
                 for key, held in state_dict(model, averaged=False).items():
                     (cut,) = (one for one in partition.slices[key] if one.shard == index)
                     wanted = self.versions[model.updates][key].flatten()[cut.start : cut.stop]
@@ -96,26 +96,26 @@ class CheckedTraining(Program):
     def _on_delivered(self, client, frames) -> None:
         if client.up.ends[1].startswith("shard"):
             chunk, _ = decode([frame.buffer for frame in frames], 4096, WORKER_TO_SHARD)
-            if isinstance(chunk, GradientChunk):
-                self._delivered[chunk.serial][client.up.ends[1]] += sum(chunk.pieces)
-                if self.corrupts:
-                    frames[1].buffer[:4], self.corrupts = b"\xff" * 4, False
-                    self._corrupted.add(chunk.serial)
+            if isinstance(chunk, GradientChunk) and self.corrupts:
+                frames[1].buffer[:4], self.corrupts = b"\xff" * 4, False
 
     def _check_accepted(self, effect: SendOutcome) -> None:
         serial = self.job.store.gradients.held(effect.member, effect.ticket).serial
         made = self._computed[effect.member.rank, effect.ticket]
-        arrived = sum(self._delivered[serial][name] for name in self.job.live)
+        held = (self.job.servers[name].parts[index].workers for index, name in enumerate(self.job.live))
+        chunks = [chunk for workers in held for chunk in workers.gradient(serial)]
+        arrived = sum(map(len, chunks))
         assert arrived == sum(one.numel() for name, one in made.items() if name != "mean"), (
             "a gradient was accepted before all of it had reached the live shards"
         )
-        assert serial not in self._corrupted, "a gradient with a NaN was accepted"
+        assert all(chunk.isfinite().all() for chunk in chunks), "a gradient with a NaN was accepted"
 
     def _apply(self, update: Apply) -> None:
         assert len(update.contributions) == self.job.desired.workers
         if (schema := self.job.store.parameters.schema).hash != self._reference.schema.hash:
             self._reference = migrate_roles(self._reference, schema)
         gradients = []
+        self.applied += [part.ticket for part in update.contributions]
         for part in update.contributions:
             made = self._computed[part.member.rank, part.ticket]
             flat = [made.get(e.name, torch.zeros(e.shape)).flatten() for e in reversed(schema.trainable)]

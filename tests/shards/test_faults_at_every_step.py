@@ -16,10 +16,12 @@ from .checked_training import CheckedTraining, same
 
 
 def on_its_way(job: ShardedJob, name: str, kind: type) -> bool:
-    """Whether the aggregator has sent this message or question to a shard, and it has not arrived yet."""
-    pipes = [client.down for client in job.network.clients if client.down.ends == (AGGREGATOR, name)]
-    sent = [frames for pipe in pipes for frames in pipe.messages if frames]
-    messages = [decode(frames, shard.TRANSFER_BYTES, shard.AGGREGATOR_TO_SHARD)[0] for frames in sent]
+    """Whether this message or question has been sent to a shard, and has not arrived yet."""
+    messages = []
+    for pipe in (client.down for client in job.network.clients if client.down.ends[1] == name):
+        decoder = shard.AGGREGATOR_TO_SHARD if pipe.ends[0] == AGGREGATOR else shard.PRIMARY_TO_MIRROR
+        sent = (decode(frames[:1], 0, decoder)[0] for frames in pipe.messages if frames)
+        messages += [getattr(message, "message", message) for message in sent]
     return any(isinstance(getattr(message, "question", message), kind) for message in messages)
 
 
@@ -67,7 +69,8 @@ def test_an_evaluation_waits_for_a_shard_that_holds_only_frozen_tensors():
         assert not training.mistakes
 
 
-def test_an_evaluation_that_loses_a_shard_is_repeated():
+def test_an_evaluation_that_loses_a_shard_is_repeated(monkeypatch):
+    monkeypatch.setattr("backupsync_worker.connection.shards._MOVE_SECONDS", 0.0)
     training = CheckedTraining(workers=1, training={"iterations": 1})
     with training.job as job:
         job.start()

@@ -4,7 +4,7 @@ import math
 
 from backupsync.wire.messages import Hello, Initial
 from backupsync.wire.shard_messages import Report
-from backupsync_aggregator.shard.server import ReportBatching
+from backupsync_aggregator.shard.part import ReportBatching
 from backupsync_aggregator.store.sharded import ShardedStore
 from backupsync_worker.connection import shards
 

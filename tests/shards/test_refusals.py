@@ -51,7 +51,7 @@ def to_shard(job, *messages):
 
 
 def attach(job, connection=1000, key=KEY, index=0):
-    nonce = job.service._shards.links.live[index].hello.nonce
+    nonce = job.parts.all[index].nonce
     return shard.Attach(connection, NONCE, attach_proof(key, "worker", nonce, connection, NONCE)), None
 
 
@@ -70,7 +70,7 @@ def test_a_recorded_attach_is_refused_while_its_connection_lasts_and_afterwards(
     assert to_shard(job, attach(job, connection=0))[0].code is RefusalCode.DUPLICATE
     job.network.cut("worker 0", AGGREGATOR)
     job.train(2)
-    assert 0 not in job.servers[job.shard(0)]._workers._connections
+    assert 0 not in job.servers[job.shard(0)].parts[0].workers._connections
     assert to_shard(job, attach(job, connection=0))[0].code is RefusalCode.DUPLICATE
 
 

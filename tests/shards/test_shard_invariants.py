@@ -27,7 +27,7 @@ ACTIONS = st.sampled_from([10, 40, 100, 250])
 class HostileNetwork(RuleBasedStateMachine):
     """Three workers and three shards on a network that delays, corrupts and cuts."""
 
-    job = None
+    job = mirrors = None
 
     @initialize(
         backups=st.integers(0, 2),
@@ -43,12 +43,14 @@ class HostileNetwork(RuleBasedStateMachine):
             shards=SHARDS,
             workers=3 - backups,
             backups=backups,
+            mirrors=self.mirrors,
             wire={"compression": compression},
             training={"clipMeanNorm": clip, "emaDecay": 0.9, "evaluation": {"everyIterations": evaluates}},
-            checkpoint={"best": {"metric": "loss", "direction": "Minimize"}},
+            checkpoint={"everyIterations": 3, "best": {"metric": "loss", "direction": "Minimize"}},
         )
         self.job, self.network = self.training.job, self.training.job.network
         self.job.checkpoints = str(self.job.folder / "checkpoints")
+        self.job.shards_write = bool(seed % 2)
         self.network.random.seed(seed)
         self.job.start()
 
@@ -158,13 +160,59 @@ class HostileNetwork(RuleBasedStateMachine):
         accepted = {gradient.serial for gradient in gradients._held.values() if gradient.accepted}
         assert gradients._transfers.keys() == accepted
         assert not self.job.service._loop._dispatcher._holding
-        for server in map(self.job.servers.get, self.job.live):
-            assert server._workers._gradients.keys() <= accepted
-            assert not (server._workers._connections or server._workers._attached or server._state._snapshots)
+        for index, name in enumerate(self.job.live):
+            part = self.job.servers[name].parts[index]
+            assert part.workers._gradients.keys() <= accepted
+            assert part.workers._connections.keys() <= part._mirrors
+            assert not part._state._snapshots
+        assert len(set(self.training.applied)) == len(self.training.applied)
 
 
-TestHostileNetwork = HostileNetwork.TestCase
-TestHostileNetwork.settings = settings(
+class FailingShards(HostileNetwork):
+    """The same with mirrors, whose shards are also killed, frozen and cut off from each other."""
+
+    mirrors = True
+
+    @rule(index=INDEXES, with_worker=st.booleans(), actions=ACTIONS)
+    def lose_machine(self, index, with_worker, actions):
+        self.restore_copies(actions)
+        self.network.kill(self.job.shard(index))
+        if with_worker:
+            self.restart(index, actions)
+        self.run(actions)
+        self.job.add_attempt(index)
+
+    @rule(index=INDEXES, actions=ACTIONS, frozen=ACTIONS)
+    def suspect_wrongly(self, index, actions, frozen):
+        self.restore_copies(actions)
+        self.job.freeze(self.job.shard(index))
+        self.run(frozen)
+        self.network.frozen.clear()
+
+    @rule(index=INDEXES, actions=ACTIONS)
+    def cut_mirror(self, index, actions):
+        self.restore_copies(actions)
+        self.network.cut(self.job.shard((index + 1) % SHARDS), self.job.live[index])
+        self.network.run_until(lambda: not self.job.mirrored)
+
+    def restore_copies(self, actions):
+        """Wait until the job can survive another fault."""
+        self.network.delayed.clear()
+        newest = [self.job.shard(index) for index in range(SHARDS)]
+
+        def restored():
+            connected = self.job.parts.links.connected
+            for link in connected:
+                link.retry_at = 0.0
+            return self.job.mirrored and self.job.live == newest and len(connected) == SHARDS
+
+        self.job.train(1)
+        self.network.run_until(restored)
+        self.run(self.network.random.randrange(actions))
+
+
+TestHostileNetwork, TestFailingShards = HostileNetwork.TestCase, FailingShards.TestCase
+TestHostileNetwork.settings = TestFailingShards.settings = settings(
     max_examples=examples(8),
     stateful_step_count=15,
     deadline=None,

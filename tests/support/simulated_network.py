@@ -219,6 +219,8 @@ class Network:
         """Nothing is delivered from the first of these processes to the second."""
         self.blocked: set[tuple[str, str]] = set()
         """The first of these processes cannot connect to the second."""
+        self.frozen: set[str] = set()
+        """These processes get no turn, and nothing reaches or leaves them."""
         self.on_sent = self.on_delivered = lambda *_: None
         self._patches = pytest.MonkeyPatch()
         self._replace_sockets_and_time()
@@ -255,8 +257,10 @@ class Network:
         """Deliver a random message or give a random process a turn; return whether any was possible."""
         self.clients = [client for client in self.clients if not client.finished]
         pipes = (pipe for client in self.clients for pipe in (client.up, client.down))
+        pipes = (pipe for pipe in pipes if self.frozen.isdisjoint(pipe.ends))
         actions = [pipe.deliver for pipe in pipes if pipe.messages and pipe.ends not in self.delayed]
-        actions += [one.take_turn for one in self.processes.values() if one.alive and one.can_run()]
+        running = (one for one in self.processes.values() if one.alive and one.name not in self.frozen)
+        actions += [one.take_turn for one in running if one.can_run()]
         if actions:
             self.random.choice(actions)()
         return bool(actions)
@@ -291,6 +295,7 @@ class Network:
         patch, server, client = self._patches.setattr, partial(Server, self), partial(Client, self)
         patch(service, "Link", server)
         patch(shard_main, "Link", server)
+        patch(shard_main, "ClientLink", client)
         patch(connector, "Link", client)
         patch(join, "Link", client)
         for module in (event_loop, shards):

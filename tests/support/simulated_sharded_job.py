@@ -71,13 +71,20 @@ class Program:
 class ShardedJob:
     """Real replicas, which start in their first turn."""
 
-    def __init__(self, program=None, *, shards=3, workers=2, backups=0, wire=None, **sections) -> None:
+    def __init__(
+        self, program=None, *, shards=3, workers=2, backups=0, wire=None, mirrors=None, **sections
+    ) -> None:
         self.program, self.network = program or Program(), Network()
         self._folder, self._patches = tempfile.TemporaryDirectory(), pytest.MonkeyPatch()
         self.folder = Path(self._folder.name)
         (self.folder / "key").write_text(KEY.hex())
         timing = {"heartbeatSeconds": 60, "timeoutSeconds": TIMEOUT, "stallSeconds": 1e6}
-        aggregation = {"shards": shards, "workers": workers, "backupWorkers": backups}
+        aggregation = {
+            "shards": shards,
+            "workers": workers,
+            "backupWorkers": backups,
+            "mirrorShards": mirrors,
+        }
         aggregation |= {"wire": {"chunkBytes": 4096, "transport": "Tcp"} | timing | (wire or {})}
         aggregation |= {"belowQuorum": {"deadlineSeconds": 80_000}, "nonFiniteLimit": 100}
         self.job = job_with(aggregation, sections)
@@ -169,6 +176,15 @@ class ShardedJob:
         self.desire(shards=(*self.desired.shards, DesiredShard(index, self.attempts[index])))
         return self.start_shard(index).name
 
+    def freeze(self, name: str) -> None:
+        """Stop a shard, and skip the time in which it misses its heartbeats."""
+        self.network.frozen.add(name)
+        for link in self.parts.links.connected:
+            if name_of(link) == name:
+                inbox = self.parts.links.socket.inbox
+                self.network.run_until(lambda inbox=inbox: not inbox)
+                link.silent_seconds = 2 * self.spec.aggregation.wire.heartbeat_seconds + 1
+
     def terminate_aggregator(self) -> None:
         self.service._loop._parts.stop.count += 1
 
@@ -209,8 +225,19 @@ class ShardedJob:
 
     @property
     def live(self) -> list[str]:
-        """The processes that hold the job's state."""
-        return [f"shard {link.hello.index}.{link.hello.attempt}" for link in self.service._shards.links.live]
+        """The processes that serve the parts."""
+        return [name_of(part.primary) for part in self.parts.all]
+
+    @property
+    def mirrored(self) -> bool:
+        """Whether every part has two up-to-date copies, on processes that are running."""
+        running = {name for name, one in self.network.processes.items() if one.alive} - self.network.frozen
+        copies = ({part.primary, *self.parts.up_to_date(part)} for part in self.parts.all)
+        return all(len(running & set(map(name_of, links))) >= 2 for links in copies)
+
+    @property
+    def parts(self):
+        return self.service._shards.parts
 
     @property
     def status(self):
@@ -260,6 +287,10 @@ class ShardedJob:
             self.network.pause()
             steps.backward(loss)
             steps.end_step()
+
+
+def name_of(link) -> str:
+    return f"shard {link.hello.index}.{link.hello.attempt}"
 
 
 def job_with(aggregation: dict, sections: dict) -> BackupSyncJob:

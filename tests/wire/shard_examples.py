@@ -2,6 +2,8 @@
 
 from typing import get_args
 
+from msgspec.msgpack import Decoder
+
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import TensorEntry
 
@@ -41,13 +43,23 @@ BY_DECODER = {
         "shard-proof": shard.ShardProof(MAC),
         "report/heartbeat": shard.Report(progress=9),
         "report": shard.Report(9, ((41, True),), (shard.StepResult(7, 0.25, 4.0),), 100, 200, leaving=True),
+        "mirror-report": shard.MirrorReport(part=2, connection=5, mean=8, error="no"),
         "reply": shard.Reply(3, "no", 4.0, digest="ab", tensors=(TENSOR,), scalars={"0": {"step": 7}}),
     },
     shard.AGGREGATOR_TO_SHARD: {
         "shard-welcome": shard.ShardWelcome(MAC),
         "commands": shard.Commands(COMMANDS),
-        "write": shard.Write(TENSOR, offset=16),
         "commands/chief": shard.Commands(CHIEF_COMMANDS),
+        "for-part": shard.ForPart(2, shard.Drop()),
+    },
+    Decoder(shard.MeanPiece): {"mean-piece": shard.MeanPiece(number=8, last=True)},
+    Decoder(shard.PartMessage): {
+        "serve": shard.Serve(NONCE),
+        "follow": shard.Follow(5, "tcp://10.0.0.7:5556", NONCE, mean=7),
+        "replicate": shard.Replicate(5, send_state=True, keeps_training=True),
+        "drop": shard.Drop(),
+        "publish-parameters": shard.PublishParameters(),
+        "write": shard.Write(TENSOR, offset=16),
         "allocate": shard.Allocate((TENSOR,)),
         "write-parameters": shard.WriteParameters("moving", ((0, 16), (64, 8))),
         "compute-mean": shard.ComputeMean(7, (shard.MeanTerm(41, 32, 1.0, None),), (TENSOR,)),

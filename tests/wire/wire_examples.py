@@ -36,6 +36,7 @@ from backupsync.wire.messages import (
     Refused,
     Region,
     Roles,
+    ShardMoved,
     Shards,
     ShardUnreachable,
     Stale,
@@ -148,6 +149,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "assign/serial": Assign(2, 7, 42, None, True, serial=19),
     "assign/state": Assign(2, 7, 42, None, True, chief=2, state={"phase": b"\x01"}),
     "assign/loss": Assign(2, 7, 42, None, True, loss=2.25),
+    "shard-moved": ShardMoved(1, ("tcp://10.0.0.7:5555", digest(0)), serial=41),
     "shards": Shards(
         4, (("tcp://10.0.0.7:5555", digest(0)), ("tcp://10.0.0.8:5555", digest(32))), {"w": (1, 0)}
     ),

@@ -228,7 +228,7 @@ class Dispatcher:
         if self._executor.reconnect_to_shards(peer, message):
             if self._holding.pop(peer, None) is not None:
                 peer.held.clear()
-            self._feed(events.MemberJoined(peer.member, peer.hello.start))
+            self._feed(events.MemberJoined(peer.member, peer.hello.start, lost_shard=True))
 
     def _gradients(self, peer: Peer) -> GradientReceiver:
         if not peer.in_round or self._executor.store is None:

@@ -5,14 +5,16 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, ShardStatus
+from backupsync.control_api import SHARD_LOST, PartStatus, ShardStatus
 from backupsync.spec import JobSpec
 from backupsync.status_fields import ShardMetrics, values_of
 from backupsync.wire.messages import Leave
 from backupsync.wire.partition import Partition
 from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
-from backupsync_aggregator.telemetry.shard_timing import ShardTimings
+from backupsync_aggregator.store.shard_parts import Part, ShardParts
+from backupsync_aggregator.store.shard_placement import ShardPlacement
 
+_PLACEMENT_SECONDS: Final = 0.1
 _MOVE_SHARE: Final = 1 / 3
 """The part of a terminating shard's grace period in which it may move. The rest is for a checkpoint."""
 
@@ -21,7 +23,9 @@ class ShardSupervisor:
     """The event loop's view of the shards."""
 
     def __init__(self, links: ShardLinks, spec: JobSpec) -> None:
-        self.links, self.timings = links, ShardTimings()
+        self.links, self.parts = links, ShardParts(links, spec)
+        self.placement, self.timings = ShardPlacement(self.parts, spec), self.parts.timings
+        self._fails_over, self._placed_at = spec.shards_fail_over, 0.0
         self.when_connected: Callable[[], None] | None = None
         """Called once, when a shard of every index has connected."""
         self.partition: Callable[[], Partition | None] = lambda: None
@@ -32,30 +36,31 @@ class ShardSupervisor:
     @property
     def missing(self) -> list[int]:
         """The indexes that training still waits for."""
-        links = self.links
-        return [] if links.live else [at for at in range(links.count) if links.newest_waiting(at) is None]
+        return [] if self.parts.all else sorted(range(self.links.count) - self.links.available().keys())
 
     @property
     def must_hand_over(self) -> bool:
         """Whether a terminating shard has found no successor in time, so its state needs a checkpoint."""
         deadline = time.monotonic() - self._move_seconds
-        return any(
-            link.leaving_since is not None and link.leaving_since < deadline for link in self.links.live
-        )
+        leaving = (part.primary.leaving_since for part in self.parts.all)
+        return any(since is not None and since < deadline for since in leaving)
 
     def poll(self, *, ended: bool) -> None:
         """Handle the shards' messages. Raises ShardLost unless the job has `ended`."""
         self.links.receive()
         if ended:
             return
-        self.links.check()
+        self.parts.check()
+        if self.partition() is not None and time.monotonic() - self._placed_at >= _PLACEMENT_SECONDS:
+            self._placed_at = time.monotonic()
+            self.placement.during_iteration()
         if self.when_connected is not None and not self.missing:
             start, self.when_connected = self.when_connected, None
             start()
 
     def release_terminating(self, leave: Leave) -> None:
         """Let the shards that have received SIGTERM exit, because the job has ended."""
-        for link in (*self.links.live, *self.links.retired):
+        for link in self.links.connected:
             if link.leaving_since is not None:
                 self.links.dismiss(link, leave)
 
@@ -72,23 +77,48 @@ class ShardSupervisor:
         return None
 
     def statuses(self) -> tuple[ShardStatus, ...]:
-        """Return the status of each shard that holds state or waits for it."""
-        found = (*map(self._status_of_live, self.links.live), *map(_status_of_waiting, self.links.waiting))
-        return tuple(sorted(found, key=lambda status: (status.index, status.attempt)))
+        """Return the status of each shard that holds state, waits for it, or has lost it."""
+        parts, links = self.parts, self.links
+        holders = {link for part in parts.all for link in (part.primary, *parts.up_to_date(part))}
+        # The backend removes the older replica as soon as its successor is live.
+        oldest = {link.hello.index: link for link in sorted(holders, key=lambda link: -link.hello.attempt)}
+        lost = (link for link in links.lost.values() if link.used)
+        found = (
+            self._status_of(link, live=oldest.get(link.hello.index) is link)
+            for link in {*holders, *links.connected, *lost}
+        )
+        return tuple(sorted(found, key=lambda status: (status.index, status.attempt, status.state)))
 
-    def _status_of_live(self, link: ShardLink) -> ShardStatus:
-        index, partition = link.hello.index, self.partition()
+    def part_statuses(self) -> tuple[PartStatus, ...]:
+        """Return where each part is, in a job whose shards can take over from each other."""
+        filled = self._fails_over and self.partition() is not None
+        return tuple(map(self._status_of_part, self.parts.all)) if filled else ()
+
+    def _status_of_part(self, part: Part) -> PartStatus:
+        primary, mirrors = part.primary.hello, [link.hello for link in self.parts.up_to_date(part)]
+        return PartStatus(
+            index=part.index,
+            primary=primary.index,
+            mirror=mirrors[0].index if mirrors else None,
+            same_node=bool(mirrors and primary.node) and all(one.node == primary.node for one in mirrors),
+        )
+
+    def _status_of(self, link: ShardLink, *, live: bool) -> ShardStatus:
+        index, attempt, partition = link.hello.index, link.hello.attempt, self.partition()
+        if link.lost and (self.loss or not live):
+            return ShardStatus(index=index, attempt=attempt, state="Lost", detail=link.lost)
+        if not (live or link.slow):
+            return ShardStatus(index=index, attempt=attempt, state="Waiting")
         size = (
             0
             if partition is None
             else partition.section_bytes(index, "moving") + partition.section_bytes(index, "frozen")
         )
+        metrics = self.timings.metrics_of(index, size)
+        # A shard that serves two parts is expected to be behind.
+        slow = link.slow or (metrics.slow and self.parts.served_by(link) == [self.parts.all[index]])
         return ShardStatus(
-            **values_of(ShardMetrics, self.timings.metrics_of(index, size)),
-            attempt=link.hello.attempt,
-            state="Lost" if link.lost and self.loss else "Live" if link.leaving_since is None else "Leaving",
+            **values_of(ShardMetrics, metrics) | {"slow": slow},
+            attempt=attempt,
+            state="Live" if link.leaving_since is None else "Leaving",
         )
-
-
-def _status_of_waiting(link: ShardLink) -> ShardStatus:
-    return ShardStatus(index=link.hello.index, attempt=link.hello.attempt, state="Waiting")

@@ -26,6 +26,7 @@ from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMI
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 
 _POLL_MS: Final = 50
+_SHORTEST_SUSPICION: Final = 1.0
 _LONGEST_GAP: Final = 0.5
 """Seconds between two checks that count as a shard's silence. In a longer gap the aggregator was busy."""
 
@@ -45,6 +46,12 @@ class ShardLink:
     """When it reported a SIGTERM."""
     write_failed: bool = False
     """It could not write its file of a checkpoint."""
+    used: bool = False
+    """It holds or has held an up-to-date copy of a part."""
+    slow: bool = False
+    """It has handed its part over because it delayed the iterations."""
+    retry_at: float = 0.0
+    """It could not follow a primary, and gets no new copy before this time."""
     lost: str = ""
     """Why it is lost; empty while it is connected."""
 
@@ -60,11 +67,7 @@ class ShardLink:
 
 
 class ShardLost(Exception):  # noqa: N818 -- a state, not a fault
-    """A shard that the aggregator depends on is gone."""
-
-    def __init__(self, message: str, link: ShardLink | None = None) -> None:
-        super().__init__(message)
-        self.link = link
+    """The last copy of a part is gone."""
 
 
 class PendingReply:
@@ -76,18 +79,17 @@ class PendingReply:
 
 
 class ShardLinks:
-    """All connected shards. Sending never raises: `check` and `wait` report a lost shard."""
+    """All connected shards. Sending never raises, but marks the link as lost."""
 
     def __init__(self, link: Link, spec: JobSpec, uid: str, key: bytes, epoch: int) -> None:
         self.socket = link.socket
         self.count = spec.aggregation.shard_replicas
-        self.live: list[ShardLink] = []
-        """The shards that hold the job's state, by index; empty until they are filled."""
-        self.retired: list[ShardLink] = []
-        """Shards whose state has moved. They still serve the workers that are attached to them."""
-        self.on_report: Callable[[ShardLink, shard.Report], None] = lambda *_: None
+        self.lost: dict[DesiredShard, ShardLink] = {}
+        """The desired shards that have lost their connection."""
+        self.on_report: Callable[[ShardLink, shard.Report | shard.MirrorReport], None] = lambda *_: None
         self._link, self._wire = link, spec.aggregation.wire
         self._auth = Authenticator(shard.ShardHello, uid, key, epoch, UNAUTHENTICATED_LIMIT)
+        self._suspect_after = max(2 * self._wire.heartbeat_seconds, _SHORTEST_SUSPICION)
         self._desired: frozenset[DesiredShard] = frozenset()
         self._admitted: dict[bytes, ShardLink] = {}
         self._commands: deque[shard.Command] = deque()
@@ -97,49 +99,51 @@ class ShardLinks:
         self._checked_at = self._flushed_at = time.monotonic()
 
     @property
-    def waiting(self) -> list[ShardLink]:
-        """The connected shards that hold nothing yet."""
-        return [one for one in self._admitted.values() if one not in self.live and one not in self.retired]
+    def connected(self) -> list[ShardLink]:
+        """All admitted shards."""
+        return list(self._admitted.values())
 
-    def newest_waiting(self, index: int) -> ShardLink | None:
-        """Return the highest attempt of this index that is connected and could be filled."""
-        found = (one for one in self.waiting if one.hello.index == index and one.leaving_since is None)
-        return max(found, key=lambda one: one.hello.attempt, default=None)
+    def is_suspected(self, link: ShardLink) -> bool:
+        """Whether a shard is lost or has missed two heartbeats."""
+        return bool(link.lost) or link.silent_seconds > self._suspect_after
 
-    def choose_live(self) -> None:
-        """Choose the shards that are filled first. Raises ShardLost if an index has none."""
-        chosen = [self.newest_waiting(index) for index in range(self.count)]
-        if None in chosen:
-            raise ShardLost(
-                f"shard {chosen.index(None)} disconnected before it received its part of the model's weights"
-            )
-        self.live = [link for link in chosen if link is not None]
+    def is_responsive(self, link: ShardLink) -> bool:
+        """Whether a shard has missed no heartbeat. If none is, the aggregator's own link may be at fault."""
+        return not link.lost and link.silent_seconds <= self._suspect_after / 2
+
+    def available(self) -> dict[int, ShardLink]:
+        """Return the highest attempt of each index that is neither suspected nor terminating."""
+        usable = (one for one in self.connected if one.leaving_since is None and not self.is_suspected(one))
+        return {one.hello.index: one for one in sorted(usable, key=lambda one: one.hello.attempt)}
 
     def set_desired(self, shards: Iterable[DesiredShard]) -> None:
         """Admit only these shards from now on, and dismiss the others."""
         self._desired = frozenset(shards)
-        for link in (*self.live, *self.waiting):
-            if link.id not in self._desired and not link.lost:
+        self.lost = {key: link for key, link in self.lost.items() if key in self._desired}
+        for link in self.connected:
+            if link.id not in self._desired:
                 self.dismiss(link, Leave("fenced", "the job no longer needs this replica of the shard"))
 
     def dismiss(self, link: ShardLink, leave: Leave) -> None:
         """Tell a shard to exit."""
         self.send(link, leave)
         self.lose(link, leave.detail or "the aggregator told it to exit")
+        self.lost.pop(link.id, None)
 
     def dismiss_all(self, leave: Leave) -> None:
         """Tell every shard to exit, after the commands that are still queued."""
         self.flush()
-        for link in list(self._admitted.values()):
+        for link in self.connected:
             self.dismiss(link, leave)
 
     def lose(self, link: ShardLink, why: str) -> None:
         """Forget a shard's connection; its later messages are refused."""
         link.lost = link.lost or why
-        self._admitted.pop(link.route, None)
+        if self._admitted.pop(link.route, None) is not None:
+            self.lost[link.id] = link
 
     def command(self, command: shard.Command, *, urgent: bool = True) -> None:
-        """Queue a command for all live shards. One that is not `urgent` waits for the next batch."""
+        """Queue a command for all shards. One that is not `urgent` waits for the next batch."""
         self._commands.append(command)
         self._urgent = self._urgent or urgent
 
@@ -149,11 +153,11 @@ class ShardLinks:
             self.flush()
 
     def flush(self) -> None:
-        """Send the queued commands to all live shards as one message."""
+        """Send the queued commands to all shards as one message."""
         batch = tuple(self._commands.popleft() for _ in range(len(self._commands)))
         self._urgent, self._flushed_at = False, time.monotonic()
         frames = encode(shard.Commands(batch))
-        for link in self.live:
+        for link in self.connected:
             self._send_frames(link, frames)
 
     def send(self, link: ShardLink, message: Message, payload: Buffer | None = None) -> None:
@@ -162,27 +166,17 @@ class ShardLinks:
             self.flush()
         self._send_frames(link, encode(message, payload))
 
-    def ask(self, link: ShardLink, question: shard.Question) -> PendingReply:
+    def ask(self, link: ShardLink, part: int, question: shard.Question) -> PendingReply:
         """Send a request. Its reply is discarded unless the result is kept."""
         number = next(self._numbers)
         pending = self._pending[number] = PendingReply(link)
-        self.send(link, shard.Request(number, question))
+        self.send(link, shard.ForPart(part, shard.Request(number, question)))
         return pending
 
-    def wait(self, pending: PendingReply) -> tuple[shard.Reply, Buffer]:
-        """Return a reply and its payload. Raises ShardLost."""
-        while pending.result is None:
-            self.socket.poll(_POLL_MS)
-            self.receive()
-            self.check()
-            if pending.result is None and pending.link.lost:
-                raise _lost(pending.link)
-        return pending.result
-
-    def ask_all(self, questions: Iterable[shard.Question]) -> list[shard.Reply]:
-        """Ask each live shard its question at the same time, and wait for the replies. Raises ShardLost."""
-        pending = [self.ask(link, question) for link, question in zip(self.live, questions, strict=False)]
-        return [self.wait(one)[0] for one in pending]
+    def poll(self) -> None:
+        """Wait briefly for messages, and handle them."""
+        self.socket.poll(_POLL_MS)
+        self.receive()
 
     def receive(self) -> None:
         """Handle every waiting message."""
@@ -198,19 +192,15 @@ class ShardLinks:
                 self._link.limiter.count_message(frames[0], joined=route in self._admitted)
 
     def check(self) -> None:
-        """Find silent and hanging shards; call it after `receive`. Raises ShardLost for a live one."""
+        """Find silent and hanging shards; call it after `receive`."""
         now = time.monotonic()
         if (gap := now - self._checked_at) >= _POLL_MS / 1000:
             self._checked_at = now
             self._link.limiter.enforce_limit()
-            for link in list(self._admitted.values()):
+            for link in self.connected:
                 self._count_silence(link, min(gap, _LONGEST_GAP))
             if now - self._flushed_at >= self._wire.heartbeat_seconds:  # a send finds a closed connection
                 self.flush()
-                for link in self.waiting:
-                    self.send(link, shard.Commands())
-        if lost := next((link for link in self.live if link.lost), None):
-            raise _lost(lost)
 
     def _count_silence(self, link: ShardLink, seconds: float) -> None:
         link.silent_seconds += seconds
@@ -244,6 +234,8 @@ class ShardLinks:
             if message.leaving and link.leaving_since is None:
                 link.leaving_since = time.monotonic()
             self.on_report(link, message)
+        elif isinstance(message, shard.MirrorReport):
+            self.on_report(link, message)
 
     def _handshake(self, route: bytes, message: shard.ShardToAggregator) -> None:
         if isinstance(message, shard.ShardHello):
@@ -256,13 +248,10 @@ class ShardLinks:
         for old in [one for one in self._admitted.values() if one.id == link.id]:
             self.lose(old, "it reconnected without its part of the model's weights")
         self._admitted[link.route] = link
+        self.lost.pop(link.id, None)
         self.send(link, shard.ShardWelcome(mac))
         _log.info(
             "%s has connected to the aggregator, and listens for workers on %s",
             link.name,
             printable(link.hello.endpoint),
         )
-
-
-def _lost(link: ShardLink) -> ShardLost:
-    return ShardLost(f"{link.name} is lost because {link.lost}", link)

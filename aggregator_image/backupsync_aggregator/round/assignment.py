@@ -11,7 +11,7 @@ from backupsync_aggregator.round.worker_state import Assignment, WorkerState
 
 def on_ready(state: State, worker: WorkerState, holds: int) -> None:
     """Handle a READY. Idempotent: a worker that is computing or evaluating continues."""
-    if worker.assignment is not None or worker.evaluating:
+    if (worker.assignment is not None and worker.assignment.commit is None) or worker.evaluating:
         return
     worker.holds = holds
     state.roster.waiting[worker.member] = worker

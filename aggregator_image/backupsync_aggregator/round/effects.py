@@ -33,7 +33,7 @@ class AssignTicket:
 class SendOutcome:
     """Send a worker the outcome of its gradient, and discard the gradient unless it was accepted.
 
-    An accepted gradient is never revoked: the reason `unasked` applies only to this COMMIT.
+    It never revokes an accepted gradient: the reason `unasked` applies only to this COMMIT.
     """
 
     member: MemberId
@@ -81,6 +81,15 @@ class Apply:
     """False when replaying an update that did not normalize any averaged unit vector."""
     shared_blocks: bool = False
     """In a replay: whether the traced aggregator let Int8 blocks span tensors."""
+    prepared: bool = False
+    """Whether `Prepare` has succeeded for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Compute an update's mean and make it survive a lost shard. The next event must be `Prepared`."""
+
+    update: Apply
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,5 +137,14 @@ class Finish:
 
 
 Effect = (
-    AssignTicket | SendOutcome | NotifyStale | Apply | Dismiss | Evaluate | AbortEvaluation | Record | Finish
+    AssignTicket
+    | SendOutcome
+    | NotifyStale
+    | Prepare
+    | Apply
+    | Dismiss
+    | Evaluate
+    | AbortEvaluation
+    | Record
+    | Finish
 )

@@ -44,6 +44,8 @@ class MemberJoined:
 
     member: MemberId
     start: int
+    lost_shard: bool = False
+    """Only its connections to the shards are new, so its mini-batch is not suspected of crashing it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,23 @@ class Committed:
     """Whether every chunk has arrived."""
     finite: bool
     """Whether neither the worker nor the store found NaN or infinity."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The answer to `Prepare`. The update can be applied unless a failover has left gradients incomplete."""
+
+    incomplete: frozenset[MemberId] = frozenset()
+    resending: frozenset[MemberId] = frozenset()
+    """The workers that have been asked to send the missing part again."""
+
+
+@dataclass(frozen=True, slots=True)
+class GradientResent:
+    """A gradient that a failover had left incomplete is complete again, or late."""
+
+    member: MemberId
+    finite: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +200,8 @@ Event = (
     | MemberLeft
     | MemberReady
     | Committed
+    | Prepared
+    | GradientResent
     | BatchAbandoned
     | DataExhausted
     | EvaluationDone

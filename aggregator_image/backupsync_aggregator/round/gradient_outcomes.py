@@ -12,7 +12,7 @@ from backupsync_aggregator.round.assignment import offer, release_reserved
 from backupsync_aggregator.round.effects import Contribution, SendOutcome
 from backupsync_aggregator.round.job_length import check_batch_size, warn_once
 from backupsync_aggregator.round.membership import promote
-from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.state import Acceptance, State
 from backupsync_aggregator.round.termination import end
 from backupsync_aggregator.round.trace_lines import gradient_line, skipped_batch_line, unrequested_line
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
@@ -172,13 +172,17 @@ def _accept(
     )
     state.accepted_ranks[worker.member.rank] = worker.member
     if math.isfinite(commit.loss):
-        state.losses.append((commit.loss, commit.examples if weight is None else weight))
+        state.losses[member] = commit.loss, commit.examples if weight is None else weight
     check_batch_size(state, commit)
     state.tickets.done(assignment.ticket)
     worker.accepted += 1
     worker.last_outcome = Outcome.ACCEPTED.value
     state.emit(SendOutcome(worker.member, *assignment[:2], Outcome.ACCEPTED, place=place))
-    state.record(gradient_line(state, worker, assignment, Outcome.ACCEPTED, place=place, commit=commit))
+    line = gradient_line(state, worker, assignment, Outcome.ACCEPTED, place=place, commit=commit)
+    if state.prepares:
+        state.unrecorded.append(Acceptance(worker, assignment, commit, line))
+    else:
+        state.record(line)
 
 
 def _drop(state: State, worker: WorkerState, assignment: Assignment, commit: Commit, reason: Reason) -> None:

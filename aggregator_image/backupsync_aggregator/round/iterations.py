@@ -20,7 +20,8 @@ def is_complete(state: State) -> bool:
 def complete(state: State) -> None:
     """Emit the update, notify the late workers and advance to the next iteration."""
     contributions = tuple(state.contributions)
-    state.emit(Apply(state.iteration, contributions, state.examples))
+    state.record_accepted()
+    state.emit(Apply(state.iteration, contributions, state.examples, prepared=state.prepares))
     state.record(line := iteration_line(state, contributions))
     state.after_update(line.loss)
     if state.spec.aggregation.abandon_late and not state.is_async:

@@ -17,7 +17,7 @@ def on_joined(state: State, event: events.MemberJoined) -> None:
         return
     before = state.roster.get(event.member)
     if before is not None:
-        _deactivate(state, before, "it reconnected", notify=False)
+        _deactivate(state, before, "it reconnected", notify=event.lost_shard)
     worker = state.roster.join(event.member, event.start)
     state.note_member(worker, "joined")
     state.needs_check = True

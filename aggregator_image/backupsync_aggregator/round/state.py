@@ -2,18 +2,19 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.spec import Choose, JobSpec, Mode
 from backupsync.spec.training import EvaluationSpec
-from backupsync.trace import Line, Membership
+from backupsync.trace import Gradient, Line, Membership
+from backupsync.wire.messages import Commit
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, Record
 from backupsync_aggregator.round.events import DesiredState, MemberId
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.tickets import TicketAllocator
-from backupsync_aggregator.round.worker_state import Roster, WorkerState
+from backupsync_aggregator.round.worker_state import Assignment, Roster, WorkerState
 
 _TRIES = 3
 
@@ -153,6 +154,15 @@ class Conclusion:
     message: str
 
 
+class Acceptance(NamedTuple):
+    """What is needed to take back an accepted gradient, or else to record it."""
+
+    worker: WorkerState
+    assignment: Assignment
+    commit: Commit
+    line: Gradient
+
+
 class State:
     """The complete state of a round."""
 
@@ -189,7 +199,11 @@ class State:
         self.iteration_began = now
         self.contributions: list[Contribution] = []
         """The accepted gradients of the current iteration, by place."""
-        self.losses: list[tuple[float, float]] = []
+        self.prepares = False
+        """Whether shards can fail over, so that an iteration completes only once its mean is safe."""
+        self.unrecorded: list[Acceptance] = []
+        """The accepted gradients that a failover can still take back, by place."""
+        self.losses: dict[MemberId, tuple[float, float]] = {}
         """(loss, weight) of each accepted gradient with a finite loss."""
         self.accepted_ranks: dict[int, MemberId] = {}
         """The worker that contributed for each rank in the current iteration."""
@@ -249,6 +263,12 @@ class State:
     def record(self, line: Line) -> None:
         """Emit a trace line."""
         self.effects.append(Record(line))
+
+    def record_accepted(self) -> None:
+        """Emit the trace lines of the accepted gradients, which can no longer be taken back."""
+        for accepted in self.unrecorded:
+            self.record(accepted.line)
+        self.unrecorded.clear()
 
     def note_member(self, worker: WorkerState, event: str, detail: str = "") -> None:
         """Record a membership event in the trace."""

@@ -18,6 +18,7 @@ from backupsync_aggregator.round import (
     assignment,
     chief,
     events,
+    failover,
     gradient_outcomes,
     iterations,
     job_length,
@@ -36,8 +37,17 @@ _DISMISSAL = {"Succeeded": "succeeded", "Failed": "failed", "Suspended": "suspen
 class Round:
     """Decides the outcome of every gradient, from the job's start or checkpoint to its end."""
 
-    def __init__(self, spec: JobSpec, origin: Origin, desire: events.DesiredState, now: float) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        origin: Origin,
+        desire: events.DesiredState,
+        now: float,
+        *,
+        prepares: bool = False,
+    ) -> None:
         self._state = (chief.ChiefState if spec.has_chief else State)(spec, origin, desire, now)
+        self._state.prepares = prepares
         self._state.roster.desire(desire.members)
 
     def on(self, event: events.Event, now: float) -> list[Effect]:
@@ -181,6 +191,9 @@ def _settle(state: State) -> None:
             state.needs_check = False
             iterations.check(state)
         elif iterations.is_complete(state):
+            if state.prepares:
+                failover.prepare(state)
+                return
             iterations.complete(state)
         elif state.needs_assignment:
             assignment.assign_waiting(state)
@@ -220,6 +233,8 @@ _HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     events.MemberLeft: membership.on_left,
     events.MemberReady: _ready,
     events.Committed: gradient_outcomes.on_committed,
+    events.Prepared: failover.on_prepared,
+    events.GradientResent: failover.on_resent,
     events.BatchAbandoned: gradient_outcomes.on_abandoned,
     events.DataExhausted: gradient_outcomes.on_exhausted,
     events.EvaluationDone: termination.on_evaluated,

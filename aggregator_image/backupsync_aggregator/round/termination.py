@@ -23,6 +23,7 @@ def end(
     if state.conclusion is not None:
         return
     state.conclusion = Conclusion(outcome, reason, message)
+    state.record_accepted()
     if outcome != "Succeeded":
         if state.evaluations.running is not None:
             evaluation_scheduler.abort(state, "training has ended")

@@ -92,7 +92,7 @@ def iteration_line(state: State, contributions: tuple[Contribution, ...]) -> Ite
     """Build the line for the current update; call it before the state advances."""
     accepted = len(contributions)
     required = state.quorum.nominal
-    weight = sum(examples for _, examples in state.losses)
+    weight = sum(examples for _, examples in state.losses.values())
     return Iteration(
         at=state.now,
         iteration=state.iteration,
@@ -101,6 +101,6 @@ def iteration_line(state: State, contributions: tuple[Contribution, ...]) -> Ite
         live=state.roster.live,
         seconds=state.now - state.iteration_began,
         examples=state.examples + sum(c.examples for c in contributions),
-        loss=sum(loss * examples for loss, examples in state.losses) / weight if weight else None,
+        loss=sum(loss * examples for loss, examples in state.losses.values()) / weight if weight else None,
         note=state.quorum.note if accepted < required else None,
     )

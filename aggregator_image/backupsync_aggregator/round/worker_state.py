@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from backupsync.control_api import DesiredMember
-from backupsync.wire.messages import Outcome
+from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round.events import MemberId
 
 
@@ -21,6 +21,8 @@ class Assignment(NamedTuple):
     to_the_end: bool
     requeued: bool = False
     """Whether the ticket was already requeued because its iteration completed without it."""
+    commit: Commit | None = None
+    """Its COMMIT, while the worker sends part of an accepted gradient again."""
 
 
 class AssignmentView(NamedTuple):

@@ -150,7 +150,7 @@ class Service(ABC):
         hooks = SaveHooks(self._progress, self._recorder.flush, mailbox.writing, trace)
         saved = self._spec.checkpoint
         self._saver = Saver(directory, saved.every_iterations, self._metrics, hooks, saved.best)
-        shards = None if self._shards is None else (self._shards.links, self._shards.timings)
+        shards = None if self._shards is None else self._shards.placement
         self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards)
         token = control_token(key)
         self._http = ControlServer(
@@ -240,6 +240,7 @@ class Service(ABC):
     def _start(self, store: Store | AnyChiefStore) -> None:
         if store.shards is not None and self._shards is not None:
             self._shards.partition = store.shards.partition
+            store.shards.notify = self._messenger.send_shard_moved
             trim_memory()  # the buffers in which the initial parameters arrived
         keep_freed_memory()
         self._executor.begin(store)

@@ -30,7 +30,13 @@ class ChiefService(Service):
 
     def _create_round(self, progress: dict[str, Any]) -> Round:
         origin = origin_from_progress(progress, self._launch.epoch)
-        return Round(self._spec, origin, desired_state_event(self._desired), self._real.now())
+        return Round(
+            self._spec,
+            origin,
+            desired_state_event(self._desired),
+            self._real.now(),
+            prepares=self._spec.shards_fail_over,
+        )
 
     def _listen_for_chief(self, link: Link, key: bytes) -> ChiefHandler:
         launch, spec = self._launch, self._spec

@@ -55,7 +55,9 @@ class ManifestService(Service):
         if self._launch.virtual:
             profile = Profile.model_validate(self._launch.injection)
             return VirtualRound(self._spec, origin, profile, self._desired.workers, progress.get("at", 0.0))
-        return Round(self._spec, origin, desired_state_event(self._desired), now)
+        return Round(
+            self._spec, origin, desired_state_event(self._desired), now, prepares=self._spec.shards_fail_over
+        )
 
     def _begin(self, initial: ReceivedState) -> None:
         """Start training with a worker's initial state."""

@@ -22,12 +22,11 @@ class ChiefShardState:
     def __init__(self, spec: JobSpec, threads: int) -> None:
         self._wire, self._threads, self._pool = spec.aggregation.wire, threads, ThreadPoolExecutor(threads)
         self.model = PublishedModel(Schema(()), self._wire)
-        self.filled = False
         self._mean = memoryview(b"")
 
     def allocate(self, message: shard.Allocate) -> None:
         """Prepare to hold this part of the model."""
-        self.model, self.filled = PublishedModel(Schema(message.schema), self._wire), True
+        self.model = PublishedModel(Schema(message.schema), self._wire)
 
     def write(self, message: shard.WriteParameters, payload: Buffer) -> None:
         """Store pieces of the next parameters."""

@@ -1,6 +1,7 @@
 """A shard's entry point: it joins one aggregator after another, and starts empty with each."""
 
 import logging
+import os
 import secrets
 import socket
 from contextlib import ExitStack, closing
@@ -8,11 +9,12 @@ from urllib.parse import urlsplit
 
 import torch
 import zmq
+from msgspec import UNSET
 from setproctitle import setproctitle
 
 from backupsync.connector import Connector
 from backupsync.errors import BackupSyncError, Refused
-from backupsync.launch_config import ShardLaunch
+from backupsync.launch_config import NODE_VARIABLE, ShardLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import raise_open_file_limit
@@ -20,14 +22,14 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import derive_key
 from backupsync.wire.messages import PROTOCOL, RefusalCode
-from backupsync.zmq_client import ConnectionLost
+from backupsync.zmq_client import Address, ConnectionLost
 from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, job_of, run_with_exit_code
 from backupsync_aggregator.network.transport import Link
 from backupsync_aggregator.shard.chief_state import ChiefShardState
+from backupsync_aggregator.shard.part import ShardContext
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
-from backupsync_aggregator.shard.workers import WorkerServer
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +54,7 @@ class Shard:
     def __init__(
         self, launch: ShardLaunch, stop: StopSignal, context: "zmq.Context[zmq.Socket[bytes]]"
     ) -> None:
-        self._launch, self._stop = launch, stop
+        self._launch, self._stop, self._context = launch, stop, context
         self._spec = job_of(launch).spec
         self._key, self._wire = launch.key(), self._spec.aggregation.wire
         encryption = self._spec.security.encryption
@@ -83,13 +85,15 @@ class Shard:
         with ExitStack() as stack:
             listener = Link(self._launch.listen, self._wire, self._secret, self._launch.threads)
             stack.callback(listener.close, 0)  # also disconnects the previous aggregator's workers
-            aggregator, nonce = self._connector.retry(
+            aggregator = self._connector.retry(
                 lambda: self._join(listener), self._check_stop, unlisted_seconds=self._wire.timeout_seconds
             )
             stack.callback(aggregator.close)
-            workers = WorkerServer(listener, self._wire, self._key, nonce)
+            epoch = self._connector.epoch
             server = ShardServer(
-                aggregator, listener, workers, self._empty_state(), self._wire, self._connector.epoch
+                ShardContext(
+                    aggregator, listener, self._wire, self._key, epoch, self._empty_state, self._connect
+                )
             )
             if (leave := server.run(lambda: self._stop.count > 0)) is None:
                 return Exit.RESTART
@@ -108,11 +112,15 @@ class Shard:
             return ChiefShardState(spec, launch.threads)
         return ShardState(spec, launch.threads, CheckpointWriter(launch.checkpoint_directory))
 
+    def _connect(self, endpoint: str) -> ClientLink[shard.PrimaryToMirror]:
+        address = Address(endpoint, self._connector.server_key, f"the shard at {endpoint}")
+        return ClientLink(self._context, address, self._wire, shard.TRANSFER_BYTES, shard.PRIMARY_TO_MIRROR)
+
     def _check_stop(self) -> None:
         if self._stop.count:
             raise _Stopped
 
-    def _join(self, listener: Link) -> tuple[ClientLink[shard.AggregatorToShard], bytes]:
+    def _join(self, listener: Link) -> ClientLink[shard.AggregatorToShard]:
         launch, endpoint = self._launch, self._connector.next_endpoint()
         own = _advertised(launch.listen, listener.endpoint, endpoint)
         hello = shard.ShardHello(
@@ -123,6 +131,7 @@ class Shard:
             own,
             secrets.token_bytes(32),
             launch.checkpoint_directory is not None,
+            os.environ.get(NODE_VARIABLE) or UNSET,
         )
         link, _ = self._connector.connect(
             hello, shard.ShardProof, shard.ShardWelcome, shard.TRANSFER_BYTES, self._check_stop, endpoint
@@ -132,7 +141,7 @@ class Shard:
             self._connector.epoch,
             own,
         )
-        return link, hello.nonce
+        return link
 
 
 def _advertised(listen: str, bound: str, aggregator: str) -> str:

@@ -3,6 +3,7 @@
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
@@ -19,7 +20,12 @@ from backupsync_aggregator.checkpoints.model_change_migration import migrate_rol
 from backupsync_aggregator.checkpoints.serialization import restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
 from backupsync_aggregator.tensors.flat_storage import DTYPES
-from backupsync_aggregator.tensors.gradient_mean import GradientMean, LayoutConverter, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import (
+    GradientMean,
+    LayoutConverter,
+    WeightedGradient,
+    sum_dtype,
+)
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
 
@@ -54,6 +60,8 @@ class ShardState:
 
     def __init__(self, spec: JobSpec, threads: int, writer: CheckpointWriter | None = None) -> None:
         self._spec, self._threads, self._writer = spec, threads, writer or CheckpointWriter(None)
+        self.mean_dtype = sum_dtype(DTYPES[spec.aggregation.wire.gradient_dtype])
+        self._pool = ThreadPoolExecutor(threads)
         self._model: ModelState | None = None
         self._written: dict[str, torch.Tensor] = {}
         """Tensors from the aggregator that wait for the message that uses them."""
@@ -103,9 +111,11 @@ class ShardState:
 
     def read(self, message: shard.Read) -> Buffer:
         """Return bytes of a tensor, without a copy."""
-        key = message.key
-        data = self._snapshots[key] if key in self._snapshots else bytes_of(self._tensors()[key])
-        return data[message.offset : message.offset + message.size]
+        return self.bytes_of(message.key)[message.offset : message.offset + message.size]
+
+    def bytes_of(self, key: str) -> Buffer:
+        """Return the bytes of a whole tensor, without a copy."""
+        return self._snapshots[key] if key in self._snapshots else bytes_of(self._tensors()[key])
 
     def save(self, message: shard.Save) -> str:
         """Write the state to the job's checkpoints, and return its SHA-256. Raises CheckpointError."""
@@ -127,6 +137,18 @@ class ShardState:
         schema, dtype = self.model.schema, DTYPES[self._spec.aggregation.wire.gradient_dtype]
         gradients = [gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
         self._mean = GradientMean(schema, gradients)
+
+    def flatten_mean(self) -> torch.Tensor:
+        """Compute the whole mean, so that it can be sent to a mirror."""
+        assert self._mean is not None
+        flat = torch.empty(self.model.schema.gradient_elements, dtype=self.mean_dtype)
+        self._mean.write_flat(flat, self._pool, self._threads)
+        return flat
+
+    def set_mean(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[torch.Tensor]) -> None:
+        """Use the flat mean of `terms`. A primary and its mirror both do, and so get the same bits."""
+        absent = set.intersection(*(set(term.absent) for term in terms))
+        self.average([shard.MeanTerm(0, 1, 1.0, None, tuple(absent))], [chunks])
 
     def squared_norm(self) -> float:
         """Return the squared 2-norm of the mean."""

@@ -51,10 +51,9 @@ class _Gradient:
 
 
 class WorkerServer:
-    """Serves the workers of one aggregator."""
+    """Serves one part to the workers and to its mirrors."""
 
     def __init__(self, link: Link, wire: WireSpec, key: bytes, nonce: bytes) -> None:
-        """`nonce` is the one that the shard has given to the aggregator."""
         self.completed: list[tuple[int, bool]] = []
         """The serial and finiteness of each gradient that is complete and has not been reported."""
         self._link, self._wire, self._key, self._nonce = link, wire, key, nonce
@@ -94,52 +93,29 @@ class WorkerServer:
             connection = self.connection(command.connection)
             connection.discarded = max(connection.discarded, command.serial)
 
-    def take_gradient(self, serial: int) -> list[torch.Tensor]:
-        """Remove a gradient and return its chunks in order; none if the shard has no part of it."""
-        chunks = self._gradients.pop(serial).chunks if serial in self._gradients else {}
+    def gradient(self, serial: int) -> list[torch.Tensor]:
+        """Return a gradient's chunks in order; none if the part has no elements of it."""
+        chunks = self._gradients[serial].chunks if serial in self._gradients else {}
         return [chunks[offset] for offset in sorted(chunks)]
 
-    def receive(self) -> None:
-        """Handle up to one burst of messages."""
-        for _ in range(_BURST):
-            if (received := self._link.receive()) is None:
-                return
-            route, frames = received
-            known = route in self._attached
-            try:
-                joined = self._take(route, frames)
-            except Rejected as error:
-                joined = False
-                if known:
-                    _log.warning("the shard refused a message from a worker: %s", error)
-                with suppress(PeerUnreachable):
-                    self._link.send(route, encode(Refused(error.code, error.detail[:4096])))
-            if not known:
-                self._link.limiter.count_message(frames[0], joined=joined)
+    def refuse_all(self) -> None:
+        """Tell everyone who is attached that the part has moved."""
+        refused = encode(Refused(RefusalCode.NOT_JOINED, "another shard has taken over this part"))
+        for connection in self._attached.values():
+            self.send(connection, [refused])
 
-    def _take(self, route: bytes, frames: Sequence[zmq.Frame]) -> bool:
-        """Handle a message; return whether its sender is a worker of this job."""
-        limit = largest_message(self._wire.chunk_bytes)
-        message, payload = decode([frame.buffer for frame in frames], limit, shard.WORKER_TO_SHARD)
-        if isinstance(message, shard.Attach):
-            self._attach(route, message)
-            return True
-        if (connection := self._attached.get(route)) is None:
-            raise Rejected(
-                RefusalCode.NOT_JOINED,
-                "the worker sent a message before it had authenticated with this shard",
-            )
-        if message.serial > connection.discarded:
-            self._put(message, b"" if payload is None else payload)
-        return True
+    def serves(self, route: bytes) -> bool:
+        """Whether this route has attached to the part."""
+        return route in self._attached
 
-    def _attach(self, route: bytes, attach: shard.Attach) -> None:
+    def verifies(self, attach: shard.Attach) -> bool:
+        """Whether the message proves the job's key for this part."""
+        expected = attach_proof(self._key, "worker", self._nonce, attach.connection, attach.nonce)
+        return matches(expected, attach.mac)
+
+    def attach(self, route: bytes, attach: shard.Attach) -> None:
+        """Accept a verified connection. Raises Rejected."""
         number = attach.connection
-        if not matches(attach_proof(self._key, "worker", self._nonce, number, attach.nonce), attach.mac):
-            raise Rejected(
-                RefusalCode.WRONG_KEY,
-                "the worker could not prove that it holds this job's key (its shared secret)",
-            )
         if number in self._closed or self.connection(number).route is not None or route in self._attached:
             raise Rejected(
                 RefusalCode.DUPLICATE,
@@ -157,7 +133,10 @@ class WorkerServer:
         if (route := self._connections.pop(number).route) is not None:
             del self._attached[route]
 
-    def _put(self, chunk: shard.GradientChunk, payload: Buffer) -> None:
+    def put(self, route: bytes, chunk: shard.GradientChunk, payload: Buffer) -> None:
+        """Store a chunk, unless its gradient has been discarded. Raises Rejected."""
+        if chunk.serial <= self._attached[route].discarded:
+            return
         try:
             data = decode_gradient(self._wire, payload, chunk.pieces)
         except ValueError as error:
@@ -177,3 +156,39 @@ class WorkerServer:
         gradient.finite = gradient.finite and all_finite(values)
         if not gradient.missing:
             self.completed.append((chunk.serial, gradient.finite))
+
+
+def receive(link: Link, wire: WireSpec, servers: Sequence[WorkerServer]) -> None:
+    """Pass up to one burst of messages to the servers of their parts."""
+    for _ in range(_BURST):
+        if (received := link.receive()) is None:
+            return
+        route, frames = received
+        known, joined = [server for server in servers if server.serves(route)], True
+        try:
+            _take(known or servers, route, frames, largest_message(wire.chunk_bytes))
+        except Rejected as error:
+            joined = False
+            if known:
+                _log.warning("the shard refused a message from a worker: %s", error)
+            with suppress(PeerUnreachable):
+                link.send(route, encode(Refused(error.code, error.detail[:4096])))
+        if not known:
+            link.limiter.count_message(frames[0], joined=joined)
+
+
+def _take(servers: Sequence[WorkerServer], route: bytes, frames: Sequence[zmq.Frame], limit: int) -> None:
+    message, payload = decode([frame.buffer for frame in frames], limit, shard.WORKER_TO_SHARD)
+    if isinstance(message, shard.Attach):
+        if (server := next((one for one in servers if one.verifies(message)), None)) is None:
+            raise Rejected(
+                RefusalCode.WRONG_KEY,
+                "the worker could not prove that it holds this job's key (its shared secret)",
+            )
+        server.attach(route, message)
+    elif servers and servers[0].serves(route):
+        servers[0].put(route, message, b"" if payload is None else payload)
+    else:
+        raise Rejected(
+            RefusalCode.NOT_JOINED, "the worker sent a message before it had authenticated with this shard"
+        )

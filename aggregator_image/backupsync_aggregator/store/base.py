@@ -9,8 +9,8 @@ from backupsync.wire.messages import RefusalCode, Roles
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
-from backupsync_aggregator.round.effects import Apply
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.effects import Apply, Contribution
+from backupsync_aggregator.round.events import MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
@@ -39,14 +39,15 @@ class StoreBase(ABC):
     def _adopt(self, schema: Schema) -> None:
         """Switch to a schema in which tensors have new roles."""
 
+    def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
+        """Do the work of an update that a lost shard can undo. Without shards there is none."""
+        return Prepared()
+
     def apply(self, update: Apply) -> UpdateStats:
         """Average the update's gradients in order of place, step, publish, and free the gradients."""
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [self.gradients.held(part.member, part.ticket) for part in parts]
-        weighted = [
-            WeightedGradient(g.flat, part.examples, part.scale, g.absent, g.buffers, part.weight, g.norm)
-            for part, g in zip(parts, held, strict=True)
-        ]
+        weighted = self._weighted(parts)
         stats = self._update(update, weighted)
         for part in parts:
             self.gradients.release(part.member, part.ticket)
@@ -56,6 +57,13 @@ class StoreBase(ABC):
         ]
         mean_norm = sum(g.norm or 0.0 for g in held) / len(held)
         return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
+
+    def _weighted(self, parts: list[Contribution]) -> list[WeightedGradient]:
+        held = (self.gradients.held(part.member, part.ticket) for part in parts)
+        return [
+            WeightedGradient(g.flat, part.examples, part.scale, g.absent, g.buffers, part.weight, g.norm)
+            for part, g in zip(parts, held, strict=True)
+        ]
 
     def change_roles(self, member: MemberId, roles: Roles) -> bool:
         """Merge a worker's tensor roles into the schema; return whether it changed. Raises Rejected."""

@@ -68,7 +68,8 @@ class ChiefStore(StoreBase, ABC):
         self._link, self._position = link, position
         self._dtype = sum_dtype(DTYPES[spec.aggregation.wire.gradient_dtype])
         self._learning_rate: float | None = None
-        self._needs_model = self._is_new = False
+        self._norm: float | None = None
+        self._is_new = False
         self._last_values: tuple[float, dict[str, float]] = 1.0, {}
         """The loss and the logged values of the last mean, which a step without gradients repeats."""
 
@@ -89,10 +90,6 @@ class ChiefStore(StoreBase, ABC):
     def _publish(self, *, keeps_mean: bool) -> Buffer:
         """Serve the stored parameters from now on, and return their buffers."""
 
-    @abstractmethod
-    def _average(self, update: Apply, gradients: list[WeightedGradient]) -> Iterable[MeanPiece]:
-        """Compute the mean in the layout of `_gradient_schema`."""
-
     def _shared_regions(self) -> tuple[Region | None, Region | None]:
         """Return the shared memory of the last mean, and that for the next parameters."""
         return None, None
@@ -111,7 +108,7 @@ class ChiefStore(StoreBase, ABC):
     def on_model(self, message: chief.Model) -> None:
         """Begin to receive both sections of the chief's model."""
         self.schema, self.updates = Schema(message.schema), message.iteration
-        self._needs_model, self._is_new = False, True
+        self._is_new = True
         self._allocate(maps=message.maps)
 
     def on_chunk(self, message: chief.ParameterChunk, payload: Buffer) -> None:
@@ -132,20 +129,24 @@ class ChiefStore(StoreBase, ABC):
             self.buffers.section.copy_(buffers)
         return is_new
 
-    def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
+    def _send_gradient(self, gradients: list[WeightedGradient], mean: Iterable[MeanPiece]) -> None:
+        """Send the chief the mean's elements. Sending them again replaces them."""
         measure, squares = needs_norm(self.spec, self.updates, gradients), []
-        for ranges, data in self._average(update, gradients):
+        for ranges, data in mean:
             if self._shared_regions()[0] is None:
                 self._link.send_mean(chief.MeanChunk("gradient", ranges), data)
             if measure:
                 values = np.frombuffer(data, f"f{self._dtype.itemsize}")
                 squares.append(float(np.vdot(values, values)))
+        self._norm = math.sqrt(math.fsum(squares)) if measure else None
+
+    def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
+        """Complete the mean whose elements the chief has been sent."""
         normalized = self._send_buffers(gradients)
         self.updates += 1
-        self._after_update()
         self._link.send_mean(mean := self._describe(update, gradients))
         self._last_values = mean.loss, mean.logged
-        noise = record_noise(self.rate, gradients, math.sqrt(math.fsum(squares)) if measure else None)
+        noise = record_noise(self.rate, gradients, self._norm)
         return UpdateStats(self._learning_rate, noise=noise, normalized=normalized)
 
     def apply(self, update: Apply) -> UpdateStats:
@@ -163,7 +164,6 @@ class ChiefStore(StoreBase, ABC):
         """Complete a step whose mini-batches were all skipped."""
         self._link.send_mean(chief.MeanChunk("gradient", ((0, 1),)), b"\0")  # a mean has at least one chunk
         self.updates += 1
-        self._after_update()
         loss, logged = self._last_values
         mean = structs.replace(
             self._describe(update, []),
@@ -172,9 +172,6 @@ class ChiefStore(StoreBase, ABC):
         )
         self._link.send_mean(mean)
         return UpdateStats(self._learning_rate)
-
-    def _after_update(self) -> None:
-        """Called when no accepted gradient is needed any more."""
 
     def _send_buffers(self, gradients: list[WeightedGradient]) -> bool:
         """Send the mean of the buffers, if any changed; return whether unit vectors were normalized."""
@@ -207,7 +204,7 @@ class ChiefStore(StoreBase, ABC):
             mean_of([one.metrics for one in held], shares),
             tuple(output for one in held for output in one.outputs),
             self._gradient_schema.entries if changed else None,
-            changed or self._needs_model,
+            changed,
             *self._shared_regions(),
         )
 
@@ -303,13 +300,14 @@ class InProcessChiefStore(ChiefStore):
         super()._set_gradient_schema(schema, section)
         self._means = PagePool(schema.gradient_elements * self._dtype.itemsize, shared=self._maps)
 
-    def _average(self, update: Apply, gradients: list[WeightedGradient]) -> Iterable[MeanPiece]:  # noqa: ARG002
+    def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
         page = self._means.take()
         mean = GradientMean(self._gradient_schema, gradients)
         mean.write_flat(page.section.view(self._dtype), self._pool, self._threads)
         data = self._means.publish(page)
         self._shared_mean = None if page.shared is None else (page.shared, data)
-        return pieces_of(data)
+        self._send_gradient(gradients, pieces_of(data))
+        return super()._update(update, gradients)
 
     def _shared_regions(self) -> tuple[Region | None, Region | None]:
         parameters = self._model.next_page().shared if self._maps else None

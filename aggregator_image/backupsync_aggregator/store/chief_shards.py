@@ -1,12 +1,16 @@
 """The store of a job with a chief and shards, which average the gradients and serve the parameters.
 
 The mean and the new parameters pass through the aggregator in pieces, so the chief has a single connection
-and does not notice when a shard moves.
+and does not notice when a shard moves. The aggregator keeps the parameters in a temporary file, from which it
+fills the shard that takes over a part, even while the chief is busy.
 """
 
-import time
+import logging
+import os
+import tempfile
+import weakref
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import accumulate
 
@@ -18,18 +22,20 @@ from backupsync.wire.partition import GradientPart, Partition, Piece
 from backupsync.wire.schema import Schema, Section, chunks
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.network.chief_link import ChiefLink
-from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
 from backupsync_aggregator.round.effects import Apply
+from backupsync_aggregator.round.events import Prepared
 from backupsync_aggregator.store.chief import ChiefStore, MeanPiece
-from backupsync_aggregator.store.shard_traffic import ShardedGradients, ShardMover, WorkerConnections
+from backupsync_aggregator.store.shard_placement import ShardPlacement
+from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
 from backupsync_aggregator.store.shard_transfer import ByteRange, read
 from backupsync_aggregator.store.sharded_model import divide
-from backupsync_aggregator.telemetry.shard_timing import ShardTimings
-from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
+from backupsync_aggregator.telemetry.clocks import UpdateStats
+
+_log = logging.getLogger(__name__)
 
 
 class ShardedChiefStore(ChiefStore):
-    """A `ChiefStore` made of S shards. Its methods raise ShardLost once one of them is gone."""
+    """A `ChiefStore` made of S shards. Its methods raise ShardLost once all of them are gone."""
 
     gradients: ShardedGradients
     quantized = shared_memory = None
@@ -40,21 +46,22 @@ class ShardedChiefStore(ChiefStore):
         link: ChiefLink,
         saver: Saver,
         position: Callable[[], chief.DataPosition],
-        links: ShardLinks,
-        timings: ShardTimings,
+        placement: ShardPlacement,
     ) -> None:
         super().__init__(spec, link, saver, position)
-        self.partition = Partition(self.schema, {}, links.count)
-        self.shards = WorkerConnections(links, self)
-        self.gradients = ShardedGradients(links, self, self.shards, timings)
-        self._links, self._timings = links, timings
-        self._mover = ShardMover(links, self.shards, timings, spec.aggregation.wire, self._request_model)
+        self._parts, self._placement = placement.parts, placement
+        self.partition = Partition(self.schema, {}, self._parts.count)
+        self.shards = WorkerConnections(self._parts, self)
+        self.gradients = ShardedGradients(self._parts, self, self.shards)
+        self._spool = tempfile.TemporaryFile(prefix="backupsync-")  # noqa: SIM115
+        """The `moving` and then the `frozen` section, as the shards have them."""
+        weakref.finalize(self, self._spool.close)
+        self._is_published = False
         self._pieces: dict[Section, tuple[list[Piece], list[int]]] = {}
         """The pieces of each section on the shards, and their offsets in the whole section."""
         self._next_buffers = bytearray()
         self._published = memoryview(b"")
         self._mean_parts = lru_cache(maxsize=1)(self._split_mean)
-        links.on_report = self.gradients.on_report
 
     def published(self) -> memoryview:
         """Return the aggregator's own part of the `moving` section: the buffers."""
@@ -65,14 +72,15 @@ class ShardedChiefStore(ChiefStore):
         return memoryview(b"")
 
     def _allocate(self, *, maps: bool) -> None:  # noqa: ARG002
-        links, schema = self._links, self.schema
-        if links.live:
-            self.partition = Partition(schema, self.partition.owners, links.count)
+        parts, schema = self._parts, self.schema
+        if parts.all:
+            self.partition = Partition(schema, self.partition.owners, parts.count)
         else:
-            self.partition = divide(self.spec, schema, links.count)
-            links.choose_live()
-        for link, part in zip(links.live, self.partition.parts, strict=True):
-            links.send(link, shard.Allocate(part.entries))
+            self.partition = divide(self.spec, schema, parts.count)
+            parts.assign()
+        for index, part in enumerate(self.partition.parts):
+            parts.send(index, shard.Allocate(part.entries))
+        parts.refill, self._is_published = self._refill, False
         section: Section
         for section in ("moving", "frozen"):
             pieces = self.partition.pieces(section)
@@ -81,6 +89,39 @@ class ShardedChiefStore(ChiefStore):
         self.shards.renew_all()
 
     def _write(self, section: Section, offset: int, data: Buffer) -> None:
+        self._is_published, buffers_at = False, self._pieces[section][1][-1]
+        self._scatter(section, offset, data)
+        if (first := max(offset, buffers_at)) < (end := offset + len(data)):  # they follow the parameters
+            self._next_buffers[first - buffers_at : end - buffers_at] = memoryview(data)[first - offset :]
+        if self._parts.refill is not None:
+            try:
+                self._spool.seek(self._spooled_at(section) + offset)
+                self._spool.write(data)
+                self._spool.flush()
+            except OSError as error:
+                self._parts.refill = None
+                _log.warning(
+                    "the parameters cannot be written to TMPDIR, so a shard that is lost or drained now "
+                    "restarts the aggregator; give the aggregator more ephemeral storage: %s",
+                    error,
+                )
+
+    def _spooled_at(self, section: Section) -> int:
+        return 0 if section == "moving" else self.schema.section_bytes(self.schema.moving)
+
+    def _refill(self, index: int) -> None:
+        """Send a part to its new primary. If the chief is still sending, its next chunks complete it."""
+        self._parts.send(index, shard.Allocate(self.partition.parts[index].entries))
+        for section, (pieces, cuts) in self._pieces.items():
+            for piece, start in zip(pieces, cuts, strict=False):
+                for at, size in chunks(piece.size if piece.shard == index else 0, chief.CHUNK_BYTES):
+                    data = os.pread(self._spool.fileno(), size, self._spooled_at(section) + start + at)
+                    ranges = ((piece.offset + at, len(data)),)
+                    self._parts.send(index, shard.WriteParameters(section, ranges), data)
+        if self._is_published:
+            self._parts.send(index, shard.PublishParameters())
+
+    def _scatter(self, section: Section, offset: int, data: Buffer) -> None:
         (pieces, cuts), view, end = self._pieces[section], memoryview(data), offset + len(data)
         parts: dict[int, list[tuple[int, memoryview]]] = {}
         for at in range(bisect_right(cuts, offset) - 1, min(bisect_right(cuts, end - 1), len(pieces))):
@@ -91,45 +132,49 @@ class ShardedChiefStore(ChiefStore):
         for index, found in parts.items():
             message = shard.WriteParameters(section, tuple((place, len(one)) for place, one in found))
             payload = found[0][1] if len(found) == 1 else b"".join(one for _, one in found)
-            self._links.send(self._links.live[index], message, payload)
-        if (first := max(offset, cuts[-1])) < end:  # the buffers follow the parameters
-            self._next_buffers[first - cuts[-1] : end - cuts[-1]] = view[first - offset :]
+            self._parts.send(index, message, payload)
 
     def _publish(self, *, keeps_mean: bool) -> Buffer:  # noqa: ARG002
-        self._links.command(shard.PublishParameters())
+        self._parts.links.command(shard.PublishParameters())
+        self._is_published = True
         self._published = memoryview(bytes(self._next_buffers))
         return self._published
 
-    def _average(self, update: Apply, gradients: list[WeightedGradient]) -> Iterable[MeanPiece]:  # noqa: ARG002
-        links, item = self._links, self._dtype.itemsize
-        terms = tuple(map(self.gradients.take_term, sorted(update.contributions, key=lambda one: one.place)))
+    def prepare(self, update: Apply) -> Prepared:
+        """Make the shards average the gradients, and pass the mean on to the chief."""
+        gradients = self._weighted([part for part in update.contributions if not part.skipped])
+        return self.gradients.prepare(update, lambda terms: self._send_gradient(gradients, self._mean(terms)))
+
+    def apply(self, update: Apply) -> UpdateStats:
+        """Let the chief step, free the gradients on the shards, and move parts."""
+        stats = super().apply(update)
+        self._parts.links.flush()
+        self._placement.after_update()
+        return stats
+
+    def _mean(self, terms: tuple[shard.MeanTerm, ...]) -> Iterator[MeanPiece]:
+        """Yield the mean in the layout of `_gradient_schema`. Raises PartMoved."""
+        item = self._dtype.itemsize
         partition, parts = self._mean_parts(self._gradient_schema)
         changed = self._gradient_schema.hash != self.schema.hash
-        for link, own in zip(links.live, partition.parts, strict=True):
-            links.send(link, shard.ComputeMean(update.iteration, terms, own.entries if changed else None))
+        for index, own in enumerate(partition.parts):
+            self._parts.send(index, shard.ComputeMean(self.updates, terms, own.entries if changed else None))
         sizes = [sum(stop - start for start, stop in part.ranges) * item for _, part in parts]
         wanted = (
-            ByteRange(links.live[index], shard.MEAN_KEY, part.offset * item, size)
+            ByteRange(index, shard.MEAN_KEY, part.offset * item, size)
             for (index, part), size in zip(parts, sizes, strict=True)
         )
-        for (_, part), data in zip(parts, read(links, wanted), strict=True):
-            yield MeanPiece(tuple((start * item, (stop - start) * item) for start, stop in part.ranges), data)
+        with self._parts.without_failover():
+            for (_, part), data in zip(parts, read(self._parts, wanted), strict=True):
+                ranges = tuple((start * item, (stop - start) * item) for start, stop in part.ranges)
+                yield MeanPiece(ranges, data)
 
     def _split_mean(self, schema: Schema) -> tuple[Partition, list[tuple[int, GradientPart]]]:
         """Divide a flat mean into parts that each come from one shard and fit into one message."""
-        partition = Partition(schema, self.partition.owners, self._links.count)
+        partition = Partition(schema, self.partition.owners, self._parts.count)
 
         def parts() -> Iterator[tuple[int, GradientPart]]:
             for begin, size in chunks(schema.gradient_elements, chief.CHUNK_BYTES // self._dtype.itemsize):
                 yield from partition.split_gradient(begin, begin + size).items()
 
         return partition, list(parts())
-
-    def _after_update(self) -> None:
-        self._timings.iteration_ended(time.monotonic())
-        self._mover.move(self.updates)
-
-    def _request_model(self, _: ShardLink) -> bool:
-        """Fill a shard's successor with the chief's next parameters."""
-        self._needs_model = True
-        return True

@@ -21,7 +21,7 @@ from backupsync.wire.quantization import decode_gradient, unpack, unpack_pieces
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import GradientResent, MemberId
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
 
 _THREADED_CHECK_BYTES: Final = 1 << 20
@@ -185,6 +185,10 @@ class IncomingGradients:
         self._convert_layout(gradient)
         valid = gradient.buffers is None or self._buffers_are_valid(gradient.buffers)
         return True, gradient.finite and valid
+
+    def take_resent(self) -> GradientResent | None:
+        """Return None, because only shards can lose part of a gradient."""
+        return None
 
     def held(self, member: MemberId, ticket: int) -> IncomingGradient:
         """Return a committed gradient."""

@@ -12,7 +12,7 @@ from backupsync.wire.messages import Buffers, Chunk, Commit, Roles
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.round.effects import Apply
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared
 from backupsync_aggregator.store.shard_traffic import WorkerConnections
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.compression import QuantizedParameters
@@ -41,6 +41,9 @@ class GradientReceiver(Protocol):
 
     def commit(self, member: MemberId, commit: Commit, payload: Buffer | None) -> tuple[bool, bool]:
         """Finish receiving a gradient; return (complete, finite)."""
+
+    def take_resent(self) -> GradientResent | None:
+        """Return the next gradient that has been sent again after a shard's failover."""
 
     def settle(self, member: MemberId, ticket: int, *, accepted: bool) -> None:
         """Keep a committed gradient for the update, or discard it."""
@@ -109,6 +112,9 @@ class ParameterStore(Protocol):
     @property
     def rate(self) -> LearningRate:
         """The learning-rate schedule and the gradient noise estimate."""
+
+    def prepare(self, update: Apply) -> Prepared:
+        """Make sure that the update can be applied to every part, even if a shard is lost meanwhile."""
 
     def apply(self, update: Apply) -> UpdateStats:
         """Average the update's gradients, step the optimizer and publish the new parameters."""

@@ -31,7 +31,7 @@ from backupsync_aggregator.checkpoints.serialization import (
 )
 from backupsync_aggregator.checkpoints.tensor_files import DTYPES as STORED_DTYPES
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, bytes_of, entry_of
-from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
+from backupsync_aggregator.store.shard_parts import PartMoved, ShardParts
 from backupsync_aggregator.store.shard_transfer import (
     ByteRange,
     Writer,
@@ -56,8 +56,8 @@ class _RemoteTensor(NamedTuple):
 class ShardCheckpoints:
     """Reads and writes the shards' state for one partition. Any call may raise ShardLost."""
 
-    def __init__(self, links: ShardLinks, partition: Partition) -> None:
-        self._links, self._partition, self._schema = links, partition, partition.schema
+    def __init__(self, parts: ShardParts, partition: Partition) -> None:
+        self._parts, self._partition, self._schema = parts, partition, partition.schema
         self._positions = [
             {e.name: str(at) for at, e in enumerate(part.trainable)} for part in partition.parts
         ]
@@ -66,16 +66,16 @@ class ShardCheckpoints:
     def fetch(self, entry: TensorEntry) -> torch.Tensor:
         """Return one whole parameter, in the dtype that a checkpoint has."""
         dtype, shape, ranges = self._remote(state_key(entry), entry)
-        return copy_in(b"".join(read(self._links, ranges))).view(dtype).view(shape)
+        return copy_in(b"".join(read(self._parts, ranges))).view(dtype).view(shape)
 
     def scatter(self, writer: Writer, key: str, entry: TensorEntry, value: torch.Tensor) -> None:
         """Send each shard its slice of a tensor that has the shape of the parameter `entry`."""
-        for link, part in self._slices(entry, value):
-            writer.write(link, key, part, state_dtype(entry))
+        for index, part in self._slices(entry, value):
+            writer.write(index, key, part, state_dtype(entry))
 
     def load(self, saved: SavedState) -> None:
         """Fill the shards from a checkpoint. Raises CheckpointError."""
-        writer, spec, tensors = Writer(self._links), saved.spec, saved.tensors
+        writer, spec, tensors = Writer(self._parts), saved.spec, saved.tensors
         for entry in self._schema.entries:
             keys = [state_key(entry)] if entry.name in self._partition.slices else []
             if spec.training.ema_decay is not None and f"average.{entry.name}" in tensors:
@@ -86,7 +86,7 @@ class ShardCheckpoints:
             self._scatter_section(writer, QUANTIZED, bytes_of(tensors[QUANTIZED]))
         scalars, updates = self._scatter_optimizer(writer, saved), saved.document["updates"]
         documents = map(partial(build_document, spec), self._partition.parts, repeat(updates), scalars)
-        require_success(self._links.ask_all(map(shard.Restore, documents)))
+        require_success(self._parts.ask_all(map(shard.Restore, documents)))
 
     def save(self, own: SavedState, buffer_section: bytes, folder: str) -> CheckpointContents:
         """Return the contents of the checkpoint in `folder`. `own` is the aggregator's part of the state."""
@@ -99,11 +99,11 @@ class ShardCheckpoints:
             for key, one in own.tensors.items()
         }
         remote |= {(key := state_key(slot.entry)): self._remote(key, slot.entry) for slot in schema.frozen}
-        optimizer, scalars = self._gather_optimizer(self._links.ask_all(repeat(shard.ListState())))
+        optimizer, scalars = self._gather_optimizer(self._parts.ask_all(repeat(shard.ListState())))
         remote |= optimizer
         if spec.aggregation.wire.compresses:
             ranges = [
-                *section_ranges(self._links, QUANTIZED, self._partition.pieces("moving")),
+                *section_ranges(QUANTIZED, self._partition.pieces("moving")),
                 buffer_section,
             ]
             remote[QUANTIZED] = _RemoteTensor(torch.uint8, (schema.section_bytes(schema.moving),), ranges)
@@ -111,18 +111,23 @@ class ShardCheckpoints:
         if digests := self._write_on_shards(folder):
             return self._index(remote, document, digests)
         streamed = {
-            key: StreamedTensor(*one[:2], partial(read, self._links, one.ranges))
+            key: StreamedTensor(*one[:2], partial(read, self._parts, one.ranges))
             for key, one in remote.items()
         }
         return CheckpointContents(document, streamed)
 
     def _write_on_shards(self, folder: str) -> dict[str, str]:
         """Make all shards write their files; return the digests by name, or nothing if any shard cannot."""
-        live = self._links.live
+        live = [part.primary for part in self._parts.all]
         if not all(link.hello.writes_checkpoints and not link.write_failed for link in live):
             return {}
         names = [shard_state_file(index, len(live)) for index in range(len(live))]
-        replies = self._links.ask_all(shard.Save(f"{folder}/{name}") for name in names)
+        try:
+            with self._parts.without_failover():  # the old primary may still be writing its file
+                replies = self._parts.ask_all(shard.Save(f"{folder}/{name}") for name in names)
+        except PartMoved:
+            self._parts.ask_all(repeat(shard.Ping()))  # the other files can be removed once they are written
+            return {}
         for link, reply in zip(live, replies, strict=True):
             if reply.error:
                 link.write_failed = True
@@ -143,7 +148,7 @@ class ShardCheckpoints:
 
         def stored(key: str, one: ByteRange | bytes) -> StoredPiece:
             if isinstance(one, ByteRange):
-                return StoredPiece(shard_state_file(one.link.hello.index, self._links.count), *one[1:])
+                return StoredPiece(shard_state_file(one.part, self._parts.count), *one[1:])
             if one == bytes(len(one)):
                 return StoredPiece(None, "", 0, len(one))
             own[key] = copy_in(one)
@@ -156,31 +161,29 @@ class ShardCheckpoints:
         document |= {"format": SHARDED_FORMAT, "tensors": msgspec.to_builtins(tensors)}
         return CheckpointContents(document, own, AGGREGATOR_STATE, digests)
 
-    def _slices(self, entry: TensorEntry, value: torch.Tensor) -> Iterator[tuple[ShardLink, torch.Tensor]]:
+    def _slices(self, entry: TensorEntry, value: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
         """Yield each holder of a parameter with its slice of `value`; a scalar goes to all of them."""
         slices = self._partition.slices[entry.name]
         flat = value.reshape(-1) if len(slices) > 1 and value.dim() else None
         for index, start, stop in slices:
-            yield self._links.live[index], value if flat is None else flat[start:stop]
+            yield index, value if flat is None else flat[start:stop]
 
     def _remote(self, key: str, entry: TensorEntry) -> _RemoteTensor:
         dtype = state_dtype(entry)
         ranges = [
-            ByteRange(self._links.live[index], key, 0, (stop - start) * dtype.itemsize)
+            ByteRange(index, key, 0, (stop - start) * dtype.itemsize)
             for index, start, stop in self._partition.slices[entry.name]
         ]
         return _RemoteTensor(dtype, entry.shape, ranges)
 
     def _scatter_section(self, writer: Writer, key: str, moving: Buffer) -> None:
-        at, sizes = 0, [self._partition.section_bytes(index, "moving") for index in range(self._links.count)]
+        at, sizes = 0, [self._partition.section_bytes(index, "moving") for index in range(self._parts.count)]
         for index, offset, size in self._partition.pieces("moving"):
             if index is not None:
                 pieces = (
                     moving[at + begin : at + begin + n] for begin, n in chunks(size, shard.TRANSFER_BYTES)
                 )
-                writer.write_bytes(
-                    self._links.live[index], entry_of(key, torch.uint8, (sizes[index],)), pieces, offset
-                )
+                writer.write_bytes(index, entry_of(key, torch.uint8, (sizes[index],)), pieces, offset)
             at += size
 
     def _scatter_optimizer(self, writer: Writer, saved: SavedState) -> list[dict[str, Any]]:
@@ -190,8 +193,8 @@ class ShardCheckpoints:
             if key.startswith("optimizer."):
                 _, position, name = key.split(".", 2)
                 entry = trainable[int(position)]
-                for link, part in self._slices(entry, value):
-                    writer.write(link, f"optimizer.{positions[link.hello.index][entry.name]}.{name}", part)
+                for index, part in self._slices(entry, value):
+                    writer.write(index, f"optimizer.{positions[index][entry.name]}.{name}", part)
         scalars = {
             trainable[int(at)].name: found for at, found in saved.document["optimizer_scalars"].items()
         }
@@ -217,10 +220,7 @@ class ShardCheckpoints:
                 scalars[str(position)] = own
             for name, first in states.get(places[0], {}).items():
                 sliced = len(places) > 1 and bool(first.shape)
-                ranges = [
-                    whole(self._links.live[place[0]], states[place][name])
-                    for place in places[: None if sliced else 1]
-                ]
+                ranges = [whole(place[0], states[place][name]) for place in places[: None if sliced else 1]]
                 shape = entry.shape if sliced else first.shape
                 tensors[f"optimizer.{position}.{name}"] = _RemoteTensor(DTYPES[first.dtype], shape, ranges)
         return tensors, scalars

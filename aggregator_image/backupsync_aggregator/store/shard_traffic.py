@@ -2,23 +2,33 @@
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol
 
-from backupsync.spec import JobSpec, WireSpec
+from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import Buffers, Chunk, Commit, Leave, RefusalCode, Shards, ShardUnreachable
+from backupsync.wire.messages import (
+    Buffers,
+    Chunk,
+    Commit,
+    Leave,
+    RefusalCode,
+    ShardMoved,
+    Shards,
+    ShardUnreachable,
+)
 from backupsync.wire.partition import Partition
 from backupsync.wire.schema import Schema, elements
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
-from backupsync_aggregator.round.effects import Contribution
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.network.shard_links import ShardLink
+from backupsync_aggregator.round.effects import Apply, Contribution
+from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradient, IncomingGradients
-from backupsync_aggregator.telemetry.shard_timing import ShardTimings
+from backupsync_aggregator.store.shard_parts import Part, PartMoved, ShardParts
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 
 _RETRY_TIMEOUTS: Final = 3
@@ -47,12 +57,15 @@ class _Failures(NamedTuple):
 class WorkerConnections:
     """Tells workers where the shards are, and the shards what to send to them."""
 
-    def __init__(self, links: ShardLinks, model: PartitionedModel) -> None:
-        self._links, self._model = links, model
-        self._numbers = count()
+    def __init__(self, parts: ShardParts, model: PartitionedModel) -> None:
+        self.notify: Callable[[MemberId, ShardMoved], bool] = lambda *_: False
+        """Sends a worker the message, unless it is too old for it."""
+        self._parts, self._links, self._model = parts, parts.links, model
         self._connections: dict[MemberId, int] = {}
         self.outdated: set[MemberId] = set()
         """Workers that need a new connection before their next work."""
+        self._moved: set[MemberId] = set()
+        """Workers that have been told of a move since their last gradient."""
         self._failures: dict[MemberId, dict[ShardLink, _Failures]] = {}
         """The shards that each worker has failed to reach since its last gradient."""
 
@@ -68,16 +81,32 @@ class WorkerConnections:
         return self._connections[member]
 
     def renew_all(self) -> None:
-        """Give each worker a new connection with its next work, because a shard or the layout has changed."""
+        """Give each worker a new connection with its next work, because the layout has changed."""
         self.outdated = set(self._connections)
+
+    def announce(self, part: Part, serials: Mapping[int, int]) -> None:
+        """Tell the workers about a part's new primary, and which gradient each connection must send again."""
+        self._moved = set(self._connections)
+        for member, number in self._connections.items():
+            if not self.notify(member, ShardMoved(part.index, part.address, serials.get(number))):
+                self.outdated.add(member)
+
+    def renew_if_moved(self, member: MemberId) -> None:
+        """Replace a connection that its worker may have given up after a move, before its last use."""
+        if member in self._moved:
+            self.outdated.add(member)
+
+    def can_resend(self, member: MemberId, connection: int) -> bool:
+        """Whether a worker still has the connection over which it sent a gradient."""
+        return self._connections.get(member) == connection
 
     def connect(self, member: MemberId) -> Shards | None:
         """Return the message that attaches a worker to the shards; None if it is already attached."""
         if member in self._connections and member not in self.outdated:
             return None
         self.disconnect(member)
-        number = self._connections[member] = next(self._numbers)
-        addresses = tuple((link.hello.endpoint, link.hello.nonce) for link in self._links.live)
+        number = self._connections[member] = next(self._parts.connection_numbers)
+        addresses = tuple(part.address for part in self._parts.all)
         return Shards(
             number, addresses, {name: tuple(held) for name, held in self._model.partition.owners.items()}
         )
@@ -106,16 +135,20 @@ class WorkerConnections:
         """
         if self._connections.get(member) != message.connection or message.shard >= self._links.count:
             return False
-        link = self._links.live[message.shard]
-        self._links.wait(self._links.ask(link, shard.Ping()))
+        self._parts.wait(self._parts.ask(message.shard, shard.Ping()))
+        link = self._parts.all[message.shard].primary
         if (cut_off := self._count_cut_off(member, link)) > live_workers / 2:
-            self._links.lose(link, f"{cut_off} of {live_workers} workers cannot connect to it")
-            self._links.check()
+            why = f"{cut_off} of {live_workers} workers cannot connect to it"
+            if self._model.spec.shards_fail_over:  # or it would reconnect, and get its part back
+                self._links.send(link, Leave("fenced", why))
+            self._links.lose(link, why)
+            self._parts.check()
         return True
 
     def record_success(self, member: MemberId) -> None:
         """Note that a worker has reached all shards."""
         self._failures.pop(member, None)
+        self._moved.discard(member)
 
     def _count_cut_off(self, member: MemberId, link: ShardLink) -> int:
         """Record a worker's failure, and count the workers that have kept failing for a whole timeout."""
@@ -126,50 +159,12 @@ class WorkerConnections:
         return sum(one is not None and one.last > recent and one.last - one.first > timeout for one in found)
 
 
-class ShardMover:
-    """Replaces each shard whose successor has connected. `fill` gives it its state, or returns False."""
-
-    def __init__(
-        self,
-        links: ShardLinks,
-        workers: WorkerConnections,
-        timings: ShardTimings,
-        wire: WireSpec,
-        fill: Callable[[ShardLink], bool],
-    ) -> None:
-        self._links, self._workers, self._timings, self._fill = links, workers, timings, fill
-        self._timeout = wire.timeout_seconds
-        self._moved_at = 0.0
-
-    def move(self, iteration: int) -> None:
-        """Call it right after an update, when no shard holds a gradient that is still needed."""
-        links = self._links
-        if not (links.waiting or links.retired):
-            return
-        if not self._workers.outdated or time.monotonic() - self._moved_at > self._timeout:
-            while links.retired:
-                links.dismiss(
-                    links.retired.pop(),
-                    Leave("fenced", "a replacement has taken over this shard's weights and optimizer state"),
-                )
-        for index, old in enumerate(links.live):
-            new = links.newest_waiting(index)
-            if new is not None and new.hello.attempt > old.hello.attempt and self._fill(new):
-                links.flush()
-                links.live[index], self._moved_at = new, time.monotonic()
-                links.retired.append(old)
-                self._workers.renew_all()
-                self._timings.forget(index)
-                _log.info(
-                    "%s has taken over from the shard's previous replica at iteration %d", new.name, iteration
-                )
-
-
 @dataclass(slots=True)
 class _Transfer:
     """One gradient on its way to the shards."""
 
     connection: int
+    iteration: int
     arrived: dict[int, float] = field(default_factory=dict)
     """When each shard reported its complete part."""
     finite: bool = True
@@ -180,14 +175,15 @@ class _Transfer:
 class ShardedGradients(IncomingGradients):
     """Gradients whose elements are on the shards. Only their buffers and scalars reach the aggregator."""
 
-    def __init__(
-        self, links: ShardLinks, model: PartitionedModel, workers: WorkerConnections, timings: ShardTimings
-    ) -> None:
+    def __init__(self, parts: ShardParts, model: PartitionedModel, workers: WorkerConnections) -> None:
         super().__init__(model.schema, model.spec.aggregation.wire, model.buffers.are_valid)
-        self._links, self._model, self._workers, self._timings = links, model, workers, timings
+        self._links, self._model, self._workers, self._timings = parts.links, model, workers, parts.timings
         self._serials = count()
         self._transfers: dict[int, _Transfer] = {}
         self._holders: dict[bytes, frozenset[int]] = {}
+        self._resending: dict[MemberId, IncomingGradient] = {}
+        """Gradients that were accepted, and of which a part must reach a new primary."""
+        parts.on_report, parts.on_moved = self.on_report, self._on_moved
 
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None = None
@@ -196,7 +192,7 @@ class ShardedGradients(IncomingGradients):
         self._discard(self._receiving.get(member))
         super().expect(member, iteration, ticket, memory)
         serial = self._receiving[member].serial = next(self._serials)
-        self._transfers[serial] = _Transfer(self._workers.number_of(member))
+        self._transfers[serial] = _Transfer(self._workers.number_of(member), iteration)
         return serial
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
@@ -209,16 +205,48 @@ class ShardedGradients(IncomingGradients):
             )
         super().put(member, chunk, payload)
 
-    def on_report(self, link: ShardLink, report: shard.Report) -> None:
-        """Record the gradients, step times and traffic that a live shard reports."""
-        if link not in self._links.live:
-            return
-        index, now = link.hello.index, time.monotonic()
+    def on_report(self, index: int, report: shard.Report) -> None:
+        """Record the gradients and step times that a part's primary reports."""
         for step in report.steps:
-            self._timings.stepped(step.iteration, index, step.seconds, now)
+            self._timings.stepped(step.iteration, index, step.seconds, time.monotonic())
         for serial, finite in report.gradients:
             self.record_arrival(index, serial, finite=finite)
-        self._timings.traffic(index, report.received_bytes, report.sent_bytes)
+
+    def _on_moved(self, part: Part) -> None:
+        for transfer in self._transfers.values():
+            transfer.arrived.pop(part.index, None)
+        needed = (item for item in self._transfers.items() if item[1].iteration >= self._model.updates)
+        self._workers.announce(part, {transfer.connection: serial for serial, transfer in needed})
+
+    def prepare(self, update: Apply, average: Callable[[tuple[shard.MeanTerm, ...]], None]) -> Prepared:
+        """Call `average`, unless a failover has left gradients incomplete; those are no longer accepted."""
+        parts = sorted((one for one in update.contributions if not one.skipped), key=lambda one: one.place)
+        held = {one.member: self.held(one.member, one.ticket) for one in parts}
+        while not (incomplete := [member for member, one in held.items() if not self._is_usable(one)]):
+            with suppress(PartMoved):
+                if parts:
+                    average(tuple(map(self._term, parts)))
+                return Prepared()
+        for member in incomplete:
+            held[member].accepted = False
+            if self._workers.can_resend(member, self._transfers[held[member].serial].connection):
+                self._resending[member] = held[member]
+            else:
+                self.release(member, held[member].ticket)
+        return Prepared(frozenset(incomplete), frozenset(self._resending))
+
+    def take_resent(self) -> GradientResent | None:
+        """Return the event for a gradient that is complete again, or that is late by now."""
+        for member, gradient in self._resending.items():
+            if (member, gradient.ticket) not in self._held:
+                continue
+            if gradient.iteration < self._model.updates or self._has_arrived(gradient):
+                del self._resending[member]
+                return GradientResent(member, self._transfers[gradient.serial].finite)
+        return None
+
+    def _is_usable(self, gradient: IncomingGradient) -> bool:
+        return self._has_arrived(gradient) and self._transfers[gradient.serial].finite
 
     def record_arrival(self, index: int, serial: int, *, finite: bool) -> None:
         """Note that a shard has its whole part of a gradient."""
@@ -233,11 +261,11 @@ class ShardedGradients(IncomingGradients):
             return True
         return bool(commit.skipped) or gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
-    def take_term(self, part: Contribution) -> shard.MeanTerm:
-        """Describe an accepted gradient to the shards, which will free it after the step."""
+    def _term(self, part: Contribution) -> shard.MeanTerm:
+        """Describe an accepted gradient to the shards."""
         gradient, schema = self.held(part.member, part.ticket), self._layout.schema
         trainable = schema.trainable
-        layout = self._transfers.pop(gradient.serial).layout
+        layout = self._transfers[gradient.serial].layout
         assert layout is not None, (
             "the aggregator accepted a gradient that the worker had not finished sending"
         )
@@ -259,6 +287,8 @@ class ShardedGradients(IncomingGradients):
     def leave(self, member: MemberId) -> None:
         """End a worker's connection and discard its partial gradient; committed ones await their outcome."""
         self._discard(self._receiving.pop(member, None))
+        if (gradient := self._resending.pop(member, None)) is not None:
+            self.release(member, gradient.ticket)
         self._workers.disconnect(member)
 
     def _collect(self, member: MemberId, gradient: IncomingGradient, _: SharedMemory | None, /) -> bool:
@@ -271,11 +301,12 @@ class ShardedGradients(IncomingGradients):
         return arrived or gradient.iteration < self._model.updates
 
     def _has_arrived(self, gradient: IncomingGradient) -> bool:
-        schema, owners = gradient.layout.schema, self._model.partition.owners
+        transfer, owners = self._transfers[gradient.serial], self._model.partition.owners
+        schema = transfer.layout or gradient.layout.schema
         if (holders := self._holders.get(schema.hash)) is None:
             holders = frozenset(index for e in schema.trainable if elements(e) for index in owners[e.name])
             self._holders[schema.hash] = holders
-        return self._transfers[gradient.serial].arrived.keys() >= holders
+        return transfer.arrived.keys() >= holders
 
     def _discard(self, gradient: IncomingGradient | None) -> None:
         if gradient is not None and (transfer := self._transfers.pop(gradient.serial, None)) is not None:

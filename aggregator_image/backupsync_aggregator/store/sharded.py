@@ -1,10 +1,9 @@
 """The parameter store whose shards hold the parameters, the optimizer state and the moving average.
 
-An update is a command that all shards run at once. The aggregator waits for them only if it needs the norm of
-the mean, for clipping or for an adaptive learning rate.
+An update is a command that all shards run at once. The aggregator waits for them only if they have mirrors,
+or if it needs the norm of the mean, for clipping or for an adaptive learning rate.
 """
 
-import logging
 import math
 import time
 from dataclasses import dataclass, field
@@ -13,27 +12,25 @@ from typing import Final, Self
 
 import torch
 
-from backupsync.errors import CheckpointError
 from backupsync.gradient_noise import NoiseSample
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Leave
 from backupsync.wire.schema import Schema, Slot
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, build_document, state_key
 from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import load_with_warm_start
 from backupsync_aggregator.network.reassembly import InitialState
-from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks, ShardLost
 from backupsync_aggregator.round.effects import Apply
+from backupsync_aggregator.round.events import Prepared
 from backupsync_aggregator.store.base import OptimizerStore
-from backupsync_aggregator.store.shard_traffic import ShardedGradients, ShardMover, WorkerConnections
+from backupsync_aggregator.store.shard_placement import ShardPlacement
+from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
 from backupsync_aggregator.store.shard_transfer import Writer
 from backupsync_aggregator.store.sharded_model import ShardedModel
 from backupsync_aggregator.telemetry.clocks import UpdateStats
-from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 from backupsync_aggregator.tensors.flat_storage import slot_view
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
@@ -46,8 +43,6 @@ _DELAY_SHARE: Final = 0.02
 """The part of an iteration by which batching may delay a report, and with it a worker's measured time."""
 _LONGEST_DELAY: Final = 0.1
 
-_log = logging.getLogger(__name__)
-
 
 @dataclass(slots=True)
 class _NoiseProbe:
@@ -59,43 +54,38 @@ class _NoiseProbe:
 
 
 class ShardedStore(OptimizerStore):
-    """A `ParameterStore` made of S shards. Its methods raise ShardLost once one of them is gone."""
+    """A `ParameterStore` made of S shards. Its methods raise ShardLost once a part's last copy is gone."""
 
     parameters: ShardedModel
     gradients: ShardedGradients
 
-    def __init__(self, saved: SavedState, links: ShardLinks, timings: ShardTimings, saver: Saver) -> None:
+    def __init__(self, saved: SavedState, placement: ShardPlacement, saver: Saver) -> None:
         """Create a store that `fill` or `warm_start` must fill. Raises ManifestError."""
         super().__init__(saver)
         self._saved: SavedState | None = saved
-        self._links, self._timings = links, timings
-        self.parameters = ShardedModel(links, saved)
+        self._parts, self._placement = placement.parts, placement
+        self.parameters = ShardedModel(self._parts, saved)
         self.spec = spec = saved.spec
         self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
-        self.shards = WorkerConnections(links, self.parameters)
+        self.shards = WorkerConnections(self._parts, self.parameters)
         self._probe: _NoiseProbe | None = None
-        self._loaded = False
-        self._mover = ShardMover(links, self.shards, timings, spec.aggregation.wire, self._copy)
         self._updated_at: float | None = None
-        links.on_report = self._on_report
 
     @classmethod
-    def from_worker(
-        cls, state: InitialState, spec: JobSpec, links: ShardLinks, timings: ShardTimings, saver: Saver
-    ) -> Self:
+    def from_worker(cls, state: InitialState, spec: JobSpec, placement: ShardPlacement, saver: Saver) -> Self:
         """Create a store for a worker's model. Raises ManifestError if the manifest does not fit it."""
         schema = state.schema
         tensors = _views(state.moving, schema.moving) | _views(state.frozen, schema.frozen)
         if spec.aggregation.steps > 1 or spec.aggregation.wire.compresses:
             refuse_infinite([e.name for e in schema.trainable if tensors[state_key(e)].isinf().any()], spec)
-        return cls(
-            SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors), links, timings, saver
-        )
+        return cls(SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors), placement, saver)
 
     def fill(self) -> None:
         """Send the state to the connected shards, unless they have it. Raises CheckpointError."""
         if self._saved is not None:
             self._load(self._take_saved())
+        with self._saver.busy():
+            self._placement.fill_mirrors()
 
     def warm_start(self, source: WarmStartSource, at: float, *, loaded: bool) -> tuple[str, Noticed | None]:
         """Fill the shards with another job's weights; return their digest and any warning."""
@@ -103,7 +93,7 @@ class ShardedStore(OptimizerStore):
         return self.parameters.snapshot().digest("moving", "frozen"), warning
 
     def _take_saved(self) -> SavedState:
-        self._links.choose_live()
+        self._parts.assign()
         saved, self._saved = self._saved, None
         assert saved is not None, "the initial weights were sent to the shards a second time"
         return saved
@@ -111,18 +101,21 @@ class ShardedStore(OptimizerStore):
     def _load(self, saved: SavedState) -> None:
         with self._saver.busy():
             self.parameters.load(saved)
-        self.gradients = ShardedGradients(self._links, self.parameters, self.shards, self._timings)
-        self._loaded = True
+        self.gradients = ShardedGradients(self._parts, self.parameters, self.shards)
+        self._parts.on_report = self._on_report
+
+    def prepare(self, update: Apply) -> Prepared:
+        """Make the shards average the gradients, and send each mean to the part's mirror."""
+        mean_bytes = 4 * self.parameters.schema.gradient_elements // self._parts.count
+        return self.gradients.prepare(update, lambda terms: self._parts.average(terms, mean_bytes))
 
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
-        model, links = self.parameters, self._links
-        parts = sorted(update.contributions, key=lambda part: part.place)
-        links.command(shard.Average(tuple(map(self.gradients.take_term, parts))))
+        model, parts = self.parameters, self._parts
         written, rescaled = model.buffers.average(gradients, normalize=update.normalize)
         noise, norm, measure = self._finish_probe(), None, needs_norm(self.spec, model.updates, gradients)
         if measure and depends_on_norm(self.spec):
             norm = math.sqrt(
-                math.fsum(reply.squared_norm for reply in links.ask_all(repeat(shard.SquaredNorm())))
+                math.fsum(reply.squared_norm for reply in parts.ask_all(repeat(shard.SquaredNorm())))
             )
             noise = record_noise(self.rate, gradients, norm)
         elif measure:
@@ -131,14 +124,16 @@ class ShardedStore(OptimizerStore):
         plan = plan_update(self.spec, self.rate, sizes, update.examples_before, norm)
         for position, value in written.items():
             entry = model.schema.trainable[position]
-            model.state.scatter(Writer(links), f"written.{entry.name}", entry, value)
+            model.state.scatter(Writer(parts), f"written.{entry.name}", entry, value)
         delay = self._report_delay(len(gradients))
-        links.command(shard.Step(model.updates, plan.groups, plan.scale, self._probe is not None, delay))
+        parts.links.command(
+            shard.Step(model.updates, plan.groups, plan.scale, self._probe is not None, delay)
+        )
         model.updates += 1
         model.buffers.fit(rescaled, lambda position: model.state.fetch(model.schema.trainable[position]))
         model.publish_buffers()
-        self._timings.iteration_ended(time.monotonic())
-        self._mover.move(model.updates)
+        with self._saver.busy():
+            self._placement.after_update()
         return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
 
     def _report_delay(self, gradients: int) -> float:
@@ -147,45 +142,22 @@ class ShardedStore(OptimizerStore):
         In virtual time a few processes compute the gradients one after another, so none may wait.
         """
         previous, self._updated_at = self._updated_at, time.monotonic()
-        if previous is None or gradients * self._links.count <= _FEW_REPORTS or len(self.shards) < gradients:
+        if previous is None or gradients * self._parts.count <= _FEW_REPORTS or len(self.shards) < gradients:
             return 0.0
         return min(_DELAY_SHARE * (self._updated_at - previous), _LONGEST_DELAY)
 
     def _finish_probe(self) -> NoiseSample | None:
         """Complete the previous update's noise sample. A shard reports a step before any later gradient."""
         probe, self._probe = self._probe, None
-        if probe is None:
+        if probe is None or len(probe.squares) < self._parts.count:
             return None
         return record_noise(self.rate, probe.gradients, math.sqrt(math.fsum(probe.squares.values())))
 
-    def _on_report(self, link: ShardLink, report: shard.Report) -> None:
-        if link not in self._links.live:
-            return
+    def _on_report(self, index: int, report: shard.Report) -> None:
         for step in report.steps:
             if self._probe is not None and self._probe.iteration == step.iteration:
-                self._probe.squares[link.hello.index] = step.squared_norm or 0.0
-        if self._loaded:
-            self.gradients.on_report(link, report)
-
-    def _copy(self, new: ShardLink) -> bool:
-        """Fill a successor from its peer; return False if the successor fails."""
-        try:
-            with self._saver.busy():
-                self.parameters.copy_shard(new)
-        except ShardLost as error:
-            if error.link is not new:
-                raise
-            _log.warning("moving a shard to its replacement failed, so the old replica continues: %s", error)
-            return False
-        except CheckpointError as error:
-            _log.warning(
-                "moving a shard to its replacement, %s, failed, so the old replica continues: %s",
-                new.name,
-                error,
-            )
-            self._links.dismiss(new, Leave("fenced", str(error)[:4096]))
-            return False
-        return True
+                self._probe.squares[index] = step.squared_norm or 0.0
+        self.gradients.on_report(index, report)
 
     def _migrate(self, schema: Schema) -> None:
         self.parameters.change_roles(schema)

@@ -24,11 +24,10 @@ from backupsync_aggregator.checkpoints.serialization import (
     state_key,
 )
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, Tensors, bytes_of
-from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
 from backupsync_aggregator.store.shard_checkpoints import ShardCheckpoints
+from backupsync_aggregator.store.shard_parts import ShardParts
 from backupsync_aggregator.store.shard_transfer import (
     Writer,
-    copy_state,
     read,
     require_success,
     section_ranges,
@@ -43,12 +42,12 @@ _SNAPSHOTS = count()
 class Snapshot:
     """Parameters that the shards keep unchanged for as long as this object lives."""
 
-    def __init__(self, links: ShardLinks, partition: Partition, buffers: Buffer, *, averaged: bool) -> None:
-        self._links, self._partition, self._buffers = links, partition, buffers
+    def __init__(self, parts: ShardParts, partition: Partition, buffers: Buffer, *, averaged: bool) -> None:
+        self._parts, self._partition, self._buffers = parts, partition, buffers
         self._number = next(_SNAPSHOTS)
-        links.command(shard.TakeSnapshot(self._number, averaged), urgent=False)
+        parts.links.command(shard.TakeSnapshot(self._number, averaged), urgent=False)
         weakref.finalize(
-            self, links.command, shard.ReleaseSnapshot(self._number), urgent=False
+            self, parts.links.command, shard.ReleaseSnapshot(self._number), urgent=False
         ).atexit = False
 
     def state_dict(self) -> Tensors:
@@ -76,9 +75,7 @@ class Snapshot:
             yield entry, StreamedTensor(DTYPES[entry.dtype], entry.shape, pieces)
 
     def _read(self, section: Section, pieces: Iterable[Piece]) -> Iterator[Buffer]:
-        return read(
-            self._links, section_ranges(self._links, shard.snapshot_key(self._number, section), pieces)
-        )
+        return read(self._parts, section_ranges(shard.snapshot_key(self._number, section), pieces))
 
 
 class ShardedModel:
@@ -86,16 +83,16 @@ class ShardedModel:
 
     quantized = shared_memory = None
 
-    def __init__(self, links: ShardLinks, saved: SavedState) -> None:
+    def __init__(self, parts: ShardParts, saved: SavedState) -> None:
         """Divide the model without sending anything. Raises ManifestError if the manifest does not fit."""
         self.spec, self.schema = saved.spec, saved.schema
         check_training(self.spec.training, self.schema, self.spec.aggregation.outer_optimizer)
         self.updates: int = saved.document["updates"]
         self.frozen_digest = b""
         self._earlier_schemas = tuple(saved.document.get("earlier_schemas", ()))
-        self._links = links
-        self.partition = divide(self.spec, self.schema, links.count)
-        self.state = ShardCheckpoints(links, self.partition)
+        self._parts = parts
+        self.partition = divide(self.spec, self.schema, parts.count)
+        self.state = ShardCheckpoints(parts, self.partition)
         """Reads and writes the tensors on the shards."""
         self._set_buffers({})
 
@@ -122,7 +119,7 @@ class ShardedModel:
 
     def snapshot(self, *, averaged: bool = False) -> Snapshot:
         """Keep the current parameters, or their moving average."""
-        return Snapshot(self._links, self.partition, self._published, averaged=averaged)
+        return Snapshot(self._parts, self.partition, self._published, averaged=averaged)
 
     def digest(self) -> str:
         """Return the SHA-256 (hex) of the whole `moving` section."""
@@ -155,19 +152,13 @@ class ShardedModel:
         values = dict(zip((entry.name for entry in self.schema.buffers), self.buffers.tensors(), strict=True))
         values |= {e.name: self.state.fetch(before[e.name]) for e in schema.buffers if e.name not in values}
         self._earlier_schemas += (self.schema.hash.hex(),)
-        self.schema, self.partition = schema, Partition(schema, self.partition.owners, self._links.count)
-        self.state, writer = ShardCheckpoints(self._links, self.partition), Writer(self._links)
+        self.schema, self.partition = schema, Partition(schema, self.partition.owners, self._parts.count)
+        self.state, writer = ShardCheckpoints(self._parts, self.partition), Writer(self._parts)
         for entry in schema.trainable:
             if entry.name in values:
                 self.state.scatter(writer, state_key(entry), entry, values[entry.name])
-        require_success(self._links.ask_all(shard.ChangeRoles(part.entries) for part in self.partition.parts))
+        require_success(self._parts.ask_all(shard.ChangeRoles(part.entries) for part in self.partition.parts))
         self._set_buffers(values)
-
-    def copy_shard(self, target: ShardLink) -> None:
-        """Fill `target` from the live shard of the same index. Raises CheckpointError."""
-        index = target.hello.index
-        document = build_document(self.spec, self.partition.parts[index], self.updates, {})
-        copy_state(self._links, self._links.live[index], target, document)
 
     def _set_buffers(self, values: Mapping[str, torch.Tensor]) -> None:
         zeros = torch.zeros(self.schema.section_bytes(self.schema.buffer_slots), dtype=torch.uint8)

@@ -70,6 +70,9 @@ class ShardTimings:
         self.received_bytes: Counter[int] = Counter()
         """The bytes that each index has received, over all its attempts."""
         self.sent_bytes: Counter[int] = Counter()
+        self.windows = 0
+        self.iteration_seconds = 0.0
+        """The median of the last window."""
         self._shards: defaultdict[int, _Shard] = defaultdict(_Shard)
         self._step_reports: dict[int, dict[int, float]] = {}
         """For each iteration of the open window, when each shard reported its step."""
@@ -104,6 +107,10 @@ class ShardTimings:
         for reports in self._step_reports.values():
             reports.pop(index, None)
 
+    def is_slow(self, index: int) -> bool:
+        """Whether a shard persistently delays iterations."""
+        return index in self._shards and self._shards[index].slow
+
     def metrics_of(self, index: int, parameter_bytes: int) -> ShardMetrics:
         """Return the values that the status shows for a shard."""
         shard = self._shards.get(index) or _Shard()
@@ -119,8 +126,9 @@ class ShardTimings:
         for iteration in sorted(self._step_reports)[:-1]:  # the newest step may still be running
             for index, lag in _lags(self._step_reports.pop(iteration)).items():
                 self._shards[index].step_lags.append(lag)
-        iteration_seconds = median(end - start for start, end in pairwise(self._ends))
-        limit = max(_MIN_SECONDS, _MIN_SHARE * iteration_seconds)
+        self.windows += 1
+        self.iteration_seconds = median(end - start for start, end in pairwise(self._ends))
+        limit = max(_MIN_SECONDS, _MIN_SHARE * self.iteration_seconds)
         larger = self._behind_because_larger()
         for index, shard in self._shards.items():
             shard.close_window(limit, expected_behind=index in larger)

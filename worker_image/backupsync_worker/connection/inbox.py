@@ -18,6 +18,7 @@ from backupsync.wire.messages import (
     Outcome,
     Parameters,
     Refused,
+    ShardMoved,
     Shards,
     Stale,
     Verdict,
@@ -194,6 +195,8 @@ class ShardedInbox(Inbox):
         self._first_schema = schema
         self.new_shards: Shards | None = None
         """Shards that the worker has not connected to yet."""
+        self.moves: list[tuple[ShardMoved, bool]] = []
+        """Moves that the worker has not followed yet, and whether it still awaited that part's parameters."""
         self.partition: Partition | None = None
         self._parts: dict[SectionName, dict[int, Section]] = {}
         """Each section of each shard that holds any of it."""
@@ -238,6 +241,8 @@ class ShardedInbox(Inbox):
 
     def take(self, message: FromAggregator, payload: Buffer | None) -> None:
         """Update the state with one message from the aggregator."""
+        if isinstance(message, ShardMoved) and self._parts:
+            self.moves.append((message, self._awaits(message.shard)))
         if not isinstance(message, Shards):
             super().take(message, payload)
             return
@@ -258,8 +263,20 @@ class ShardedInbox(Inbox):
 
     def detach(self) -> None:
         """Forget the shards' parameters and the work that needs them, which the aggregator takes back."""
-        self._parts, self.assign, self.evaluate = {}, None, None
+        self._parts, self.moves, self.assign, self.evaluate = {}, [], None, None
         self.allow_reassignment()
+
+    def _awaits(self, index: int) -> bool:
+        """Whether parameters that a shard was told to send have yet to arrive."""
+        requested: dict[SectionName, int | None] = {
+            "moving": self.assign.iteration if self.assign else None,
+            "ema": self.evaluate.iteration if self.evaluate else None,
+            "frozen": None if super().frozen() else 0,
+        }
+        return any(
+            index in self._parts[name] and iteration not in (None, self._parts[name][index].iteration)
+            for name, iteration in requested.items()
+        )
 
     def _sources(self, name: SectionName) -> list[Section]:
         if not (parts := self._parts.get(name)):

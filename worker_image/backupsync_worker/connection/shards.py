@@ -1,7 +1,8 @@
 """A worker's membership in a job with shards, to which it sends gradients and from which it gets parameters.
 
-The aggregator still assigns all work. A worker that loses a shard stays in the job: it gives up its current
-work, tells the aggregator, and is given new connections to all shards.
+The aggregator still assigns all work. When another shard takes over a part, the worker sends it that part
+of its gradient again. Otherwise a worker that loses a shard gives up its current work, tells the aggregator,
+and is given new connections to all shards.
 """
 
 import logging
@@ -40,6 +41,9 @@ from backupsync_worker.connection.membership import GOODBYE_SECONDS, GradientMes
 _TIMEOUTS: Final = 6
 """Timeouts for which a worker tries to reach a shard before it exits, so that it is replaced."""
 _RETRY_SECONDS: Final = 1.0
+_MOVE_HEARTBEATS: Final = 3
+_MOVE_SECONDS: Final = 0.1
+"""How long a worker waits to hear that a lost shard's part has moved, with and without failover."""
 _UPLOAD_WINDOW: Final = 8 * 1024 * 1024
 """Bytes of the initial parameters that may be on their way to the aggregator."""
 _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
@@ -62,39 +66,68 @@ class ShardsUnreachable(BackupSyncError):  # noqa: N818 -- a state, not a fault
 class ShardConnections:
     """One link to each shard, under one of the aggregator's connection numbers."""
 
-    def __init__(self, message: Shards, links: Sequence[Link[shard.ShardToWorker]], key: bytes) -> None:
-        self.number, self.links = message.connection, links
-        self.opened_at = time.monotonic()
+    def __init__(self, number: int, key: bytes, patience: float) -> None:
+        """A failed link is reported only after `patience` seconds, in which its part may move."""
+        self.number = number
+        self.links: dict[int, Link[shard.ShardToWorker]] = {}
+        self.opened_at = 0.0
         self.unproven: dict[int, bytes] = {}
         """The MAC that each shard must send first."""
-        self.unconfirmed = set(range(len(links)))
+        self.unconfirmed: set[int] = set()
         """The shards that have not said that they have sent everything."""
-        self._poller, self._index_of = zmq.Poller(), dict[object, int]()
-        for index, (link, (_, shard_nonce)) in enumerate(zip(links, message.addresses, strict=True)):
-            nonce = secrets.token_bytes(32)
-            self.unproven[index] = attach_proof(key, "shard", shard_nonce, self.number, nonce)
-            link.try_send(
-                shard.Attach(self.number, nonce, attach_proof(key, "worker", shard_nonce, self.number, nonce))
-            )
-            for one in link.sockets:
-                self._poller.register(one, zmq.POLLIN)
-                self._index_of[one] = index
-        self._failure: ShardConnectionLost | None = None
+        self.sockets: dict[zmq.Socket[bytes], int] = {}
+        """The sockets to wait for, each with its shard."""
+        self._key, self._patience, self._poller = key, patience, zmq.Poller()
+        self._failures: dict[int, tuple[float, str]] = {}
+
+    def attach(self, index: int, link: Link[shard.ShardToWorker], shard_nonce: bytes) -> None:
+        """Use a new link for a part, in place of any earlier one."""
+        if (old := self.links.get(index)) is not None:
+            link.sent_bytes, link.received_bytes = old.sent_bytes, old.received_bytes
+            self._stop_polling(index)
+            old.close()
+        self._failures.pop(index, None)
+        self.links[index], self.opened_at = link, time.monotonic()
+        signed = shard_nonce, self.number, secrets.token_bytes(32)
+        self.unproven[index] = attach_proof(self._key, "shard", *signed)
+        self.unconfirmed.add(index)
+        link.try_send(shard.Attach(*signed[1:], attach_proof(self._key, "worker", *signed)))
+        for one in link.sockets:
+            self._poller.register(one, zmq.POLLIN)
+            self.sockets[one] = index
+
+    def send(self, index: int, chunk: shard.GradientChunk, payload: Buffer) -> None:
+        """Send a chunk. `receive` reports a failure."""
+        try:
+            if index not in self._failures:
+                self.links[index].send(chunk, payload)
+        except ConnectionLost as error:
+            self.fail(index, str(error))
 
     def receive(self, seconds: float = 0.0) -> list[tuple[int, Parameters, Buffer]]:
         """Return the waiting parameters, each with its shard. Raises ShardConnectionLost."""
-        if self._failure is not None:
-            raise self._failure
         found = []
-        for index in {self._index_of[one] for one, _ in self._poller.poll(round(seconds * 1000))}:
+        for index in {self.sockets[one] for one, _ in self._poller.poll(round(seconds * 1000))}:
             try:
                 while index in self.unconfirmed and (received := self.links[index].receive()) is not None:
                     if isinstance(message := self._check(index, received[0]), Parameters):
                         found.append((index, message, received[1] or b""))
             except ConnectionLost as error:
-                self._failure = ShardConnectionLost(index, error)
-                raise self._failure from error
+                self.fail(index, str(error))
+        for index, (deadline, why) in self._failures.items():
+            if time.monotonic() >= deadline:
+                raise ShardConnectionLost(index, why)
         return found
+
+    def fail(self, index: int, why: str, *, at_once: bool = False) -> None:
+        """Stop using a link."""
+        self._failures[index] = time.monotonic() + (0.0 if at_once else self._patience), why
+        self._stop_polling(index)
+
+    def _stop_polling(self, index: int) -> None:
+        for one in self.links[index].sockets:
+            if self.sockets.pop(one, None) is not None:
+                self._poller.unregister(one)
 
     def _check(self, index: int, message: shard.ShardToWorker) -> shard.ShardToWorker:
         if isinstance(message, Refused):
@@ -108,8 +141,7 @@ class ShardConnections:
             )
         if isinstance(message, Leave):
             self.unconfirmed.discard(index)
-            for one in self.links[index].sockets:
-                self._poller.unregister(one)
+            self._stop_polling(index)
         return message
 
 
@@ -121,6 +153,10 @@ class ShardedMembership(Membership):
     def __init__(self, launch: WorkerLaunch, spec: JobSpec, *arguments: Any) -> None:
         self._key = launch.key()
         self._shards: ShardConnections | None = None
+        self._waits_for: dict[zmq.Socket[bytes], int] = {}
+        self._fails_over = spec.shards_fail_over
+        self._sent: list[tuple[int, shard.GradientChunk, Buffer]] = []
+        """The chunks of the newest gradient, each with its shard."""
         self._detached = False
         """The worker has lost a shard, and waits for new connections."""
         self._failing_since: float | None = None
@@ -179,10 +215,9 @@ class ShardedMembership(Membership):
     def _send_to(self, index: int, chunk: shard.GradientChunk, payload: Buffer) -> None:
         if self._shards is None:
             raise ConnectionLost(_NO_SHARDS)
-        try:
-            self._shards.links[index].send(chunk, payload)
-        except ConnectionLost as error:
-            raise ShardConnectionLost(index, error) from error
+        if self._fails_over:
+            self._sent.append((index, chunk, payload))
+        self._shards.send(index, chunk, payload)
 
     def _split(self, schema: Schema, begin: int, end: int) -> tuple[Partition, dict[int, GradientPart]]:
         """Divide a chunk. The model's `schema` is ahead of the job's while it reports new roles."""
@@ -238,22 +273,47 @@ class ShardedMembership(Membership):
         finally:  # the aggregator may exit right after LEAVE
             if (message := self.inbox.new_shards) is not None:
                 self.inbox.new_shards = None
-                self._attach(message, link)
+                self._attach(message)
+            if self._shards is not None:
+                self._follow_moves(self._shards)
             if self.inbox.leave is not None and self._shards is not None:
                 self._receive_result(self._shards, self.inbox.leave)
         if self._shards is not None:
             self._take(self._shards.receive())
             self._check_attached(self._shards)
 
-    def _attach(self, message: Shards, aggregator: Link[FromAggregator]) -> None:
+    def _attach(self, message: Shards) -> None:
         self._close_shards()
+        patience = _MOVE_HEARTBEATS * self._wire.heartbeat_seconds if self._fails_over else _MOVE_SECONDS
+        self._shards, self._detached = ShardConnections(message.connection, self._key, patience), False
+        for index, address in enumerate(message.addresses):
+            self._connect(self._shards, index, *address)
+
+    def _connect(self, shards: ShardConnections, index: int, endpoint: str, nonce: bytes) -> None:
         limit = largest_message(self._wire.chunk_bytes)
-        links = [
-            self._joiner.connect_to_shard(at, endpoint, limit)
-            for at, (endpoint, _) in enumerate(message.addresses)
-        ]
-        self._shards, self._detached = ShardConnections(message, links, self._key), False
-        aggregator.also_wait_for(one for link in links for one in link.sockets)
+        shards.attach(index, self._joiner.connect_to_shard(index, endpoint, limit), nonce)
+
+    def _follow_moves(self, shards: ShardConnections) -> None:
+        """Attach to each part's new primary, and send it the chunks that the old one had."""
+        moves, self.inbox.moves = self.inbox.moves, []
+        for move, _ in moves:
+            self._connect(shards, move.shard, *move.address)
+            for index, chunk, payload in self._sent:
+                if (index, chunk.serial) == (move.shard, move.serial):
+                    shards.send(index, chunk, payload)
+        for move, awaited in moves:
+            if awaited:
+                why = f"shard {move.shard} was replaced before it had sent its parameters"
+                shards.fail(move.shard, why, at_once=True)
+        if self.inbox.assign is not None:
+            self._sent.clear()
+
+    def wait(self, seconds: float) -> None:
+        """Wait up to `seconds` for a message from the aggregator or a shard. Raises ConnectionLost."""
+        if self._shards is not None and self._shards.sockets != self._waits_for:
+            self._waits_for = dict(self._shards.sockets)
+            self._connected().also_wait_for(self._waits_for)
+        super().wait(seconds)
 
     def _check_attached(self, shards: ShardConnections) -> None:
         now, timeout = time.monotonic(), self._wire.timeout_seconds
@@ -290,16 +350,17 @@ class ShardedMembership(Membership):
         self._count_shard_bytes()
         if self._link is not None:
             self._link.also_wait_for(())
-        for link in self._shards.links:
+        for link in self._shards.links.values():
             link.close(linger)
         self._shards, self._counted_with_shards = None, (0, 0)
+        self._sent.clear()
 
     def _count_bytes(self, link: Link[FromAggregator]) -> None:
         super()._count_bytes(link)
         self._count_shard_bytes()
 
     def _count_shard_bytes(self) -> None:
-        links = () if self._shards is None else self._shards.links
+        links = () if self._shards is None else self._shards.links.values()
         totals = sum(link.sent_bytes for link in links), sum(link.received_bytes for link in links)
         self._metrics.sent(totals[0] - self._counted_with_shards[0])
         self._metrics.received(totals[1] - self._counted_with_shards[1])

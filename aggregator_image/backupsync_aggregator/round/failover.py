@@ -1,0 +1,62 @@
+"""Completes an iteration in two phases, in a job whose shards can take over from each other.
+
+A lost shard takes its part of the accepted gradients with it. Those count again once their workers have sent
+that part to the new primary; meanwhile any other gradient of the iteration may take their place.
+"""
+
+from dataclasses import replace
+
+from msgspec import structs
+
+from backupsync.wire.messages import Outcome, Reason
+from backupsync_aggregator.round import events, iterations
+from backupsync_aggregator.round.effects import Apply, Prepare
+from backupsync_aggregator.round.gradient_outcomes import on_committed
+from backupsync_aggregator.round.state import Acceptance, State
+from backupsync_aggregator.round.trace_lines import gradient_line
+
+
+def prepare(state: State) -> None:
+    """Ask the store to prepare the update of a complete iteration."""
+    state.emit(Prepare(Apply(state.iteration, tuple(state.contributions), state.examples)))
+
+
+def on_prepared(state: State, event: events.Prepared) -> None:
+    """Complete the iteration, or take back its incomplete gradients."""
+    if not event.incomplete:
+        iterations.complete(state)
+        return
+    before = list(zip(state.contributions, state.unrecorded, strict=True))
+    state.contributions, state.unrecorded = [], []
+    for contribution, accepted in before:
+        if contribution.member in event.incomplete:
+            _take_back(state, accepted, resending=contribution.member in event.resending)
+        else:
+            place = len(state.contributions)
+            state.contributions.append(replace(contribution, place=place))
+            state.unrecorded.append(accepted._replace(line=structs.replace(accepted.line, place=place)))
+    state.needs_check = state.needs_assignment = True
+
+
+def on_resent(state: State, event: events.GradientResent) -> None:
+    """Decide a gradient's outcome again."""
+    worker = state.roster.get(event.member)
+    if worker is not None and worker.assignment is not None and worker.assignment.commit is not None:
+        worker.commits -= 1
+        on_committed(state, events.Committed(event.member, worker.assignment.commit, True, event.finite))
+        state.needs_assignment = True
+
+
+def _take_back(state: State, accepted: Acceptance, *, resending: bool) -> None:
+    worker, assignment, commit, _ = accepted
+    del state.accepted_ranks[worker.member.rank]
+    state.losses.pop(worker.member, None)
+    worker.accepted -= 1
+    if resending and worker.live:
+        worker.assignment = assignment._replace(commit=commit)
+        return
+    worker.count_dropped()
+    state.tickets.give_back(assignment.ticket)
+    state.record(
+        gradient_line(state, worker, assignment, Outcome.DROPPED, reason=Reason.INCOMPLETE, commit=commit)
+    )

@@ -1,0 +1,74 @@
+"""The stream from a part's primary to a mirror: first its state, then the mean gradient of every update."""
+
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+
+import torch
+import zmq
+
+from backupsync.spec import WireSpec
+from backupsync.wire import shard_messages as shard
+from backupsync.wire.auth import attach_proof, matches
+from backupsync.wire.frames import Buffer, encode
+from backupsync.wire.messages import Refused
+from backupsync.wire.schema import chunks
+from backupsync.zmq_client import ConnectionLost, Link
+from backupsync_aggregator.checkpoints.serialization import describe
+from backupsync_aggregator.checkpoints.tensor_files import bytes_of
+from backupsync_aggregator.network.transport import Part
+from backupsync_aggregator.shard.state import ShardState
+
+
+def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]:
+    """Encode a part's state. Without `copy`, it must not change until the mirror has it."""
+    for entry in state.list_state()[0]:
+        data = state.bytes_of(entry.name)
+        changes = copy and not entry.name.startswith(("frozen.", "snapshot."))
+        for offset, size in _pieces(data):
+            piece = data[offset : offset + size]
+            yield encode(shard.Write(entry, offset), (bytes(piece) if changes else piece) if size else None)
+    yield encode(shard.Restore(describe(state.model)))
+
+
+def mean_messages(number: int, mean: torch.Tensor) -> list[Sequence[Part]]:
+    """Encode a flat mean without copying it."""
+    data = bytes_of(mean)
+    return [
+        [*encode(shard.MeanPiece(number, at + size == len(data))), zmq.Frame(data[at : at + size])]
+        for at, size in _pieces(data)
+    ]
+
+
+def _pieces(data: Buffer) -> list[tuple[int, int]]:
+    return list(chunks(len(data), shard.TRANSFER_BYTES)) or [(0, 0)]
+
+
+class PrimaryConnection:
+    """A mirror's connection to its primary, to which it attaches like a worker."""
+
+    def __init__(
+        self, link: Link[shard.PrimaryToMirror], follow: shard.Follow, key: bytes, wire: WireSpec
+    ) -> None:
+        self.link, self.follow = link, follow
+        self._deadline = time.monotonic() + wire.timeout_seconds
+        signed = follow.nonce, follow.connection, secrets.token_bytes(32)
+        self._expected: bytes | None = attach_proof(key, "shard", *signed)
+        link.try_send(shard.Attach(*signed[1:], attach_proof(key, "worker", *signed)))
+
+    def receive(self) -> Iterator[tuple[shard.PrimaryToMirror, Buffer | None]]:
+        """Yield the waiting messages. Raises ConnectionLost."""
+        while (received := self.link.receive()) is not None:
+            if isinstance(message := received[0], Refused):
+                raise ConnectionLost(message.detail)
+            if self._expected is None:
+                yield received
+            elif isinstance(message, shard.Attached) and matches(self._expected, message.mac):
+                self._expected = None
+            else:
+                raise ConnectionLost("the other shard could not prove that it holds the job's key")
+        if self._expected is not None and time.monotonic() > self._deadline:
+            raise ConnectionLost(
+                f"the shard at {self.follow.endpoint} does not answer; check the network, and any network "
+                "policy, between the shards"
+            )

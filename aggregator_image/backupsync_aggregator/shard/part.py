@@ -1,0 +1,294 @@
+"""One part of the model on a shard, which runs the aggregator's commands as its primary or as a mirror."""
+
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import torch
+
+from backupsync.errors import BackupSyncError
+from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory, trim_memory
+from backupsync.spec import WireSpec
+from backupsync.wire import shard_messages as shard
+from backupsync.wire.frames import Buffer
+from backupsync.zmq_client import ConnectionLost
+from backupsync.zmq_client import Link as ClientLink
+from backupsync_aggregator.network.reassembly import detached
+from backupsync_aggregator.network.transport import Link, Part, delta_messages, section_messages
+from backupsync_aggregator.shard.chief_state import ChiefShardState
+from backupsync_aggregator.shard.mirror import PrimaryConnection, mean_messages, state_messages
+from backupsync_aggregator.shard.state import ShardState
+from backupsync_aggregator.shard.workers import WorkerServer
+
+_SHORTEST_WAIT: Final = 0.001
+"""Seconds; the resolution of a poll."""
+
+_log = logging.getLogger(__name__)
+
+
+class ShardContext(NamedTuple):
+    """What all parts of a shard share."""
+
+    aggregator: ClientLink[shard.AggregatorToShard]
+    listener: Link
+    wire: WireSpec
+    key: bytes
+    epoch: int
+    empty_state: Callable[[], ShardState | ChiefShardState]
+    connect: Callable[[str], ClientLink[shard.PrimaryToMirror]]
+
+
+class ReportBatching:
+    """Decides when to report complete gradients. Fewer than N cannot end an iteration, so they can wait."""
+
+    def __init__(self, gradients: int = 0, delay: float = 0.0) -> None:
+        self._missing, self._delay = gradients, delay
+        self._deadline: float | None = None
+
+    def seconds_left(self, unreported: int, now: float) -> float:
+        """Return how much longer these gradients may wait; infinity if there are none."""
+        if not unreported:
+            return math.inf
+        if self._deadline is None:
+            self._deadline = now + self._delay
+        return 0.0 if unreported >= self._missing else max(0.0, self._deadline - now)
+
+    def reported(self, gradients: int) -> None:
+        """Count gradients that have been reported."""
+        self._missing, self._deadline = self._missing - gradients, None
+
+
+class PartServer:
+    """Runs a part's commands in order. On a mirror, they wait for the state and the means that they need."""
+
+    def __init__(self, index: int, context: ShardContext) -> None:
+        self.workers: WorkerServer | None = None
+        """None on a mirror."""
+        self.primary: PrimaryConnection | None = None
+        self.backlog: deque[tuple[shard.Command | shard.PartMessage, Buffer | None]] = deque()
+        self._index, self._shard, self._held = index, context, context.empty_state()
+        self._mirrors: set[int] = set()
+        self._filling = False
+        self._awaited: shard.Average | None = None
+        """On a mirror, the command whose mean the next step needs."""
+        self._means: dict[int, list[torch.Tensor]] = {}
+        self._pieces: list[torch.Tensor] = []
+        self._steps: list[shard.StepResult] = []
+        self._encoded: dict[tuple[object, ...], Sequence[Sequence[Part]]] = {}
+        """The messages of each section that the current batch of commands has sent."""
+        self._batching, self._averaged = ReportBatching(), 0
+
+    @property
+    def _state(self) -> ShardState:
+        assert isinstance(self._held, ShardState), "a shard has no optimizer in a job with a chief"
+        return self._held
+
+    @property
+    def _for_chief(self) -> ChiefShardState:
+        assert isinstance(self._held, ChiefShardState), "this shard's job has no chief"
+        return self._held
+
+    @property
+    def _workers(self) -> WorkerServer:
+        assert self.workers is not None, "a mirror serves no workers"
+        return self.workers
+
+    def advance(self) -> None:
+        """Receive from the primary, and run the commands that need not wait any longer."""
+        if self.primary is not None:
+            self._receive(self.primary)
+        while self.backlog and not self._filling:
+            if self._awaited is not None and (number := self._awaited.number or 0) in self._means:
+                self._state.set_mean(self._awaited.terms, self._means[number])
+                self._awaited, self._means = None, {n: mean for n, mean in self._means.items() if n > number}
+            if self._awaited is not None and isinstance(self.backlog[0][0], shard.Step):
+                break
+            self._run(*self.backlog.popleft())
+        self._encoded.clear()
+
+    def seconds_until_report(self) -> float:
+        """Return how much longer the part's news may wait."""
+        left = self._batching.seconds_left(len(self._workers.completed), time.monotonic())
+        return left if left >= _SHORTEST_WAIT and not self._steps else 0.0
+
+    def take_report(self, progress: int) -> shard.Report:
+        """Return the gradients and steps that have not been reported."""
+        completed = self._workers.completed
+        report = shard.Report(progress, tuple(completed), tuple(self._steps), part=self._index)
+        self._batching.reported(len(completed))
+        completed.clear()
+        self._steps.clear()
+        return report
+
+    def close(self) -> None:
+        """End the connections of the part's current role."""
+        if self.workers is not None:
+            self.workers.refuse_all()
+        if self.primary is not None:
+            self.primary.link.close()
+        self.workers = self.primary = None
+        self._mirrors, self._pieces, self._steps, self._batching = set(), [], [], ReportBatching()
+
+    def _receive(self, primary: PrimaryConnection) -> None:
+        mean, error = None, ""
+        try:
+            for message, payload in primary.receive():
+                if isinstance(message, shard.Write):
+                    self._state.write(message, payload)
+                elif isinstance(message, shard.Restore):
+                    if error := self._replace_state(message):
+                        break
+                    mean, self._filling = primary.follow.mean, False
+                elif isinstance(message, shard.MeanPiece):
+                    if payload:
+                        self._pieces.append(torch.frombuffer(detached(payload), dtype=self._state.mean_dtype))
+                    if message.last:
+                        mean, self._means[message.number], self._pieces = message.number, self._pieces, []
+        except ConnectionLost as lost:
+            error = str(lost)[:4096]
+        if mean is not None:
+            self._shard.aggregator.send(shard.MirrorReport(self._index, primary.follow.connection, mean))
+        if error:
+            self._shard.aggregator.send(shard.MirrorReport(self._index, primary.follow.connection, 0, error))
+            self.close()
+
+    def _run(self, message: shard.Command | shard.PartMessage, payload: Buffer | None) -> None:
+        match message:
+            case shard.Average():
+                self._average(message)
+            case shard.Step():
+                self._step(message)
+            case shard.TakeSnapshot():
+                self._state.take_snapshot(message)
+            case shard.ReleaseSnapshot():
+                self._state.release_snapshot(message)
+            case shard.Write():
+                self._state.write(message, payload)
+            case shard.Request():
+                self._shard.aggregator.send(*self._answer(message.number, message.question))
+            case shard.Serve() | shard.Follow():
+                self._change_role(message)
+            case _ if self.workers is not None:
+                self._run_as_primary(message, payload)
+
+    def _run_as_primary(self, message: shard.Command | shard.PartMessage, payload: Buffer | None) -> None:
+        match message:
+            case shard.SendParameters():
+                self._send_parameters(message)
+            case shard.Discard():
+                self._workers.discard(message)
+            case shard.Disconnect():
+                self._mirrors.discard(message.connection)
+                self._workers.disconnect(message)
+            case shard.Replicate():
+                self._replicate(message)
+            case shard.Allocate():
+                keep_freed_memory()
+                self._for_chief.allocate(message)
+            case shard.WriteParameters():
+                self._for_chief.write(message, payload or b"")
+            case shard.PublishParameters():
+                self._for_chief.model.publish()
+            case shard.ComputeMean():
+                chunks = [self._workers.gradient(term.serial) for term in message.terms]
+                self._steps.append(self._for_chief.average(message, chunks))
+
+    def _change_role(self, message: shard.Serve | shard.Follow) -> None:
+        self.close()
+        context = self._shard
+        if isinstance(message, shard.Serve):
+            self.workers = WorkerServer(context.listener, context.wire, context.key, message.nonce)
+        else:
+            link, self._filling = context.connect(message.endpoint), not self._state.filled
+            self.primary = PrimaryConnection(link, message, context.key, context.wire)
+
+    def _replicate(self, message: shard.Replicate) -> None:
+        self._mirrors.add(message.connection)
+        if message.send_state:
+            messages = list(state_messages(self._state, copy=message.keeps_training))
+            self._workers.send(self._workers.connection(message.connection), messages)
+
+    def _average(self, command: shard.Average) -> None:
+        self._averaged, self._awaited = len(command.terms), None
+        if self.workers is None:
+            self._awaited = command
+            return
+        self._state.average(command.terms, [self.workers.gradient(term.serial) for term in command.terms])
+        if isinstance(command.number, int):
+            mean = self._state.flatten_mean()
+            for connection in self._mirrors:
+                self.workers.send(self.workers.connection(connection), mean_messages(command.number, mean))
+            self._state.set_mean(command.terms, [mean])
+
+    def _step(self, command: shard.Step) -> None:
+        self._encoded.clear()  # so that the step may overwrite the parameters in place
+        result = self._state.step(command)
+        if self.workers is not None:
+            self._steps.append(result)
+            self._batching = ReportBatching(self._averaged, command.report_delay)
+
+    def _answer(self, number: int, question: shard.Question) -> tuple[shard.Reply, Buffer | None]:
+        match question:
+            case shard.Read():
+                return shard.Reply(number), self._held.read(question)
+            case shard.Save():
+                try:
+                    return shard.Reply(number, digest=self._state.save(question)), None
+                except BackupSyncError as error:
+                    return shard.Reply(number, error=str(error)[:4096]), None
+            case shard.SquaredNorm():
+                return shard.Reply(number, squared_norm=self._state.squared_norm()), None
+            case shard.ListState():
+                tensors, scalars = self._state.list_state()
+                return shard.Reply(number, tensors=tensors, scalars=scalars), None
+            case shard.Restore() | shard.ChangeRoles():
+                return shard.Reply(number, error=self._replace_state(question)), None
+            case shard.Ping():
+                return shard.Reply(number), None
+
+    def _replace_state(self, question: shard.Restore | shard.ChangeRoles) -> str:
+        """Build a new state; return the error if that fails."""
+        release_freed_memory()
+        try:
+            if isinstance(question, shard.Restore):
+                self._state.restore(question)
+            else:
+                self._awaited = None  # of an update that was called off, whose mean has the old layout
+                self._state.change_roles(question)
+        except BackupSyncError as error:
+            return str(error)[:4096]
+        trim_memory()
+        keep_freed_memory()
+        model = self._state.model
+        _log.info(
+            "this shard now holds part %d, with %d trainable parameters, as of iteration %d",
+            self._index,
+            model.schema.gradient_elements,
+            model.updates,
+        )
+        return ""
+
+    def _send_parameters(self, command: shard.SendParameters) -> None:
+        model, connection = self._held.model, self._workers.connection(command.connection)
+        section, iteration = command.section, command.iteration
+        quantized = model.quantized if section == "moving" and not command.exact else None
+        behind = None if quantized is None or connection.version is None else iteration - connection.version
+        key = (section, iteration, command.exact, behind)
+        if key not in self._encoded and quantized is not None:
+            self._encoded[key] = delta_messages(
+                self._shard.epoch, iteration, len(model.published()), quantized.versions(behind)
+            )
+        elif key not in self._encoded:
+            if section == "ema":
+                data = self._state.model.evaluation_section()
+            else:
+                data = model.published() if section == "moving" else model.frozen_section()
+            self._encoded[key] = section_messages(
+                self._shard.epoch, section, iteration, data, self._shard.wire.chunk_bytes
+            )
+        if quantized is not None:
+            connection.version = iteration
+        self._workers.send(connection, self._encoded[key])

@@ -1,0 +1,156 @@
+"""Decides which shards should hold each part, and moves the parts there while the job trains.
+
+A part belongs on the newest replica of its own shard. It leaves a shard that is terminating, replaced or
+slow, and returns once a lost shard has a successor.
+"""
+
+import logging
+import time
+from collections import Counter
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from backupsync.spec import JobSpec
+from backupsync.wire.messages import Leave
+from backupsync_aggregator.network.shard_links import ShardLink
+from backupsync_aggregator.store.shard_parts import Part, ShardParts
+
+_MOST_MIRRORS: Final = 2
+"""Per shard. It gets a second mirror only if most shards are on one other node."""
+_SLOW_SECONDS: Final = 600.0
+_SLOW_WINDOWS: Final = 100
+"""The time and the number of timing windows after which a slow shard is measured again."""
+
+_log = logging.getLogger(__name__)
+
+
+@lru_cache(maxsize=1)
+def choose_mirrors(nodes: tuple[str, ...]) -> tuple[int, ...]:
+    """Return the shard that mirrors each shard's part: the next one, unless that is on the same node."""
+    shards = range(len(nodes))
+    mirrors = [(index + 1) % len(nodes) for index in shards]
+    for index, node in enumerate(nodes):
+        if nodes[mirrors[index]] == node:
+            other = next((at for at in shards if node not in (nodes[at], nodes[mirrors[at]])), index)
+            mirrors[index], mirrors[other] = mirrors[other], mirrors[index]
+    for index, node in enumerate(nodes):
+        if nodes[mirrors[index]] == node:
+            load = Counter(mirrors)
+            elsewhere = (at for at in shards if nodes[at] != node and load[at] < _MOST_MIRRORS)
+            mirrors[index] = next(elsewhere, mirrors[index])
+    return tuple(mirrors)
+
+
+class _SlowShard(NamedTuple):
+    """A slow shard, and the time, the window and the iteration time at which it handed its part over."""
+
+    link: ShardLink
+    since: float
+    window: int
+    iteration_seconds: float
+
+
+class ShardPlacement:
+    """Adds, promotes and drops copies. Its methods raise ShardLost."""
+
+    def __init__(self, parts: ShardParts, spec: JobSpec) -> None:
+        self.parts, self._spec = parts, spec
+        self._nodes = [""] * parts.count
+        """The last known node of each shard."""
+        self._slow: _SlowShard | None = None
+
+    def fill_mirrors(self) -> None:
+        """Give every part its mirror before training starts."""
+        if self._spec.has_mirrors:
+            self._add_copies(keeps_training=False)
+
+    def after_update(self) -> None:
+        """Move parts now that no gradient is on its way to them."""
+        self.parts.timings.iteration_ended(time.monotonic())
+        if self._spec.shards_fail_over:
+            self._check_slow()
+        if not self._spec.has_chief:  # without mirrors, a shard has no memory for a snapshot of its state
+            self._add_copies(keeps_training=self._spec.has_mirrors)
+        self._move(only_urgent=False)
+
+    def during_iteration(self) -> None:
+        """Replace missing copies and leave terminating shards, even while no iteration completes."""
+        if self._spec.has_mirrors:
+            self._add_copies(keeps_training=True)
+        if self._spec.shards_fail_over:
+            self._move(only_urgent=True)
+
+    def _wanted(self) -> list[list[ShardLink]]:
+        """Return the available shards that should hold each part, its primary first."""
+        available = self.parts.links.available()
+        for index, link in available.items():
+            self._nodes[index] = link.hello.node or ""
+        pairs = enumerate(choose_mirrors(tuple(self._nodes)))
+        indexes = (pair if self._spec.has_mirrors else pair[:1] for pair in pairs)
+        return [
+            sorted((available[at] for at in one if at in available), key=lambda link: link.slow)
+            for one in indexes
+        ]
+
+    def _add_copies(self, *, keeps_training: bool) -> None:
+        for part, wanted in zip(self.parts.all, self._wanted(), strict=True):
+            for link in wanted:
+                if link not in part.holders and link.retry_at <= time.monotonic():
+                    self.parts.add_mirror(part, link, keeps_training=keeps_training)
+        if not keeps_training:
+            self.parts.wait_for_fills()
+
+    def _move(self, *, only_urgent: bool) -> None:
+        parts, copies = self.parts, 1 + self._spec.has_mirrors
+        for part, wanted in zip(parts.all, self._wanted(), strict=True):
+            old, new = part.primary, self._best_primary(part, wanted)
+            if new is not old and (old.leaving_since is not None or not only_urgent):
+                _log.info("%s has taken over part %d from %s", new.name, part.index, old.name)
+                parts.hand_over(part, new, keeps_copy=not self._spec.has_chief)
+        parts.check()
+        for part, wanted in zip(parts.all, self._wanted(), strict=True):
+            current = [part.primary, *parts.up_to_date(part)]
+            complete = sum(link in wanted for link in current) == copies
+            for mirror in list(part.mirrors):
+                if copies == 1 or (mirror.link not in wanted and (complete or mirror.link not in current)):
+                    parts.drop(part, mirror)
+        self._dismiss_replaced()
+
+    def _best_primary(self, part: Part, wanted: list[ShardLink]) -> ShardLink:
+        parts, old = self.parts, part.primary
+        must_leave = old.slow or old.leaving_since is not None
+        if not self._spec.has_chief:
+            current = [old, *parts.up_to_date(part)]
+            return next((link for link in wanted[: None if must_leave else 1] if link in current), old)
+        if parts.refill is None:
+            return old
+        if wanted and not wanted[0].slow:
+            return wanted[0]
+        stays = not must_leave and old in parts.links.available().values()
+        return old if stays else parts.least_loaded() or old
+
+    def _dismiss_replaced(self) -> None:
+        links, holders = self.parts.links, {link for part in self.parts.all for link in part.holders}
+        for link in links.connected:
+            if link not in holders and any(
+                one.used and one.hello.index == link.hello.index and one.hello.attempt > link.hello.attempt
+                for one in holders
+            ):
+                detail = "a replacement has taken over this shard's weights and optimizer state"
+                links.dismiss(link, Leave("fenced", detail))
+
+    def _check_slow(self) -> None:
+        """Relieve one slow shard, and undo that if the shard that then serves two parts is even slower."""
+        timings, now, slow = self.parts.timings, time.monotonic(), self._slow
+        if slow is None:
+            primaries = [part.primary for part in self.parts.all]
+            found = [link for index, link in enumerate(primaries) if timings.is_slow(index)]
+            if found and len(set(primaries)) == len(primaries):
+                found[0].slow = True
+                self._slow = _SlowShard(found[0], now, timings.windows, timings.iteration_seconds)
+        elif slow.link.lost or (
+            now - slow.since > _SLOW_SECONDS and timings.windows - slow.window > _SLOW_WINDOWS
+        ):
+            slow.link.slow, self._slow = False, None
+        elif timings.windows == slow.window + 1 and timings.iteration_seconds > slow.iteration_seconds:
+            slow.link.slow = False

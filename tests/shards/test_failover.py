@@ -1,0 +1,191 @@
+"""With mirrors, the other shards take over from one that fails, whatever the moment."""
+
+from collections import Counter
+from itertools import product
+
+import pytest
+import torch
+from message_facts import mentions
+from safetensors.torch import load_file
+from simulated_sharded_job import ShardedJob, job_with
+
+from backupsync.runtime.exit_codes import Exit
+from backupsync.trace import Gradient
+from backupsync.wire import shard_messages as shard
+from backupsync.wire.messages import FAILOVER
+from backupsync_aggregator.store.shard_placement import choose_mirrors
+from backupsync_worker.connection import join
+
+from .checked_training import CheckedTraining, same
+from .test_faults_at_every_step import on_its_way, with_checkpoints
+
+CLIPPED = {"clipMeanNorm": 20.0, "emaDecay": 0.9}
+
+
+def places(job: ShardedJob) -> list[tuple[int, int | None]]:
+    return [(part.primary, part.mirror) for part in job.status.parts]
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+@pytest.mark.parametrize("moment", range(0, 160, 16))
+def test_a_machine_is_lost_and_every_update_is_applied_once(fault, moment):
+    training = CheckedTraining(mirrors=True, backups=1, training=CLIPPED)
+    with training.job as job:
+        job.network.random.seed(moment)
+        job.start().train(3)
+        for _ in range(moment):
+            job.network.act()
+        if fault == "killed":
+            job.network.kill("worker 1")
+            job.network.kill(job.shard(1))
+        else:
+            job.network.frozen.add("worker 1")
+            job.freeze(job.shard(1))
+        job.train(3)
+        training.check_shards()
+        assert places(job) == [(0, None), (2, None), (2, 0)]
+        accepted = [line for line in job.lines(Gradient) if line.outcome == "accepted"]
+        assert [line.ticket for line in accepted][:10] == training.applied[:10]
+        assert [line.place for line in accepted] == [0, 1] * (len(accepted) // 2)
+
+
+def test_gradients_are_sent_again_and_not_computed_again():
+    training = CheckedTraining(mirrors=True)
+    with training.job as job:
+        job.start().train(2)
+        job.network.run_until(lambda: on_its_way(job, job.shard(2), shard.MeanPiece))
+        job.network.kill(job.shard(1))
+        job.train(2)
+        assert {line.outcome for line in job.lines(Gradient)} == {"accepted"}
+        assert sorted(training.applied) == list(range(8))
+
+
+def test_a_replacement_is_filled_while_the_job_trains_and_has_the_same_bits():
+    with ShardedJob(mirrors=True, wire={"compression": "Int8"}, training=CLIPPED) as job:
+        job.start().train(2)
+        job.network.kill(job.shard(1))
+        job.train(1)
+        assert [one.state for one in job.status.shards] == ["Live", "Lost", "Live"]
+        new = job.add_attempt(1)
+        job.network.delayed |= {(job.shard(0), new), (job.shard(2), new)}
+        job.network.run_until(lambda: on_its_way(job, new, shard.Restore))
+        job.train(3)
+        assert places(job) == [(0, None), (2, None), (2, 0)]
+        job.network.delayed.clear()
+        job.network.run_until(lambda: places(job) == [(0, 1), (1, 2), (2, 0)])
+        job.desire(suspend=True)
+        job.network.run_until(lambda: job.ended)
+        job.network.run_for(1)
+        for index in range(3):
+            one, other = (job.servers[job.shard(at % 3)].parts[index]._state for at in (index, index + 1))
+            torch.testing.assert_close(one._tensors(), other._tensors(), rtol=0, atol=0)
+
+
+def test_a_wrongly_suspected_shard_discards_its_state_and_is_filled_again():
+    training = CheckedTraining(mirrors=True)
+    with training.job as job:
+        job.start().train(2)
+        before, stale = job.live, job.servers[job.shard(0)].parts[0]
+        job.freeze(job.shard(0))
+        job.train(3)
+        job.network.frozen.clear()
+        job.network.run_until(lambda: job.mirrored and job.live == before)
+        job.train(2)
+        assert job.servers[job.shard(0)].parts[0] is not stale
+
+
+def test_the_last_copy_is_kept_on_suspicion_and_its_loss_ends_the_aggregator():
+    with CheckedTraining(mirrors=True).job as job:
+        job.start().train(2)
+        job.network.kill(job.shard(1))
+        job.train(2)
+        job.freeze(job.shard(2))
+        job.network.run_for(5)
+        assert places(job) == [(0, None), (2, None), (0, None)]
+        job.network.frozen.clear()
+        job.train(2)
+        job.network.kill(job.shard(2))
+        job.network.run_until(lambda: job.loss)
+        assert mentions(job.loss, "shard 2 (attempt 1)")
+
+
+@pytest.mark.parametrize(
+    ("after", "message", "shards_write", "resumes_with_mirrors"),
+    [(2, shard.Read, False, None), (2, shard.Save, True, True), (2, shard.SquaredNorm, True, None)],
+)
+def test_a_checkpoint_continues_across_a_failover(after, message, shards_write, resumes_with_mirrors):
+    sections = {"training": CLIPPED | {"iterations": 2}, "checkpoint": {"everyIterations": 2}}
+    training = CheckedTraining(mirrors=True, **sections)
+    with with_checkpoints(training.job) as job:
+        job.shards_write = shards_write
+        job.start()
+        job.network.run_until(lambda: job.iteration == after and on_its_way(job, job.shard(1), message))
+        job.network.kill(job.shard(1))
+        job.finish()
+        model = job.folder / "checkpoints" / "model.safetensors"
+        assert same(load_file(model), training.versions[2])
+        model.unlink()
+        job.network.close()
+        with ShardedJob(mirrors=resumes_with_mirrors, **sections) as resumed:
+            resumed.checkpoints, resumed.epoch = job.checkpoints, 1
+            resumed.start().finish()
+            assert same(load_file(model), training.versions[2])
+
+
+def test_a_drained_shard_hands_over_at_once_and_stays_a_mirror_until_it_is_replaced():
+    with CheckedTraining(mirrors=True).job as job:
+        job.start().train(1)
+        old = job.shard(0)
+        job.signals[old].count = 1
+        job.network.run_until(lambda: places(job)[0] == (1, 0))
+        job.add_attempt(0)
+
+        def replaced() -> bool:
+            assert job.mirrored
+            return not job.network.processes[old].alive
+
+        job.network.run_until(replaced)
+        assert job.exit_code(old) in (Exit.FENCED, Exit.RESTART)
+        job.train(2)
+        assert places(job) == [(0, 1), (1, 2), (2, 0)]
+
+
+@pytest.mark.parametrize(("seconds", "primary"), [(0.5, 2), (2.0, 1)], ids=["faster", "slower"])
+def test_a_slow_shard_hands_its_part_over_for_as_long_as_that_is_faster(seconds, primary):
+    with CheckedTraining(mirrors=True).job as job:
+        job.start().train(1)
+        timings = job.parts.timings
+        timings._shards[1].slow, timings.iteration_seconds = True, 1.0
+        job.train(2)
+        assert (places(job)[1], job.status.shards[1].slow) == ((2, 1), True)
+        timings.windows, timings.iteration_seconds = timings.windows + 1, seconds
+        job.train(2)
+        assert places(job)[1][0] == primary
+
+
+def test_workers_of_the_previous_version_survive_a_failover_and_the_move_back(monkeypatch):
+    monkeypatch.setattr(join, "SUPPORTED_PROTOCOLS", (FAILOVER - 1,))
+    with CheckedTraining(mirrors=True).job as job:
+        job.start().train(2)
+        job.network.run_until(lambda: on_its_way(job, job.shard(2), shard.MeanPiece))
+        job.network.kill(job.shard(1))
+        job.train(2)
+        new = job.add_attempt(1)
+        job.network.run_until(lambda: new in job.live)
+        job.train(2)
+
+
+@pytest.mark.parametrize("shards", range(2, 7))
+def test_a_mirror_is_on_another_node_wherever_the_shards_allow_it(shards):
+    for nodes in product("abc", repeat=shards):
+        mirrors, crowded = choose_mirrors(nodes), max(Counter(nodes).values())
+        together = sum(nodes[mirror] == node for node, mirror in zip(nodes, mirrors, strict=True))
+        assert all(index != mirror for index, mirror in enumerate(mirrors))
+        assert together == max(0, crowded - 2 * (shards - crowded))
+        assert max(Counter(mirrors).values()) == (2 if shards / 2 < crowded < shards else 1)
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+def test_mirrors_need_two_shards(shards):
+    with pytest.raises(ValueError, match=r"mirrorShards.*shards is 1.*2 or more"):
+        job_with({"workers": 1, "shards": shards, "mirrorShards": True}, {})
