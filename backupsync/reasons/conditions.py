@@ -13,7 +13,7 @@ UPLOAD_PENDING = groups.ACCEPTED.declare(
     "UploadPending",
     "The job's project is too large for a ConfigMap, and has not yet arrived on its volume. Until then, only "
     "the pod `JOB-upload` runs.",
-    remedy="Keep `backupsync submit` running. If it was killed, delete the job and submit it again. If the "
+    remedy="Keep `backupsync submit` running. If it was killed, run it again with `--replace`. If the "
     "pod's PVC is not bound, the cluster needs a default StorageClass, or the job a `storageClassName` in "
     "`checkpoint.volumeClaimTemplate`.",
 )
@@ -21,7 +21,7 @@ UPLOAD_FAILED = groups.ACCEPTED.declare(
     "UploadFailed",
     "The pod or the PVC for the job's project was rejected, or the pod ended before it had the whole "
     "project. It waits ten minutes for more data. The job does not start.",
-    remedy="Correct the cause in the message, delete the job, and submit it again.",
+    remedy="Correct the cause in the message, and run `backupsync submit` again with `--replace`.",
 )
 INVALID_SPEC = groups.ACCEPTED.declare(
     "InvalidSpec",

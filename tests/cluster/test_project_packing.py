@@ -56,3 +56,11 @@ def test_a_failed_upload_deletes_the_job(client, fake, error):
     with pytest.raises(error, match="quota.*deleted" if error is Ended else None):
         client.send(Submission(job=job, program=None, others=(), program_source="", archive=b"1"), fail)
     assert JOB not in fake.objects
+
+
+def test_the_job_of_a_killed_upload_can_be_replaced(client, fake):
+    waiting = {"type": "Accepted", "status": "False", "reason": "UploadPending", "message": ""}
+    fake.put(JOB, job_object("Pending", conditions=[waiting]))
+    job = job_object() | {"metadata": {"name": "digits", "namespace": "team"}, "status": {}}
+    client.replace(Submission(job=job, program=None, others=(), program_source=""))
+    assert client.get("digits").condition("Accepted") is None

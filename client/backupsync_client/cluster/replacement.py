@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import structs
 
+from backupsync import reasons
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, run_directory, run_uid
 from backupsync.kube.quantities import parse_quantity
@@ -62,6 +63,9 @@ def replace_job(
 
 
 def _require_stopped(job: Job) -> None:
+    accepted = job.condition("Accepted")
+    if accepted is not None and accepted.reason in (reasons.UPLOAD_PENDING, reasons.UPLOAD_FAILED):
+        return  # it has never started
     if not (job.finished or job.deleting or (job.suspend and job.state == "Suspended")):
         raise Conflict(
             f"job {job.name} in namespace {job.namespace}: is {job.state}, but --replace needs a job that "

@@ -85,6 +85,11 @@ def _state_of(pod: str, status: Object) -> IncompleteUpload | None:
         )
     unscheduled = pod_status.condition(status, "PodScheduled").get("message")
     why = unscheduled or pod_status.waiting_reason(status, names.UPLOAD_CONTAINER)
+    if "unbound immediate" in str(why):
+        why = (
+            "its PVC is not bound yet; without a default StorageClass, set "
+            "spec.checkpoint.volumeClaimTemplate.spec.storageClassName, or upload less than 1 MiB (--exclude)"
+        )
     message = f"waiting for pod {pod}, which receives the project"
     return IncompleteUpload(reasons.UPLOAD_PENDING, f"{message}: {why}" if why else message)
 
