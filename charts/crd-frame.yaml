@@ -105,8 +105,8 @@ spec:
                 self.spec.aggregation.backupWorkers])
               fieldPath: .spec.stragglers
             # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers and runPolicy at any time;
-            # templates, shards and a chief's N while suspended; everything in a job that was not accepted and has never
-            # started.
+            # templates, shards, mirrors and a chief's N while suspended; everything in a job that was not accepted and
+            # has never started.
             - rule: >-
                 self.spec.program == oldSelf.spec.program || (has(self.status) &&
                 !has(self.status.startTime) && has(self.status.conditions) &&
@@ -313,6 +313,18 @@ spec:
                 aggregation.shards can be changed only while the job is suspended: set runPolicy.suspend to
                 true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.shards
+            - rule: >-
+                (has(self.spec.aggregation.mirrorShards) && self.spec.aggregation.mirrorShards) ==
+                (has(oldSelf.spec.aggregation.mirrorShards) && oldSelf.spec.aggregation.mirrorShards) ||
+                (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
+                (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+                !has(self.status.startTime) && has(self.status.conditions) &&
+                self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
+                'ManagedBy'))
+              message: >-
+                aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
+                to true, and wait until the job's state is Suspended
+              fieldPath: .spec.aggregation.mirrorShards
             - rule: >-
                 !has(self.spec.program.chief) || !self.spec.program.chief ||
                 self.spec.aggregation.workers == oldSelf.spec.aggregation.workers ||
@@ -564,6 +576,10 @@ spec:
                         is %d)".format([self.localSteps])
                     - rule: "!has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)"
                       message: "outerOptimizer requires local steps: set localSteps above 1, or remove outerOptimizer"
+                    - rule: "!has(self.mirrorShards) || !self.mirrorShards || (has(self.shards) && self.shards > 1)"
+                      message: >-
+                        mirrorShards needs at least 2 shards, but shards is 1: set shards to 2 or more, or remove
+                        mirrorShards
                     - rule: "!has(self.shards) || self.shards == 1 || self.mode != 'Async'"
                       message: "shards cannot be used with mode Async: set mode to BackupSync or Sync, or remove shards"
                       messageExpression: >-

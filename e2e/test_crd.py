@@ -126,7 +126,8 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
     (version,) = found["spec"]["versions"]
     rules = version["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
     paths = {rule["fieldPath"].removeprefix(".spec.") for rule in rules if "oldSelf" in rule["rule"]}
-    while_suspended = {"worker", "aggregator", "shard", "chief", "aggregation.shards", "aggregation.workers"}
+    while_suspended = {"worker", "aggregator", "shard", "chief"}
+    while_suspended |= {f"aggregation.{name}" for name in ("shards", "mirrorShards", "workers")}
     assert paths == FIXED.keys() | while_suspended | {"stragglers"}
 
 
@@ -168,12 +169,12 @@ def test_shards_change_only_once_the_job_is_suspended(api: Api, namespace: str, 
         try:
             return not patched(api, namespace, job, spec)
         except ApiError as error:
-            return "shards can be changed only while the job is suspended" in error.message
+            return all(f"{name} can be changed only while" in error.message for name in spec["aggregation"])
 
-    change: Object = {"aggregation": {"shards": 4}}
+    change: Object = {"aggregation": {"shards": 4, "mirrorShards": True}}
     running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
     api.patch("job", namespace, job, {"status": running}, "status")
-    patched(api, namespace, job, {"aggregation": {"shards": 1}})
+    patched(api, namespace, job, {"aggregation": {"shards": 1, "mirrorShards": False}})
     assert is_refused(change)
     assert is_refused({**change, "runPolicy": {"suspend": True}})
     api.patch("job", namespace, job, {"spec": {"runPolicy": {"suspend": True}}})

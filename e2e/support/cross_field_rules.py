@@ -174,6 +174,9 @@ CROSS_FIELD = {
         {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": 2}},
         {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": 1}},
     ),
+    "mirrors without shards": Case(
+        {"aggregation": {"mirrorShards": True}}, {"aggregation": {"mirrorShards": True, "shards": 2}}
+    ),
     "an outer optimizer alone": Case(
         {"aggregation": {"outerOptimizer": {"lr": 1}}},
         {"aggregation": {"outerOptimizer": {"lr": 1}, "localSteps": 2}},

@@ -283,6 +283,16 @@ spec:
             true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.shards
         - rule: >-
+            (has(self.spec.aggregation.mirrorShards) && self.spec.aggregation.mirrorShards) == (has(oldSelf.spec.aggregation.mirrorShards)
+            && oldSelf.spec.aggregation.mirrorShards) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
+            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
+            to true, and wait until the job's state is Suspended
+          fieldPath: .spec.aggregation.mirrorShards
+        - rule: >-
             !has(self.spec.program.chief) || !self.spec.program.chief || self.spec.aggregation.workers
             == oldSelf.spec.aggregation.workers || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
             || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
@@ -597,6 +607,12 @@ spec:
               message: >-
                 with program.ddp, there is no parameter server to shard: remove the field
               fieldPath: .aggregation.shards
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.mirrorShards)) ||
+                self.aggregation.mirrorShards == false
+              message: >-
+                with program.ddp, there is no parameter server to shard: remove the field
+              fieldPath: .aggregation.mirrorShards
             - rule: '!has(self.program.ddp) || !self.program.ddp || (!has(self.shard))'
               message: >-
                 with program.ddp, there is no parameter server to shard: remove the field
@@ -980,6 +996,12 @@ spec:
                     !has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)
                   message: >-
                     outerOptimizer requires local steps: set localSteps above 1, or remove outerOptimizer
+                - rule: >-
+                    !has(self.mirrorShards) || !self.mirrorShards || (has(self.shards) && self.shards
+                    > 1)
+                  message: >-
+                    mirrorShards needs at least 2 shards, but shards is 1: set shards to 2 or more, or
+                    remove mirrorShards
                 - rule: '!has(self.shards) || self.shards == 1 || self.mode != ''Async'''
                   message: >-
                     shards cannot be used with mode Async: set mode to BackupSync or Sync, or remove shards
@@ -1054,6 +1076,13 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 128
+                  mirrorShards:
+                    description: >-
+                      Whether each shard's part is also kept on a second shard, on another node, which
+                      takes over if the first is lost or slow. The job then loses no iteration, and each
+                      shard needs twice the memory. A job with a chief needs no mirrors, and ignores this
+                      field. Defaults to false.
+                    type: boolean
                   choose:
                     description: >-
                       Whether to look for a better split into workers and backups. After each window (`stragglers.window`),

@@ -54,7 +54,8 @@ spec:
       {{- include "backupsync.jobSelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Workers connect to their aggregator and its shards, and shards and chiefs to their aggregator.
+    # Workers connect to their aggregator and its shards, shards and chiefs to their aggregator, and shards to
+    # each other.
     # The workers of a DDP job connect to each other, on ports that gloo and NCCL choose.
     - from:
         - podSelector:

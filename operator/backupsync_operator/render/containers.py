@@ -186,6 +186,8 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec["aggregation"].pop("shards", None)  # older images reject even `shards: 1`
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
+    if not context.job.spec.has_mirrors:
+        spec["aggregation"].pop("mirrorShards", None)
     for name in ("volumeClaimTemplate", "from", "runDirectory"):
         spec["checkpoint"].pop(name, None)
     del spec["trace"]  # passed in the launch configuration instead

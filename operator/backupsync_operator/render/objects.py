@@ -9,7 +9,7 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 
 
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
-    """Return the job's Services. Workers reach shards by pod address, so only a service mesh needs theirs."""
+    """Return the job's Services. Shards are reached by pod address, so only a service mesh needs theirs."""
     of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
     others = (_service(context, role, context.selector(role)) for role in context.kind.extra_services)
     return [service(context, epoch), *of_shards, *others]
