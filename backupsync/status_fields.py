@@ -181,6 +181,10 @@ class Shard(ShardMetrics, frozen=True, kw_only=True):
     """State of the pod: Pending, Running, Exited or Absent."""
     state: str = ""
     """As the running aggregator reports it: Waiting (for its parameters), Live, Leaving or Lost."""
+    served_by: int | None = None
+    """With mirrors or a chief, the index of the shard that serves this shard's part to the workers now."""
+    mirrored_by: int | None = None
+    """The index of the shard that holds a second, up-to-date copy of this shard's part, if one does."""
     crashes_total: int = 0
     """Total number of crashes at this index."""
     losses: int = 0

@@ -15,6 +15,7 @@ from backupsync.lifecycle.pending_pods import (
     may_be_rejected,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.shard_redundancy import set_shards_redundant
 from backupsync.lifecycle.suspension import queued, why_refused
 from backupsync.lifecycle.types import JobCondition, Rejection
 from backupsync.run_warnings.checks import SUMMED_UP
@@ -112,7 +113,8 @@ def refresh_conditions(draft: PlanBuilder) -> None:
     _set_straggler_conditions(draft)
     _set_crash_looping(draft)
     if not draft.status.shards:
-        draft.update(conditions=tuple(c for c in draft.status.conditions if c.type != "SlowShards"))
+        draft.remove_condition("SlowShards")
+    set_shards_redundant(draft)
     for kind in ("Succeeded", "Failed"):
         if draft.find_condition(kind) is None:
             draft.condition(kind, "False", reasons.NOT_FINISHED)

@@ -55,7 +55,7 @@ def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
         return None
     refused = {rejection.replica for rejection in draft.observed.rejections}
     refused |= {replica.id for replica in draft.observed.replicas if replica.reason == reasons.UNSCHEDULABLE}
-    return next((id_ for id_ in draft.intended(candidates=False) if id_ in refused), None)
+    return next((id_ for id_ in draft.needed() if id_ in refused), None)
 
 
 def _advance_migration(draft: PlanBuilder, move: Migration, blocked: ReplicaId | None) -> Migration | None:

@@ -234,7 +234,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     """Stop one spare worker at a time while a quota rejects a replica of another role. N workers remain."""
     since = draft.status.pending_since
     refused = {rejection.replica for rejection in filter(aggregator_over_quota, draft.observed.rejections)}
-    needed = [id_ for id_ in draft.intended(candidates=False) if id_ in refused and id_ not in draft.replicas]
+    needed = [id_ for id_ in draft.needed() if id_ in refused and id_ not in draft.replicas]
     if not needed or since is None:
         return
     if any(r.stopping and not r.node_lost for r in draft.replicas.values()):

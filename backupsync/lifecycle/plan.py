@@ -12,6 +12,7 @@ from backupsync.lifecycle.membership import (
     id_of,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.shard_redundancy import report_takeovers
 from backupsync.lifecycle.straggler_remediation import durable_history
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, RankHistory, ReplicaId
 from backupsync.spec import BackupSyncJob
@@ -131,6 +132,7 @@ def _record_observations(draft: PlanBuilder) -> None:
     if agg is not None:
         draft.update(progress=_status_to_store(draft, agg))
         forward_warnings(draft, agg)
+        report_takeovers(draft, status.parts)
     joined = _joined_workers(draft)
     seen = {*draft.replicas, *joined}  # running now, or listed in the aggregator's last status
     draft.update(

@@ -210,6 +210,16 @@ class PlanBuilder:
         workers = (ReplicaId("worker", m.rank, m.attempt) for m in members)
         return [self.aggregator_id, *chief, *shards, *workers]
 
+    def needed(self) -> list[ReplicaId]:
+        """Return the intended replicas for which training may be waiting."""
+        return [id_ for id_ in self.intended(candidates=False) if id_.role != "shard" or not self.fails_over]
+
+    @property
+    def fails_over(self) -> bool:
+        """Whether the current aggregator has every part of the model served, even if shards are lost."""
+        agg = self.aggregator
+        return agg is not None and bool(agg.parts) and agg.reason != SHARD_LOST
+
     @property
     def current_shards(self) -> list[ShardIntent]:
         """The shard of each index, without candidates."""
@@ -227,6 +237,8 @@ class PlanBuilder:
     @property
     def missing_shards(self) -> list[int]:
         """The indexes for which the current aggregator has no shard, so that it cannot train."""
+        if self.fails_over:
+            return []
         connected = {id_.rank for id_, state in self.shard_states.items() if state != "Lost"}
         return [shard.index for shard in self.current_shards if shard.index not in connected]
 
@@ -283,6 +295,10 @@ class PlanBuilder:
         """Set a condition."""
         wanted = JobCondition(type=kind, status=value, reason=reason, message=message)
         self.update(conditions=with_condition(self.status.conditions, wanted, self.now))
+
+    def remove_condition(self, kind: str) -> None:
+        """Remove a condition, if it is set."""
+        self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
 
     def note(self, text: str) -> None:
         """Add a line to the explanation."""

@@ -1,6 +1,6 @@
 """Handling of shards that exit, disappear, become unresponsive or never connect.
 
-If the shard held state, the aggregator reports the loss, and `check_aggregator` replaces it.
+If the shard held the last copy of a part, the aggregator reports that, and `check_aggregator` replaces it.
 """
 
 from typing import Final
@@ -36,7 +36,9 @@ def check_shards(draft: PlanBuilder) -> None:
 def _took_over(draft: PlanBuilder, candidate: ShardIntent, shard: ShardIntent) -> bool:
     replica = draft.replicas.get(shard.id)
     fenced = replica is not None and replica.phase == "Exited" and replica.exit_code == Exit.FENCED
-    return fenced or draft.shard_states.get(candidate.id, "Waiting") != "Waiting"
+    old, new = draft.shard_states.get(shard.id), draft.shard_states.get(candidate.id, "Waiting")
+    # Copies move one by one, so the old shard may still hold one that a lost candidate never received.
+    return fenced or (new != "Waiting" and old is None) or (new, old) == ("Live", "Lost")
 
 
 def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
@@ -49,7 +51,7 @@ def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
     elif not (replica.stopping or replica.node_lost):
         _handle_silence(draft, shard, replica)
     elif draft.may_hold_state(shard.id):
-        draft.note(f"{name_of(shard.id)} keeps serving until its replacement has taken over")
+        draft.note(f"{name_of(shard.id)} keeps running until its replacement has taken over")
     elif replica.node_lost:
         _replace(draft, shard, *failures.on_lost_node(replica))
     elif shard.candidate and draft.is_running(shard.id) and draft.is_running(draft.aggregator_id):
@@ -89,10 +91,14 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
         draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
     elif state == "Lost":
         # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
-        # repeats before the job has got further counts as a crash.
-        counts = replica.node_ready and draft.history(shard.index, "shard").losses > 0
+        # stops training, and repeats before the job has got further, counts as a crash.
+        repeats = draft.history(shard.index, "shard").losses > 0
+        counts = repeats and replica.node_ready and not draft.fails_over
+        detail = next(
+            (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt)), ""
+        )
         what = f"was lost on node {replica.node}" if replica.node else "was lost"
-        _replace(draft, shard, what, agg.message, "crash" if counts else "loss", replica.node)
+        _replace(draft, shard, what, detail or agg.message, "crash" if counts else "loss", replica.node)
     else:
         detail = (
             f"it has not connected to the aggregator within {timeout:g} s; check its log and the network, or "
@@ -118,13 +124,13 @@ def _replace(
     elif failures.record(draft, shard.id, what, detail, kind):
         successor = replace_shard(draft, shard, suspect=suspect)
         pause = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
-        when = "takes over" if successor.seen else f"starts in {pause:g} s"
+        when = "replaces it" if successor.seen else f"starts in {pause:g} s"
         message = f"{name_of(shard.id)} {what}; attempt {successor.attempt} {when}; cause: {detail}"
         draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
 
 
 def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:
-    """Give up a candidate that holds no state, and start the backoff before the next one."""
+    """Give up a candidate that has not taken over, and start the backoff before the next one."""
     draft.remove_shard(candidate)
     kept = next(shard for shard in draft.current_shards if shard.index == candidate.index)
     draft.set_shard(kept, moved_at=draft.now)

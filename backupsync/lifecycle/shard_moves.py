@@ -1,6 +1,6 @@
 """Moves of shards that are being terminated, are on a node that is about to be removed, or are slow.
 
-A move adds a candidate for the index, and the aggregator copies the state to it between two iterations.
+A move adds a candidate for the index, and the old shard keeps its copies until the candidate has its own.
 Removing a candidate that has just taken over would lose that state, so a running one is never cancelled here.
 """
 
@@ -128,6 +128,7 @@ def _report_slow(draft: PlanBuilder) -> None:
     if draft.aggregator is None or not draft.status.shards:
         return
     delays = {(s.index, s.attempt): s.delay_seconds for s in draft.aggregator.shards if s.slow}
+    servers = {part.index: part.primary for part in draft.aggregator.parts}
     slow = []
     for shard in draft.current_shards:
         if (shard.index, shard.attempt) not in delays:
@@ -135,23 +136,23 @@ def _report_slow(draft: PlanBuilder) -> None:
                 draft.set_shard(shard, told=())
             continue
         replica, delay = draft.replicas.get(shard.id), delays[shard.index, shard.attempt]
-        slow.append(name_of(shard.id) + (f" on node {replica.node}" if replica and replica.node else ""))
-        by = f" by {duration(delay)}" if delay else ""
-        _tell(draft, shard, reasons.SHARD_SLOW, f"{slow[-1]} delays every iteration{by}; {_remedy(draft)}")
+        who = name_of(shard.id) + (f" on node {replica.node}" if replica and replica.node else "")
+        if (server := servers.get(shard.index, shard.index)) != shard.index:
+            slow.append(effect := f"{who} is slow, so shard {server} serves its part of the model")
+        else:
+            slow.append(f"every iteration waits for {who}")
+            by = f" by {duration(delay)}" if delay else ""
+            effect = f"{who} delays every iteration{by}, and backup workers cannot compensate for that"
+        _tell(draft, shard, reasons.SHARD_SLOW, f"{effect}; {_remedy(draft)}")
     if slow:  # without the delay, whose changes would cause an API write on every reconcile
-        draft.condition(
-            "SlowShards", "True", reasons.SHARD_SLOW, f"every iteration waits for {', '.join(slow)}"
-        )
+        draft.condition("SlowShards", "True", reasons.SHARD_SLOW, "; ".join(slow))
     else:
         draft.condition("SlowShards", "False", reasons.NONE_SLOW, "no shard delays iterations")
 
 
 def _remedy(draft: PlanBuilder) -> str:
     if draft.spec.stragglers.mode is not StragglerMode.ENFORCE:
-        return (
-            "backup workers cannot compensate for that; set spec.stragglers.mode to Enforce to move the "
-            "shard to another node"
-        )
+        return "set spec.stragglers.mode to Enforce to move the shard to another node"
     if is_paused(draft):
         return f"it is not moved while the annotation {PAUSE_ANNOTATION} is set"
     return (

@@ -10,7 +10,7 @@ from typing import Literal
 from msgspec import Struct, field
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.control_api import SHARD_LOST, AggregatorStatus, Desired, PartStatus
 from backupsync.lifecycle.stored_status import FLAT_FIELDS
 from backupsync.run_warnings import Remark
 from backupsync.runtime.exit_codes import ExitKind
@@ -148,7 +148,7 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
     index: int
     attempt: int
     candidate: bool = False
-    """It is the target of a move, and takes over once the aggregator has copied the state to it."""
+    """It is the target of a move, and takes over once it has received the state."""
     seen: bool = False
     joined: bool = False
     """It has connected to an aggregator."""
@@ -310,6 +310,7 @@ class JobCondition(Struct, frozen=True, kw_only=True):
         "CrashLooping",
         "WellSplit",
         "SlowShards",
+        "ShardsRedundant",
     ]
     status: Literal["True", "False", "Unknown"]
     reason: reasons.Reason
@@ -394,6 +395,15 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     def begun(self) -> bool:
         """Whether at least one iteration has been observed, so that there is progress to lose."""
         return self.progress is not None and self.progress.iteration > 0
+
+    @property
+    def parts(self) -> tuple[PartStatus, ...]:
+        """Where the parts of the model are, while the job trains with shards that can fail over."""
+        last = self.progress
+        if last is None or last.epoch != self.aggregator.attempt or not self.shards:
+            return ()
+        ended = last.reason == SHARD_LOST or last.phase in ("Suspended", "Succeeded", "Failed")
+        return () if ended else last.parts
 
 
 for _name, _path in FLAT_FIELDS.items():  # for programs that read these attributes

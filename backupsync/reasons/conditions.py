@@ -206,8 +206,8 @@ WORKERS_CRASH = groups.CRASH_LOOPING.declare(
 )
 SHARDS_CRASH = groups.CRASH_LOOPING.declare(
     "ShardsCrash",
-    "The shards in the message keep crashing. Each crash during training costs the iterations since the "
-    "latest checkpoint.",
+    "The shards in the message keep crashing. Without mirrors or a chief, each crash during training costs "
+    "the iterations since the latest checkpoint.",
     remedy="Read `backupsync logs NAME --shard I -p`; they usually need more memory.",
 )
 CHIEF_CRASHES = groups.CRASH_LOOPING.declare(
@@ -240,10 +240,38 @@ SPLIT_UNKNOWN = groups.WELL_SPLIT.declare(
     remedy="If this persists, see the condition [Ready](#condition-ready).",
 )
 
+REDUNDANT = groups.SHARDS_REDUNDANT.declare(
+    "Redundant",
+    "Every part has two up-to-date copies on different nodes, or the job has a chief and at least two live "
+    "shards.",
+)
+SINGLE_COPY = groups.SHARDS_REDUNDANT.declare(
+    "SingleCopy",
+    "The parts in the message have no mirror, because a shard is lost, does not respond or is still being "
+    "filled. Training continues, and drains of the other shards wait. If the last copy is lost too, the job "
+    "resumes from its latest checkpoint.",
+    remedy="If this persists, see whether the condition [Ready](#condition-ready) names a pending pod. "
+    "Otherwise read the aggregator's log, and check that shards can reach each other on port 5557.",
+)
+COPIES_ON_ONE_NODE = groups.SHARDS_REDUNDANT.declare(
+    "CopiesOnOneNode",
+    "Both copies of the parts in the message are on one node, as in every local run. They survive the loss "
+    "of a process, but not of that node.",
+    remedy="Make room on another node, then delete the pod of one of the shards that share a node.",
+    also=[groups.EVENTS],
+)
+SINGLE_SHARD = groups.SHARDS_REDUNDANT.declare(
+    "SingleShard",
+    "One shard of a job with a chief serves all parts. If it is lost too, training waits for new pods, and "
+    "then continues from the chief's parameters.",
+    remedy="If this persists, see whether the condition [Ready](#condition-ready) names a pending pod.",
+)
+
 NONE_SLOW = groups.SLOW_SHARDS.declare("NoneSlow", "No shard persistently delays iterations.")
 SHARD_SLOW = groups.SLOW_SHARDS.declare(
     "ShardSlow",
-    "Every iteration waits for the shards in the message, because each worker needs all shards. The event "
+    "Every iteration waits for the shards in the message, because each worker needs all shards. With "
+    "mirrors or a chief, another shard serves a slow shard's part if that is faster. Otherwise the event "
     "gives the delay. A shard is slow if it is behind the median shard by at least a fifth of the iteration "
     "time and at least 20 ms, in three consecutive windows of at least ten iterations and three seconds, "
     "unless its larger part of the model explains the delay. It stops being slow after three windows below "
@@ -262,8 +290,8 @@ WAITING_FOR_WORKERS = groups.AGGREGATOR_STATES.declare(
 )
 SHARD_LOST = groups.AGGREGATOR_STATES.declare(
     "ShardLost",
-    "A shard and its part of the parameters are gone. The backend replaces the shard and the aggregator, "
-    "and the job resumes from its latest checkpoint.",
+    "A shard is gone, and no other shard can take over its part. The backend replaces the shard and the "
+    "aggregator, and the job resumes from its latest checkpoint, or from the chief's parameters.",
     remedy="See [ShardReplaced](#shardreplaced).",
 )
 PAUSED_FOR_EVALUATION = groups.AGGREGATOR_STATES.declare(

@@ -111,9 +111,9 @@ CANDIDATE_FAILED = groups.EVENTS.declare(
 )
 AGGREGATOR_REPLACED = groups.EVENTS.declare(
     "AggregatorReplaced",
-    "The aggregator exited or lost a shard, and the next aggregator attempt resumes from the latest "
-    "checkpoint, or from the beginning if no iteration had completed. With a chief it continues from the "
-    "chief's parameters, and no step is lost.",
+    "The aggregator exited or lost the last copy of a shard's part, and the next aggregator attempt resumes "
+    "from the latest checkpoint, or from the beginning if no iteration had completed. With a chief it "
+    "continues from the chief's parameters, and no step is lost.",
     remedy="Read its log: `backupsync logs NAME --aggregator -p`.",
 )
 CHIEF_REPLACED = groups.EVENTS.declare(
@@ -131,9 +131,18 @@ WORKERS_RESTARTED = groups.EVENTS.declare(
 SHARD_REPLACED = groups.EVENTS.declare(
     "ShardReplaced",
     "A shard exited, disappeared or was unreachable, and its next attempt will start. The event is a "
-    "`Warning` for a crash, and `Normal` for a disruption. If it held parameters, `AggregatorReplaced` "
-    "follows.",
+    "`Warning` for a crash, and `Normal` for a disruption. If no other shard could take over its part, "
+    "`AggregatorReplaced` follows.",
     remedy="After a crash, read its log: `backupsync logs NAME --shard I -p`.",
+)
+SHARD_TAKEN_OVER = groups.EVENTS.declare(
+    "ShardTakenOver",
+    "Another shard serves the part of a shard that is lost, has missed two heartbeats, is slow or is being "
+    "terminated. Training continues, and no iteration is lost.",
+)
+SHARD_RESTORED = groups.EVENTS.declare(
+    "ShardRestored",
+    "The parts in the message are served by their own shards, and with mirrors have two copies again.",
 )
 SHARD_MOVING = groups.EVENTS.declare(
     "ShardMoving",

@@ -74,6 +74,12 @@ SLOW_SHARDS: Final = Group(
     "Only jobs that are running [shards](../how-to/across-machines.md#shards) have this condition. Backup "
     "workers cannot compensate for a slow shard.",
 )
+SHARDS_REDUNDANT: Final = Group(
+    "Condition ShardsRedundant",
+    "`True` means that training would continue if a shard were lost. A job has this condition while it "
+    "trains with `aggregation.mirrorShards`, or with a chief and shards. Part I of the model belongs to "
+    "shard I; `status.shards` shows which shards serve and mirror it now.",
+)
 STRAGGLERS_PRESENT: Final = Group(
     "Condition StragglersPresent",
     "`True` means that a worker has been slow for several consecutive windows. Training continues, and with "

@@ -119,9 +119,9 @@ def tail(text: str, limit: int = GUARANTEED_BYTES) -> str:
 def encode_final_status(status: AggregatorStatus) -> str:
     """Encode the aggregator's final status as one line that fits into a termination message.
 
-    Workers and refusals are omitted. Metrics, warnings and the start of a long message are dropped as needed.
+    Workers, parts and refusals are omitted. Metrics, warnings and a message's start are dropped as needed.
     """
-    status = _shorten_message(structs.replace(status, members=(), refusals=()))
+    status = _shorten_message(structs.replace(status, members=(), parts=(), refusals=()))
     for name in reversed(_OPTIONAL_FIELDS):
         if len(_line(status)) <= MAX_BYTES:
             break

@@ -89,6 +89,8 @@ class ShardRow(_ReplicaRow, frozen=True, kw_only=True):
     parameter_bytes: int = 0
     step_seconds: float | None = None
     delay_seconds: float | None = None
+    served_by: int | None = None
+    mirrored_by: int | None = None
 
 
 _Row = TypeVar("_Row", WorkerRow, ShardRow)
@@ -146,6 +148,8 @@ def _shard_columns(*, active: bool) -> tuple[_Column[ShardRow], ...]:
         ),
         _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: row.phase, "left"),
         _Column("node", _node, lambda row: row.node, "left", shrinks=True),
+        _Column("served by", lambda row: _index(row.served_by), _is_taken_over, rare=True),
+        _Column("mirror", lambda row: _index(row.mirrored_by), _is_mirrored, rare=True),
         _Column("parameters", _parameters, lambda row: row.parameter_bytes, min_width=57),
         _Column("step p50", lambda row: seconds(row.step_seconds), _is_timed, min_width=45),
         _Column("delay p50", lambda row: seconds(row.delay_seconds), _is_timed),
@@ -191,7 +195,9 @@ class ShardTable:
         """Yield the table and the number of omitted shards."""
         shards, width = self.shards, self.width or options.max_width
         if len(shards) > self.rows:
-            shards = sorted(shards, key=lambda row: not (row.slow or row.state == "Lost"))
+            shards = sorted(
+                shards, key=lambda row: not (row.slow or row.state == "Lost" or _is_taken_over(row))
+            )
         yield from _table(_shard_columns(active=self.active), shards, self.rows, width)
 
 
@@ -209,6 +215,18 @@ def _table(
     yield table
     if len(rows) > limit:
         yield Text(f"… and {len(rows) - limit} more", style="dim")
+
+
+def _is_taken_over(row: ShardRow) -> bool:
+    return row.served_by not in (None, row.index)
+
+
+def _is_mirrored(row: ShardRow) -> bool:
+    return row.mirrored_by is not None
+
+
+def _index(shard: int | None) -> Text:
+    return Text("none", style="yellow") if shard is None else Text(str(shard))
 
 
 def _is_timed(row: ShardRow) -> bool:

@@ -5,7 +5,7 @@ from gitops_page import argo_health, verdict
 from msgspec import structs
 
 from backupsync.best_and_mean_metrics import Best
-from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus, ShardStatus
+from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus, PartStatus, ShardStatus
 from backupsync.gradient_noise import NoiseScale
 from backupsync.lifecycle.types import (
     AggregatorIntent,
@@ -16,6 +16,7 @@ from backupsync.lifecycle.types import (
     RankHistory,
     Replica,
     ReplicaId,
+    ShardIntent,
 )
 from backupsync.run_warnings import Remark
 from backupsync.spec import parse_manifest
@@ -46,6 +47,7 @@ MEMORY = JobStatus(
     ),
     members=tuple(MemberIntent(rank=rank, attempt=1) for rank in range(N)),
     ranks=tuple(RankHistory(rank=rank, attempts=1) for rank in range(N)),
+    shards=(ShardIntent(index=0, attempt=1),),
     shard_histories=(RankHistory(rank=0, attempts=1),),
     chief=ChiefIntent(attempt=1, workers=N),
     aggregator=AggregatorIntent(attempt=1),
@@ -57,6 +59,7 @@ MEMORY = JobStatus(
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
+        parts=(PartStatus(index=0, primary=0, mirror=1),),
         chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1, busy_at="train.py, line 7"),
         members=tuple(
             MemberStatus(

@@ -2602,6 +2602,18 @@ spec:
                         or Lost.
                       type: string
                       maxLength: 1024
+                    servedBy:
+                      description: >-
+                        With mirrors or a chief, the index of the shard that serves this shard's part
+                        to the workers now.
+                      type: integer
+                      format: int64
+                    mirroredBy:
+                      description: >-
+                        The index of the shard that holds a second, up-to-date copy of this shard's part,
+                        if one does.
+                      type: integer
+                      format: int64
                     crashesTotal:
                       description: Total number of crashes at this index.
                       type: integer

@@ -312,7 +312,7 @@ class Engine:
         progress = self._status.progress
         if progress is None or progress.epoch == self._status.aggregator.attempt:
             return progress
-        return structs.replace(progress, members=(), shards=(), rate=0.0, eta_seconds=None)
+        return structs.replace(progress, members=(), shards=(), parts=(), rate=0.0, eta_seconds=None)
 
     def _emit(self, entry: Event) -> None:
         with suppress(OSError):  # still show the event if the disk is full

@@ -235,6 +235,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         (status.required, status.backups),
         members,
         tuple((s.index, s.attempt, s.state, s.slow) for s in status.shards),
+        status.parts,
         status.chief and (status.chief.attempt, status.chief.state),
         tuple((r.peer, r.code) for r in status.refusals),
         status.evaluation_problem,

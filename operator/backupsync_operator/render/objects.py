@@ -103,13 +103,17 @@ def claim(context: JobContext) -> dict[str, Any] | None:
 
 def budgets(context: JobContext) -> list[dict[str, Any]]:
     """Return the job's PodDisruptionBudgets."""
-    roles: tuple[Role, ...] = ("worker", "aggregator", "chief")
+    roles: tuple[Role, ...] = ("worker", "aggregator", "chief", "shard")
     return [found for role in roles if (found := budget(context, role))]
 
 
 def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
     """Return a role's PodDisruptionBudget, or None if it needs none."""
-    if not (stay := context.kind.min_available(role, training=context.status.phase == "Running")):
+    training = context.status.phase == "Running"
+    stay = (
+        _shards_to_keep(context) if role == "shard" else context.kind.min_available(role, training=training)
+    )
+    if not stay:
         return None
     return {
         "apiVersion": "policy/v1",
@@ -123,3 +127,16 @@ def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
             "selector": {"matchLabels": context.selector(role)},
         },
     }
+
+
+def _shards_to_keep(context: JobContext) -> int:
+    """Let a drain evict one mirrored shard, and the next one only once every part has two copies again.
+
+    A fixed number would not do, because a new pod counts as available before it is filled.
+    """
+    status = context.status
+    if not (context.job.spec.has_mirrors and status.parts and status.progress):
+        return 0
+    mirrored = all(part.mirror is not None for part in status.parts)
+    settled = all(shard.state == "Live" for shard in status.progress.shards)
+    return context.shards - 1 if mirrored and settled else len(status.shards)

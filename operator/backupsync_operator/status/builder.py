@@ -331,9 +331,12 @@ def _shard(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Shard
     attempt = attempts.get(False, history.attempts)
     reported = memory.progress.shards if memory.progress is not None else ()
     metrics = next((s for s in reported if (s.index, s.attempt) == (index, attempt)), None)
+    part = next((part for part in memory.parts if part.index == index), None)
     return Shard(
         **values_of(ShardMetrics, metrics or ShardMetrics(index=index)),
         **_replica_fields(view, ReplicaId("shard", index, attempt), history),
+        served_by=part.primary if part else None,
+        mirrored_by=part.mirror if part else None,
         state=metrics.state if metrics is not None and _is_current(memory) else "",
     )
 

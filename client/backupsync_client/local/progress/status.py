@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus
+from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus, PartStatus
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client.formatting import clock, slowness
@@ -83,9 +83,15 @@ def render(snapshot: Snapshot, rows: int = 40, width: int | None = None) -> Rend
         workers = _workers(status, snapshot.job.spec.stragglers.slow.ratio)
         parts.append(WorkerTable(workers, rows, width, active=snapshot.status.active))
     if status.shards:
-        shards = [ShardRow.of(s) for s in sorted(status.shards, key=lambda s: (s.index, s.attempt))]
+        shards = _shards(status, snapshot.status.parts)
         parts += [Text(), ShardTable(shards, shard_rows, width, active=snapshot.status.active)]
     return Group(*parts)
+
+
+def _shards(status: AggregatorStatus, parts: tuple[PartStatus, ...]) -> list[ShardRow]:
+    places = {part.index: {"served_by": part.primary, "mirrored_by": part.mirror} for part in parts}
+    ordered = sorted(status.shards, key=lambda shard: (shard.index, shard.attempt))
+    return [structs.replace(ShardRow.of(shard), **places.get(shard.index, {})) for shard in ordered]
 
 
 def render_status(
