@@ -174,6 +174,7 @@ def test_the_chief_outlives_a_lost_aggregator_or_shard(ns: Namespace, shards: in
     assert first.iteration >= before
     job.wait_for_more(20)
     assert [name_of(one) for one in job.pods("chief")] == ["outlives-chief-1"]
+    assert job.wait(job.answer).epoch == (1 if shards > 1 else 2), "the other shard takes over"
 
 
 @pytest.mark.full

@@ -1,15 +1,16 @@
-"""Jobs with shards: the example, a lost shard, a drained node, and a change of their number."""
+"""Jobs with shards: the example, a lost shard or node, a drained node, and a change of their number."""
 
 from pathlib import Path
 
 import pytest
 
 from backupsync.checkpoints.layout import shard_state_file
-from backupsync.trace import Resumed
+from backupsync.trace import Iteration, Resumed
 from support.api import Object
+from support.chief import chief_manifest
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, rank_of, uids
-from support.manifest import LONG, endless, on_node, pod_template, spread, worker_template
+from support.manifest import LONG, endless, job_manifest, on_node, pod_template, spread, worker_template
 from support.namespace import Namespace
 from support.trace_invariants import check_rounds
 from support.traces import read_traces
@@ -18,19 +19,23 @@ from support.warning_events import LOST_NODE, LOST_SHARD
 EXAMPLE = Path(__file__).parents[1] / "examples" / "digits_sharded.yaml"
 
 
-def sharded_job(ns: Namespace, name: str, **sections: Object) -> Job:
+def sharded_job(ns: Namespace, name: str, mirrors: bool = False, **sections: Object) -> Job:
     """Start a job with two shards, and wait until it trains."""
     wire = {"heartbeatSeconds": 0.5, "timeoutSeconds": 15}
-    job = ns.start_durable(name, **endless(), aggregation={"shards": 2, "wire": wire}, **sections)
+    aggregation = {"shards": 2, "mirrorShards": mirrors, "wire": wire}
+    job = ns.start_durable(name, **endless(), aggregation=aggregation, **sections)
     job.wait_for_iteration(12)
     return job
 
 
-def job_on_both_nodes(ns: Namespace, faults: FaultInjector, name: str, every: int) -> tuple[Job, Object]:
-    """Start a job whose aggregator is on the safe node; return it and its shard on the other node."""
+def job_on_both_nodes(
+    ns: Namespace, faults: FaultInjector, name: str, every: int, mirrors: bool = False
+) -> tuple[Job, Object]:
+    """Start a job whose aggregator is on the safe node; return it and a shard on another node."""
     job = sharded_job(
         ns,
         name,
+        mirrors,
         checkpoint={"everyIterations": every},
         worker={"template": worker_template(spread(name))},
         aggregator={"template": pod_template("aggregator", on_node(faults.safe_node))},
@@ -38,7 +43,8 @@ def job_on_both_nodes(ns: Namespace, faults: FaultInjector, name: str, every: in
     )
     nodes = {pod["spec"]["nodeName"]: pod for pod in job.pods("shard")}
     assert len(nodes) == 2, "shards are spread by default"
-    return job, nodes[faults.victim]
+    nodes.pop(faults.safe_node, None)
+    return job, next(iter(nodes.values()))
 
 
 def live_shards(job: Job) -> set[tuple[int, int]]:
@@ -67,6 +73,70 @@ def test_the_example_succeeds(ns: Namespace) -> None:
     job.wait(lambda: all(pod["status"]["phase"] != "Running" for pod in job.pods()))
 
 
+def one_per_node(job: str, role: str, nodes: list[str]) -> Object:
+    """Return pod fields that spread a role's pods evenly over those of `nodes` that are healthy."""
+    fields = spread(job, role)
+    fields["topologySpreadConstraints"][0] |= {
+        "whenUnsatisfiable": "DoNotSchedule",
+        "nodeTaintsPolicy": "Honor",
+    }
+    term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}]}
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
+    return fields | {"affinity": {"nodeAffinity": required}}
+
+
+def failover_job(ns: Namespace, safe: str, victim: str, *, chief: bool) -> Job:
+    """Start a job without checkpoints that has one of its two workers and two shards on `victim`."""
+    name, nodes = "chief" if chief else "mirrored", [safe, victim]
+    wire = {"heartbeatSeconds": None, "timeoutSeconds": 15}
+    sections: Object = {
+        "aggregation": {
+            "workers": 1,
+            "backupWorkers": 1,
+            "shards": 2,
+            "mirrorShards": not chief,
+            "wire": wire,
+        },
+        "worker": {"template": worker_template(one_per_node(name, "worker", nodes))},
+        "shard": {"template": pod_template("shard", one_per_node(name, "shard", nodes))},
+        "aggregator": {"template": pod_template("aggregator", on_node(safe))},
+        "runPolicy": {"nodeLostGraceSeconds": 3, "backoffLimit": 0},
+    }
+    if not chief:
+        return ns.start(name, job_manifest(name, **endless(0.2), **sections))
+    sections["chief"] = {"template": pod_template("chief", on_node(safe))}
+    manifest = chief_manifest(ns, name, LONG, LONG, **sections)
+    manifest["spec"]["program"] |= {"script": "paced_loop.py", "argv": []}
+    return ns.start(name, manifest)
+
+
+@pytest.mark.needs_own_cluster
+@pytest.mark.allow_warnings(*LOST_NODE)
+def test_a_power_cut_costs_no_iteration_with_mirrors_or_a_chief(ns: Namespace, faults: FaultInjector) -> None:
+    safe, victim = faults.safe_node, faults.victim
+    mirrored, chief = jobs = [failover_job(ns, safe, victim, chief=chief) for chief in (False, True)]
+    for job in jobs:
+        job.wait_until_live(2, timeout=300)
+        assert {pod["spec"]["nodeName"] for pod in job.pods("shard")} == {safe, victim}
+    mirrored.wait(lambda: all(job.holds("ShardsRedundant") and job.holds("Ready") for job in jobs))
+    before = [job.wait_for_more(2) for job in jobs]
+
+    with faults.tainted(safe, "example.com/full"):  # so that no replacement can start
+        faults.crash(victim)
+        mirrored.wait(lambda: all(job.has_event("ShardReplaced") for job in jobs))
+        for job, reason in ((mirrored, "SingleCopy"), (chief, "SingleShard")):
+            job.wait_for_more(5)
+            assert (job.holds("Ready"), job.condition("ShardsRedundant")["reason"]) == (True, reason)
+
+    mirrored.wait(lambda: mirrored.condition("ShardsRedundant")["reason"] == "CopiesOnOneNode")
+    chief.wait(lambda: chief.holds("ShardsRedundant"))
+    for job, first in zip(jobs, before, strict=True):
+        assert_never_resumed(job)
+        assert {"ShardTakenOver", "ShardRestored"} <= {event.reason for event in job.events()}
+        seconds = [line.seconds for line in read_traces(job)[1] if isinstance(line, Iteration)]
+        print(f"{job.name}: the longest iteration after the power cut took {max(seconds[first:]):.1f} s")
+
+
 @pytest.mark.needs_own_cluster
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_SHARD)
@@ -93,11 +163,12 @@ def test_a_killed_shard_is_replaced_and_the_job_resumes_from_its_checkpoint(
 @pytest.mark.needs_own_cluster
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_NODE, "ShardMoveCancelled")
+@pytest.mark.parametrize("mirrors", [False, True])
 def test_a_shard_on_a_drained_node_moves_without_losing_an_iteration(
-    ns: Namespace, faults: FaultInjector
+    ns: Namespace, faults: FaultInjector, mirrors: bool
 ) -> None:
-    victim = faults.victim
-    job, old = job_on_both_nodes(ns, faults, "drained", every=LONG)
+    job, old = job_on_both_nodes(ns, faults, "drained", every=LONG, mirrors=mirrors)
+    victim = old["spec"]["nodeName"]
 
     try:
         ours = f"--pod-selector=backupsync.dev/job={job.name}"
@@ -116,7 +187,7 @@ def test_a_shard_on_a_drained_node_moves_without_losing_an_iteration(
 def test_a_shard_on_a_partitioned_node_is_replaced(ns: Namespace, faults: FaultInjector) -> None:
     job, old = job_on_both_nodes(ns, faults, "cut", every=5)
 
-    faults.cut(faults.victim)
+    faults.cut(old["spec"]["nodeName"])
 
     job.wait(lambda: live_shards(job) == {(rank_of(old), 2), (1 - rank_of(old), 1)})
     job.wait_for_more(10)
@@ -152,7 +223,7 @@ def test_a_suspended_job_resumes_with_another_number_of_shards(ns: Namespace) ->
         job.patch(runPolicy={"suspend": True})
         job.wait(lambda: job.state == "Suspended" and not job.pods())
 
-        job.patch(aggregation={"shards": shards}, runPolicy={"suspend": False})
+        job.patch(aggregation={"shards": shards, "mirrorShards": shards > 1}, runPolicy={"suspend": False})
 
         job.wait(lambda: (answer := job.answer()) and answer.phase == "Training")
         assert resumed_at(job, epoch) >= before

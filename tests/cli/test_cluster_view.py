@@ -205,3 +205,11 @@ def test_the_view_lists_the_shards():
     assert "N=4 b=2 shards=2" in text
     (slow,) = (line.split() for line in text.splitlines() if "node-z" in line)
     assert (slow[:3], slow[-2:]) == (["1", "live", "running"], ["1", "slow"])
+
+
+def test_the_view_shows_who_serves_and_mirrors_each_part():
+    places = [{"servedBy": 0}, {"servedBy": 2}, {"servedBy": 2, "mirroredBy": 0}]
+    shards = [{"index": i, "phase": "Running", "node": "node-z", **place} for i, place in enumerate(places)]
+    lines = drawn(render_job(job(shards=shards), now=NOW), 80).splitlines()
+    shown = [line.split()[-2:] for line in lines if "node-z" in line]
+    assert shown == [["0", "none"], ["2", "none"], ["2", "0"]]

@@ -17,6 +17,7 @@ from hypothesis.stateful import (
 from hypothesis_examples import examples
 from msgspec import structs
 from simulated_chief import ChiefWorld
+from simulated_failover import MirroredWorld, ShardedChiefWorld
 from slow_workers import RULE, SECONDS, SlowWorkers
 
 from backupsync.lifecycle import is_idle, must_persist, plan, with_candidate, with_restart
@@ -323,7 +324,7 @@ class ShardedMachine(LifecycleMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.world.aggregation["shards"] = 2
+        self.world.aggregation.setdefault("shards", 2)
 
     def check_moves(self, before, status):
         super().check_moves(before, status)
@@ -430,6 +431,47 @@ class ChiefMachine(LifecycleMachine):
             assert [id_ for id_ in world.alive() if id_.role == "chief"] == [world.chief]
         elif world.status.phase == "Failed" and world.condition("Failed").reason == "NoCheckpoint":
             assert not world.steps[world.chief]
+
+
+class FailoverMachine(ShardedMachine):
+    """A job whose shards take over from each other."""
+
+    def check_moves(self, before, status):
+        super().check_moves(before, status)
+        world, agg = self.world, self.world.aggregator
+        if agg is not None and agg.serving and agg.epoch == before.aggregator.attempt and not world.silent:
+            new_chief = before.chief and before.chief.attempt != status.chief.attempt
+            assert status.aggregator.attempt == agg.epoch or not status.active or before.halt or new_chief
+            assert world.condition("Ready").reason != "WaitingForShards"
+
+    @precondition(lambda self: self.world.aggregator is not None)
+    @rule(pick=PICK, steps=st.integers(0, 5))
+    def shard_is_suspected(self, pick, steps):
+        if (id_ := self.some("shard", pick)) is not None:
+            self.world.aggregator.suspect(id_.rank, id_.attempt)
+            self.steps(steps)
+
+    @rule(count=st.integers(2, 3))
+    def the_number_of_shards_changes(self, count):
+        self.world.aggregation["shards"] = count
+
+    def teardown(self):
+        super().teardown()
+        if self.world.status.active:
+            assert self.world.condition("ShardsRedundant").reason in ("Redundant", "CopiesOnOneNode")
+
+
+class ShardedChiefMachine(FailoverMachine, ChiefMachine):
+    """A job with a chief and shards."""
+
+
+@pytest.mark.hypothesis
+@pytest.mark.parametrize("pods", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "machine"), [(MirroredWorld, FailoverMachine), (ShardedChiefWorld, ShardedChiefMachine)]
+)
+def test_failover_under_any_fault(kind, machine, pods):
+    run(kind, pods=pods, machine=machine, count=10)
 
 
 @pytest.mark.hypothesis

@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 from documents import Object, terminated
 from message_facts import mentions
+from msgspec import structs
 from pod_rendering import container, context_of, environment, render, resource
 from pydantic import ValidationError
 
-from backupsync.control_api import AggregatorStatus, ShardStatus
+from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import check_fields, template_warnings
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
@@ -28,7 +29,7 @@ from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.kueue.workload import pod_sets
-from backupsync_operator.render import Images, pod, services
+from backupsync_operator.render import Images, budgets, pod, services
 from backupsync_operator.status.builder import StatusInputs, status_of
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
@@ -231,6 +232,29 @@ def test_a_shards_state_wakes_the_reconciler_and_its_timing_does_not():
     live = relevant_fields(reported(ShardStatus(index=0, attempt=1, state="Live")))
     assert live == relevant_fields(reported(ShardStatus(index=0, attempt=1, state="Live", step_seconds=1.0)))
     assert live != relevant_fields(reported(ShardStatus(index=0, attempt=1, state="Leaving")))
+
+
+@pytest.mark.parametrize(
+    ("mirrors", "state", "mirror", "kept"),
+    [(True, "Live", 0, 1), (True, "Live", None, 2), (True, "Leaving", 0, 2), (False, "Live", None, None)],
+)
+def test_a_drain_evicts_a_mirrored_shard_only_while_every_part_has_two_copies(mirrors, state, mirror, kept):
+    spec = sharded()
+    spec["aggregation"]["mirrorShards"] = mirrors
+    shards = reported(*(ShardStatus(index=i, attempt=1, state=s) for i, s in enumerate((state, "Live"))))
+    parts = (PartStatus(index=0, primary=0, mirror=1), PartStatus(index=1, primary=1, mirror=mirror))
+    memory = JobStatus(
+        aggregator=AggregatorIntent(attempt=1),
+        shards=tuple(ShardIntent(index=index, attempt=1) for index in range(2)),
+        progress=structs.replace(shards, parts=parts),
+    )
+    found = {
+        b["metadata"]["name"]: b["spec"]["minAvailable"] for b in budgets(context_of(spec, status=memory))
+    }
+    assert found.get("digits-shard") == kept
+    assert relevant_fields(memory.progress) != relevant_fields(shards), "the operator must wake up"
+    given = environment(render(WORKER, spec), WorkerLaunch).manifest["spec"]["aggregation"]
+    assert ("mirrorShards" in given) == mirrors, "older images reject the field"
 
 
 def exited(replica: ReplicaId, message: str) -> Replica:

@@ -39,6 +39,8 @@ class Aggregator:
         self.retired: set[tuple[int, int]] = set()
         """Shards whose state has moved to a later attempt."""
         self.filled = not desired.shards
+        self.refilling = False
+        """The last iteration added a copy of a part."""
 
     @property
     def wanted_shards(self) -> set[tuple[int, int]]:
@@ -121,6 +123,7 @@ class Aggregator:
             self.members[rank, attempt] = structs.replace(member, state="Lost")
 
     def train(self, iterations: int) -> None:
+        self.refilling = False
         live = [pair for pair, m in self.members.items() if m.state in ("Live", "Candidate")]
         if self.phase not in ("Joining", "Training") or len(live) < self.desired.workers:
             return

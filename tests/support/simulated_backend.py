@@ -335,7 +335,8 @@ class World:
             self.obey()
             self.boot()
             self.train(1)
-            quiet = quiet + 1 if not made.actions and made.requeue_after is None else 0
+            refilling = self.aggregator is not None and self.aggregator.refilling
+            quiet = 0 if made.actions or made.requeue_after is not None or refilling else quiet + 1
             if quiet == 2:
                 return
             self.now += min(made.requeue_after or 0.2, 100.0)
