@@ -162,7 +162,8 @@ class Disconnect(Message, tag="disconnect", frozen=True):
 class Discard(Message, tag="discard", frozen=True):
     """Free a gradient, and ignore chunks of it that are still on their way."""
 
-    connection: Index
+    connection: Index | None
+    """None if it has been disconnected."""
     serial: Index
 
 

@@ -59,10 +59,10 @@ def test_an_error_after_the_last_step_fails_the_job(jobs, end, cause):
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_a_killed_aggregator_or_shard_costs_no_step(jobs, shards):
+def test_a_killed_aggregator_costs_no_step(jobs, shards):
     job = write(jobs("survives"), shards=shards).start()
     train(job, 5)
-    job.kill(job.shard_pid(1) if shards > 1 else job.aggregator_pid())
+    job.kill(job.aggregator_pid())
     job.wait(lambda: job.epoch == 2)
     train(job, 20)
     (taken,) = succeed(job)

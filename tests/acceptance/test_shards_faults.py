@@ -46,13 +46,13 @@ class Scenario(NamedTuple):
 
 
 def write(
-    job: ThreadedJob, shards: int, iterations: int = 100_000, step_seconds: float = 0.05
+    job: ThreadedJob, shards: int, iterations: int = 100_000, step_seconds: float = 0.05, **aggregation
 ) -> ThreadedJob:
     (job.directory / "wide.py").write_text(TINY + WIDE)
     wire = {"transport": "Tcp", "heartbeatSeconds": 0.5, "timeoutSeconds": 4}
     return job.write(
         program={"entrypoint": "wide:Wide", "args": {"step_seconds": step_seconds}},
-        aggregation={"workers": 2, "shards": shards, "wire": wire},
+        aggregation={"workers": 2, "shards": shards, "wire": wire} | aggregation,
         training={"iterations": iterations, "optimizer": {"name": "SGD", "lr": 0.002, "momentum": 0.9}},
     )
 

@@ -229,7 +229,6 @@ def test_a_shard_that_is_terminated_after_the_end_causes_no_handover():
         job.desire(suspend=True)
         job.network.run_until(lambda: job.ended)
         job.signals[job.shard(0)].count = 1
-        job.network.now += 59  # the next heartbeat reports the signal
         for _ in range(20):
             job.service._mailbox.read()
             job.network.run_for(0.5)

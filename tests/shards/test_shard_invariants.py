@@ -192,6 +192,7 @@ class FailingShards(HostileNetwork):
     @rule(index=INDEXES, actions=ACTIONS)
     def cut_mirror(self, index, actions):
         self.restore_copies(actions)
+        self.job.train(2)  # after a move, the mirror has to connect first
         self.network.cut(self.job.shard((index + 1) % SHARDS), self.job.live[index])
         self.network.run_until(lambda: not self.job.mirrored)
 

@@ -23,7 +23,7 @@ class ShardServer:
         self.parts: dict[int, PartServer] = {}
         self._context = context
         self._aggregator, self._listener, self._wire = context.aggregator, context.listener, context.wire
-        self._progress = 0
+        self._progress, self._leaving = 0, False
         self._reported_at = 0.0
         self._reported_bytes = (0, 0)
 
@@ -76,7 +76,8 @@ class ShardServer:
 
     def _report(self, *, leaving: bool) -> None:
         now, listener = time.monotonic(), self._listener
-        due = now - self._reported_at >= self._wire.heartbeat_seconds
+        due = now - self._reported_at >= self._wire.heartbeat_seconds or leaving != self._leaving
+        self._leaving = leaving
         reports = [p.take_report(self._progress) for p in self._served if due or not p.seconds_until_report()]
         for report in reports or [shard.Report(self._progress)] * due:
             before, self._reported_bytes = (
@@ -98,6 +99,7 @@ class ShardServer:
                     part.backlog.extend((command, None) for command in message.commands)
             case shard.ForPart(message=shard.Drop()):
                 self.parts.pop(message.part).close()
+                self._reported_at = -math.inf  # a report ends the aggregator's suspicion
                 trim_memory()
             case shard.ForPart():
                 if message.part not in self.parts:

@@ -89,7 +89,7 @@ class WorkerServer:
     def discard(self, command: shard.Discard) -> None:
         """Free a gradient, and ignore its later chunks."""
         self._gradients.pop(command.serial, None)
-        if command.connection not in self._closed:
+        if command.connection is not None:
             connection = self.connection(command.connection)
             connection.discarded = max(connection.discarded, command.serial)
 

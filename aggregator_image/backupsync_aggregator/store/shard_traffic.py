@@ -96,7 +96,7 @@ class WorkerConnections:
         if member in self._moved:
             self.outdated.add(member)
 
-    def can_resend(self, member: MemberId, connection: int) -> bool:
+    def is_open(self, member: MemberId, connection: int) -> bool:
         """Whether a worker still has the connection over which it sent a gradient."""
         return self._connections.get(member) == connection
 
@@ -163,6 +163,7 @@ class WorkerConnections:
 class _Transfer:
     """One gradient on its way to the shards."""
 
+    member: MemberId
     connection: int
     iteration: int
     arrived: dict[int, float] = field(default_factory=dict)
@@ -192,7 +193,7 @@ class ShardedGradients(IncomingGradients):
         self._discard(self._receiving.get(member))
         super().expect(member, iteration, ticket, memory)
         serial = self._receiving[member].serial = next(self._serials)
-        self._transfers[serial] = _Transfer(self._workers.number_of(member), iteration)
+        self._transfers[serial] = _Transfer(member, self._workers.number_of(member), iteration)
         return serial
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
@@ -229,7 +230,7 @@ class ShardedGradients(IncomingGradients):
                 return Prepared()
         for member in incomplete:
             held[member].accepted = False
-            if self._workers.can_resend(member, self._transfers[held[member].serial].connection):
+            if self._workers.is_open(member, self._transfers[held[member].serial].connection):
                 self._resending[member] = held[member]
             else:
                 self.release(member, held[member].ticket)
@@ -310,4 +311,7 @@ class ShardedGradients(IncomingGradients):
 
     def _discard(self, gradient: IncomingGradient | None) -> None:
         if gradient is not None and (transfer := self._transfers.pop(gradient.serial, None)) is not None:
-            self._links.command(shard.Discard(transfer.connection, gradient.serial), urgent=False)
+            is_open = self._workers.is_open(transfer.member, transfer.connection)
+            self._links.command(
+                shard.Discard(transfer.connection if is_open else None, gradient.serial), urgent=False
+            )

@@ -119,10 +119,14 @@ class ShardConnections:
                 raise ShardConnectionLost(index, why)
         return found
 
-    def fail(self, index: int, why: str, *, at_once: bool = False) -> None:
+    def fail(self, index: int, why: str) -> None:
         """Stop using a link."""
-        self._failures[index] = time.monotonic() + (0.0 if at_once else self._patience), why
+        self._failures[index] = time.monotonic() + self._patience, why
         self._stop_polling(index)
+
+    def stop_waiting(self) -> None:
+        """Make the next `receive` report a failed link, without waiting for its part to move."""
+        self._failures = {index: (0.0, why) for index, (_, why) in self._failures.items()}
 
     def _stop_polling(self, index: int) -> None:
         for one in self.links[index].sockets:
@@ -304,9 +308,11 @@ class ShardedMembership(Membership):
         for move, awaited in moves:
             if awaited:
                 why = f"shard {move.shard} was replaced before it had sent its parameters"
-                shards.fail(move.shard, why, at_once=True)
-        if self.inbox.assign is not None:
+                shards.fail(move.shard, why)
+                shards.stop_waiting()
+        if self.inbox.assign is not None:  # between two gradients, reconnecting loses no work
             self._sent.clear()
+            shards.stop_waiting()
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for a message from the aggregator or a shard. Raises ConnectionLost."""
