@@ -23,7 +23,14 @@ from paced_model import SLOWDOWN_VARIABLE
 from side_processes import Call
 
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
-from backupsync.launch_config import AggregatorLaunch, Launch, ShardLaunch, WorkerLaunch, to_environment
+from backupsync.launch_config import (
+    NODE_VARIABLE,
+    AggregatorLaunch,
+    Launch,
+    ShardLaunch,
+    WorkerLaunch,
+    to_environment,
+)
 from backupsync.spec import BackupSyncJob
 
 PREFIX: Final = "backupsync-bench"
@@ -63,9 +70,7 @@ def machines(count: int, gigabits: float, mtu: int = 1500, congestion: str | Non
         _inside(SWITCH, "ip link add br0 type bridge")
         _inside(SWITCH, "ip link set br0 up")
         for machine in range(count):
-            _attach(machine, gigabits, mtu)
-            if congestion is not None:
-                _inside(_name(machine), f"ip route replace {SUBNET}.0/24 dev eth0 congctl {congestion}")
+            attach(machine, gigabits, mtu, congestion)
         yield
     finally:
         _remove(count)
@@ -79,6 +84,7 @@ def on_machine(
 ) -> Call:
     """Return a call that runs on a machine. `slowdowns` are the factors of slow machines, for `Paced`."""
     variables = {"GLOO_SOCKET_IFNAME": "eth0", SLOWDOWN_VARIABLE: str((slowdowns or {}).get(machine, 1))}
+    variables[NODE_VARIABLE] = _name(machine)
     return Call(_call_inside, (_name(machine), function, arguments), variables)
 
 
@@ -96,14 +102,20 @@ def machine_group(calls: Sequence[Call], timings: Callable[[Path], list[Timing]]
 
     @contextmanager
     def start(directory: Path) -> Iterator[Side]:
-        key = directory / KEY
-        key.write_text(secrets.token_hex(32))
-        key.chmod(0o600)
+        write_key(directory)
         with process_group(calls, timings)(directory) as side:
             side.after_pause = partial(_wait_until_idle, side.pids)
             yield side
 
     return start
+
+
+def write_key(directory: Path) -> bytes:
+    """Create the key of the job that runs in this directory."""
+    key, file = secrets.token_bytes(32), directory / KEY
+    file.write_text(key.hex())
+    file.chmod(0o600)
+    return key
 
 
 def _wait_until_idle(pids: Sequence[int]) -> None:
@@ -135,18 +147,33 @@ def _name(machine: int) -> str:
     return f"{PREFIX}-{machine}"
 
 
-def _attach(machine: int, gigabits: float, mtu: int) -> None:
+def attach(machine: int, gigabits: float, mtu: int, congestion: str | None) -> None:
     """Create a machine and rate-limit both directions of its link."""
     name, port = _name(machine), f"port{machine}"
     _ip("netns", "add", name)
     _ip("link", "add", "eth0", "netns", name, "type", "veth", "peer", "name", port, "netns", SWITCH)
-    burst = int(gigabits * 1e9 / 8 * BURST_SECONDS)
+    limit_link(machine, gigabits, mtu)
     for place, card in ((name, "eth0"), (SWITCH, port)):
-        _inside(place, f"tc qdisc add dev {card} root tbf rate {gigabits:g}gbit burst {burst} latency 100ms")
         _inside(place, f"ip link set {card} mtu {mtu} up")
     _inside(SWITCH, f"ip link set {port} master br0")
     _inside(name, "ip link set lo up")
     _inside(name, f"ip addr add {address(machine)}/24 dev eth0")
+    if congestion is not None:
+        _inside(name, f"ip route replace {SUBNET}.0/24 dev eth0 congctl {congestion}")
+
+
+def limit_link(machine: int, gigabits: float, mtu: int) -> None:
+    """Set the rate of both directions of a machine's link."""
+    burst = max(int(gigabits * 1e9 / 8 * BURST_SECONDS), 2 * mtu)  # a larger packet would never pass
+    bucket = f"tbf rate {gigabits:g}gbit burst {burst} latency 100ms"
+    for place, card in ((_name(machine), "eth0"), (SWITCH, f"port{machine}")):
+        _inside(place, f"tc qdisc replace dev {card} root {bucket}")
+
+
+def cut_off(machine: int) -> None:
+    """Remove a machine's link, so that no peer sees its connections close. `attach` creates a new machine."""
+    _inside(SWITCH, f"ip link delete port{machine}")
+    _ip("netns", "delete", _name(machine))
 
 
 def _remove(count: int) -> None:
@@ -177,9 +204,23 @@ def start_job(
     The aggregator has one more machine by default. A chief runs beside it. The side's processes are
     workers, shards, chief and aggregator.
     """
-    model = BackupSyncJob.model_validate(endless(program, aggregation))
+    placed = place_job(endless(program, aggregation), profile, port, threads, aggregator_machine)
+    calls = [on_machine(machine, run_launch, (launch,), slowdowns) for machine, launch in placed]
+    return machine_group(calls, lambda directory: traced_timings(name, directory / TRACE))
+
+
+def place_job(
+    manifest: dict[str, Any],
+    profile: dict[str, Any] | None = None,
+    port: int = PORT,
+    threads: int = 1,
+    aggregator_machine: int | None = None,
+    first_machine: int = 0,
+) -> list[tuple[int, Launch]]:
+    """Return the machine and the launch configuration of each process of `start_job`."""
+    model = BackupSyncJob.model_validate(manifest)
     sizes = model.spec.aggregation
-    home = sizes.total if aggregator_machine is None else aggregator_machine
+    home = first_machine + sizes.total if aggregator_machine is None else aggregator_machine
     for_shards = f"tcp://{address(home)}:{port + SHARD_PORT_OFFSET}" if sizes.shard_replicas else None
     common: dict[str, Any] = {
         "job": model.metadata.name,
@@ -202,7 +243,7 @@ def start_job(
         desired = replace(desired, chief=1)
         chiefs = [WorkerLaunch(rank=0, attempt=1, chief=True, **common)]
     if model.spec.is_ddp:
-        rendezvous = f"{address(0)}:{port + RENDEZVOUS_PORT_OFFSET}"
+        rendezvous = f"{address(first_machine)}:{port + RENDEZVOUS_PORT_OFFSET}"
         workers = [replace(worker, rendezvous=rendezvous) for worker in workers]
     shards = [
         ShardLaunch(index=index, attempt=1, listen="tcp://*:0", **common | {"endpoint": for_shards})
@@ -216,16 +257,15 @@ def start_job(
         shard_endpoint=for_shards,
         **common,
     )
-    placed: list[tuple[int, Launch]] = [
-        *enumerate(workers),
-        *((shard.index % sizes.total, shard) for shard in shards),
+    return [
+        *enumerate(workers, first_machine),
+        *((first_machine + shard.index % sizes.total, shard) for shard in shards),
         *((home, launch) for launch in (*chiefs, server)),
     ]
-    calls = [on_machine(machine, _run, (launch,), slowdowns) for machine, launch in placed]
-    return machine_group(calls, lambda directory: traced_timings(name, directory / TRACE))
 
 
-def _run(launch: Launch) -> int:
+def run_launch(launch: Launch) -> int:
+    """Run a worker, shard or aggregator in this process."""
     os.environ.update(to_environment(launch))
     is_ddp = isinstance(launch, WorkerLaunch) and launch.rendezvous
     return int(
