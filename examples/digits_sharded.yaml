@@ -1,4 +1,4 @@
-# Two shards each hold half of the parameters, and the workers exchange tensors with both directly.
+# Two shards each serve half of the parameters to the workers, and keep a copy of the other half.
 #   backupsync run examples/digits_sharded.yaml
 #   kubectl apply -f examples/digits_sharded.yaml
 apiVersion: v1
@@ -62,6 +62,7 @@ spec:
     workers: 2
     backupWorkers: 1
     shards: 2  # Between machines, use about one shard per machine.
+    mirrorShards: true  # If a shard is lost, the other takes over, and no iteration is lost.
   training:
     iterations: 300
     batchSize: 32
@@ -83,7 +84,9 @@ spec:
             volumeMounts: [{name: program, mountPath: /program}]
         volumes:
           - {name: program, configMap: {name: digits-sharded-program}}
-  # Optional: shards run beside the workers by default. Each needs memory for its part of the model.
+  # Workers and shards may run on spot machines. Keep the aggregator on a stable node, by a label of yours:
+  # aggregator: {template: {spec: {nodeSelector: {pool: stable}}}}
+  # Optional: shards run beside the workers by default. Each needs memory for two parts of the model.
   shard:
     template:
       spec:

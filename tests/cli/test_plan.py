@@ -235,6 +235,18 @@ def test_shards_are_recommended_before_local_steps(trace, tmp_path):
     assert "try aggregation.localSteps: 8" in without.stdout
 
 
+@pytest.mark.parametrize(
+    ("job", "mirrors"),
+    [({}, True), ({"aggregation": {"mirrorShards": False}}, False), ({"chief": True}, None)],
+)
+def test_shards_get_mirrors_unless_the_job_declines_them_or_has_a_chief(trace, tmp_path, job, mirrors):
+    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
+    result = call("--trace", run, "--link", 10, "--machines", 8)
+    assert pasted(result, tmp_path / "job.yaml").spec.aggregation.mirror_shards is mirrors
+    (placement,) = (line for line in result.stdout.splitlines() if "spot" in line)
+    assert "aggregator" in placement and ("chief" in placement) == ("chief" in job)
+
+
 def test_shards_and_local_steps_for_more_machines_are_in_one_line(trace, tmp_path):
     run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True))
     job = pasted(call("--trace", run, "--link", 0.1, "--machines", 8), tmp_path / "job.yaml")
@@ -293,7 +305,7 @@ def test_a_link_speed_is_refused_for_a_trace_without_the_size_of_the_model(trace
 
 def test_one_host_needs_neither_shards_nor_local_steps(trace, tmp_path):
     traffic = traffic_of(0.019, one_host=True, shards=2)
-    run = trace(exchanges_of(3.0), aggregation={"shards": 2}, traffic=traffic)
+    run = trace(exchanges_of(3.0), aggregation={"shards": 2, "mirrorShards": True}, traffic=traffic)
     result = call("--trace", run)
     assert mentions(result.stdout, "one machine", "no shards")
     assert "localSteps" not in result.stdout and "Int8" not in result.stdout

@@ -1,5 +1,6 @@
 """Variables, Secrets, requirements, claims and resources on the command line, and repeated options."""
 
+import re
 import shlex
 import subprocess
 import sys
@@ -146,3 +147,19 @@ def test_a_local_script_gets_its_variables():
     options = ["--env", "TEXT=a $(b)", "--env", "PYTHONPATH=src"]
     subprocess.run([sys.executable, "-m", "backupsync_client.cli", "run", *options, "train.py"], check=True)
     assert Path("seen").read_text() == "a $(b)"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "shards"),
+    [
+        ("--workers 6 --backup-workers 2 train.py", ["8"]),
+        ("--workers 200 train.py", ["128"]),
+        ("--workers 6 --shards 1 train.py", []),
+        ("--workers 6 --ddp train.py", []),
+        ("train.py", []),
+    ],
+)
+def test_a_chief_with_several_workers_is_told_to_use_shards(arguments, shards):
+    result = call(f"submit --dry-run {arguments}")
+    assert result.exit_code == 0
+    assert re.findall(r"pass\s+--shards\s+(\d+)", result.stderr) == shards

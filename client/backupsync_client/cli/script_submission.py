@@ -11,6 +11,8 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
 from backupsync.runtime.import_path import program_directory_of
+from backupsync.spec import JobSpec
+from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.cli.job_source import JobSource
@@ -277,7 +279,21 @@ def submission_of(
     notes = [*dict.fromkeys(pip.notes), *(project.notes if project else ())]
     if submission.archive and selection and not selection.option:
         notes.append("a project of this size needs a volume; to upload less, pass --exclude or --program")
-    return submission, notes
+    return submission, [*notes, *_shard_notes(job.spec)]
+
+
+def _shard_notes(spec: JobSpec) -> list[str]:
+    """Say what a job with a chief loses without shards, unless the user has chosen their number."""
+    workers = spec.aggregation.workers + spec.aggregation.backup_workers
+    if not spec.has_chief or workers == 1 or spec.aggregation.shards is not None:
+        return []
+    note = (
+        f"without shards, the aggregator's network link carries {workers} gradients and {workers} copies of "
+        "the parameters in every step, which between machines can make training several times slower than "
+        f"DDP; pass --shards {min(workers, MAX_SHARDS)} to spread that traffic, or --shards 1 for a small "
+        "model or a single node"
+    )
+    return [note]
 
 
 def _with_options(

@@ -45,6 +45,8 @@ def format_advice(advice: Advice, seen: TraceStats) -> Iterator[str]:
         yield from _local_steps(advice, advice.exchanging, seen)
     if advice.compression is not None:
         yield f"\nThe link is slow enough for {advice.compression}, which sends a quarter as many bytes."
+    if _planned_shards(advice, seen) > 1:
+        yield from _failover(seen.job.spec)
     if options := _options(advice, seen):
         yield f"\n  {options}"
 
@@ -129,6 +131,35 @@ def _drops_shards(advice: Advice, seen: TraceStats) -> bool:
     return one_host and seen.job.spec.aggregation.shard_replicas > 0
 
 
+def _planned_shards(advice: Advice, seen: TraceStats) -> int:
+    if advice.sharding is not None:
+        return advice.sharding.recommended.shards
+    return 1 if _drops_shards(advice, seen) else seen.job.spec.aggregation.shards or 1
+
+
+def _failover(spec: JobSpec) -> Iterator[str]:
+    """Say what a job with shards needs in order to lose a machine without losing an iteration."""
+    if not spec.has_chief and not spec.has_mirrors:
+        yield (
+            "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "
+            "Mirrors double each shard's memory and add about 1/N to the traffic, which the times above omit."
+        )
+    stable = "the aggregator and the chief" if spec.has_chief else "the aggregator"
+    yield f"\nIf the workers run on spot machines, keep {stable} on a stable node, with a nodeSelector."
+
+
+def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
+    """Return the fields for this number of shards, with mirrors unless the job has turned them off."""
+    fields: dict[str, object] = {}
+    if shards != (spec.aggregation.shards or 1):
+        fields["aggregation.shards"] = shards
+    if shards == 1 and spec.aggregation.mirror_shards:
+        fields["aggregation.mirrorShards"] = "null"
+    if shards > 1 and spec.aggregation.mirror_shards is None and not spec.has_chief:
+        fields["aggregation.mirrorShards"] = "true"
+    return fields
+
+
 def _local_steps(advice: Advice, found: LocalStepsAdvice, seen: TraceStats) -> Iterator[str]:
     spec = seen.job.spec
     times = (
@@ -154,13 +185,7 @@ def _local_steps(advice: Advice, found: LocalStepsAdvice, seen: TraceStats) -> I
 def _options(advice: Advice, seen: TraceStats) -> str:
     """Return the options that apply all recommendations together, or "" if nothing should change."""
     spec, best, current = seen.job.spec, recommended(advice, seen), _running(advice, seen)
-    fields: dict[str, object] = {}
-    if (sharding := advice.sharding) is not None and sharding.recommended.shards != (
-        spec.aggregation.shards or 1
-    ):
-        fields["aggregation.shards"] = sharding.recommended.shards
-    if _drops_shards(advice, seen):
-        fields["aggregation.shards"] = 1
+    fields = _shard_fields(_planned_shards(advice, seen), spec)
     if advice.compression is not None:
         fields["aggregation.wire.compression"] = advice.compression
     steps = advice.exchanging.local_steps if advice.exchanging else spec.aggregation.steps
