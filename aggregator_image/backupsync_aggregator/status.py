@@ -138,6 +138,8 @@ class StatusPublisher:
             metrics.shards.publish(sources.shards.links.count, status.shards, sources.shards.timings)
         if sources.chief is not None:
             metrics.set_chief(status)
+        elif status.parts:  # a chief's shards have no mirrors
+            metrics.mirrors.publish(status.parts)
         self._count(metrics)
 
     def _count(self, metrics: Metrics) -> None:

@@ -73,8 +73,8 @@ aggregator:
         memory: 256Mi
 
 shard:
-  # -- Defaults for shard pods, which override jobs.podDefaults. Shards run the aggregator's image. Training stops
-  # without a shard, so the defaults are the same as the aggregator's.
+  # -- Defaults for shard pods, which override jobs.podDefaults. Shards run the aggregator's image. Without mirrors or
+  # a chief, training stops when a shard is lost, so the defaults are the same as the aggregator's.
   podDefaults:
     annotations:
       cluster-autoscaler.kubernetes.io/safe-to-evict: "false"

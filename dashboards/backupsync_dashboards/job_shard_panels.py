@@ -1,4 +1,4 @@
-"""The job dashboard's row about shards: their traffic, their times and their states."""
+"""The job dashboard's row about shards: their traffic, their times, their states and their mirrors."""
 
 from typing import Final
 
@@ -53,8 +53,8 @@ SHARDS: Final = PanelRow(
         Panel(
             title="Shards by state",
             description="Missing: not connected. Waiting: connected, but without parameters. Leaving: "
-            "terminating, and about to move. Lost: the job resumes from a checkpoint. Slow: live, but "
-            "persistently delaying iterations.",
+            "terminating, and about to move. Lost: without mirrors or a chief, the job resumes from a "
+            "checkpoint. Slow: live, but persistently delaying iterations.",
             unit="none",
             queries=(
                 Query(
@@ -78,6 +78,23 @@ SHARDS: Final = PanelRow(
                 ("Lost", RED),
                 ("Slow", ORANGE),
             ),
+        ),
+        Panel(
+            title="Parts of the model, by redundancy (with mirrorShards)",
+            description="Redundant: two up-to-date copies. SingleCopy: a shard is lost or is being filled. "
+            "CopiesOnOneNode: both copies share a node. If all copies of a part are lost, the job resumes "
+            "from a checkpoint.",
+            unit="none",
+            queries=(
+                Query(
+                    expr=largest("state", "backupsync_shard_parts"),
+                    legend="{{state}}",
+                    optional="the job has no mirrors",
+                ),
+            ),
+            width=24,
+            decimals=0,
+            colours=(("Redundant", GREEN), ("SingleCopy", RED), ("CopiesOnOneNode", ORANGE)),
         ),
     ),
 )

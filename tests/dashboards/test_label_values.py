@@ -41,6 +41,7 @@ def exported(label: str) -> set[str]:
     metrics.set_phase("Training")
     metrics.set_workers({})
     metrics.shards.publish(2, (), ShardTimings())
+    metrics.mirrors.publish(())
     metrics.chief.publish(None)
     metrics.ddp.publish({0: (0, 0)}, 0.0)
     samples: list[Sample] = [s for family in metrics.registry.collect() for s in family.samples]

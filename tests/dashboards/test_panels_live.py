@@ -44,7 +44,7 @@ def live(tmp_path_factory):
     place = tmp_path_factory.mktemp("live")
     job = LocalJob(place, "live").write(
         program={"entrypoint": "tiny:Tiny", "args": {"step_seconds": 0.02}},
-        aggregation={"workers": 2, "backupWorkers": 1, "shards": 2},
+        aggregation={"workers": 2, "backupWorkers": 1, "shards": 2, "mirrorShards": True},
         training={"iterations": 100_000},
         stragglers={"window": {"iterations": 10, "seconds": 1, "samples": 1}},
     )
@@ -133,6 +133,7 @@ def test_shares_and_times_agree_with_the_trace(live):
 
 def test_the_shards_account_for_the_model_and_for_the_bytes_of_the_workers(live):
     assert live.value('sum(backupsync_shard_state{state="Live"})') == 2
+    assert live.value("sum(backupsync_shard_parts)") == 2
     assert live.value("sum(backupsync_shard_parameter_bytes)") >= 5 * 4
     received = live.value("sum(backupsync_shard_received_bytes_total)")
     assert received >= live.value('sum(backupsync_gradients_total{outcome="accepted"})') * 5 * 4

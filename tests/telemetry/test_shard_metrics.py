@@ -1,6 +1,6 @@
 """The aggregator exports one series per shard, also while a shard moves or is missing."""
 
-from backupsync.control_api import ShardStatus
+from backupsync.control_api import PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
@@ -31,3 +31,16 @@ def test_a_moving_a_lost_and_a_missing_shard():
         'received_bytes_total{shard="0"} 300.0',
         'sent_bytes_total{shard="0"} 100.0',
     }
+
+
+def test_parts_are_counted_by_their_copies():
+    metrics = Metrics()
+    parts = (
+        PartStatus(index=0, primary=0),
+        PartStatus(index=1, primary=2),
+        PartStatus(index=2, primary=2, mirror=3, same_node=True),
+        PartStatus(index=3, primary=3, mirror=0),
+    )
+    metrics.mirrors.publish(parts)
+    for state, count in {"SingleCopy": 2, "CopiesOnOneNode": 1, "Redundant": 1}.items():
+        assert metrics.registry.get_sample_value("backupsync_shard_parts", {"state": state}) == count

@@ -16,6 +16,7 @@ from backupsync_aggregator.telemetry.optional_metrics import (
     OptionalMetrics,
     chief_families,
     ddp_families,
+    mirror_families,
     shard_families,
 )
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
@@ -212,6 +213,8 @@ class Metrics:
         self.workers = gauge("backupsync_workers", "Number of workers in each state.", ["state"])
         self.shards = OptionalMetrics(shard_families, 0, (), ShardTimings())
         self.registry.register(self.shards)
+        self.mirrors = OptionalMetrics(mirror_families, ())
+        self.registry.register(self.mirrors)
         self.chief = OptionalMetrics(chief_families, None)
         self.registry.register(self.chief)
         self._chief_checkpoint: int | None = None

@@ -12,7 +12,7 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from backupsync.control_api import ChiefStatus, ShardStatus
+from backupsync.control_api import ChiefStatus, PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")
@@ -26,6 +26,7 @@ _SHARD_COUNTERS: Final = {
     "received_bytes": "Bytes that the shard has received from workers.",
     "sent_bytes": "Bytes that the shard has queued for workers.",
 }
+_PART_STATES: Final = ("Redundant", "SingleCopy", "CopiesOnOneNode")
 _CHIEF_STATES: Final = ("Missing", "Live", "Lost")
 _CHIEF_GAUGES: Final = {
     "step_seconds": "Median time between sending the chief a mean gradient and receiving its new parameters.",
@@ -83,6 +84,26 @@ def _shard_states(shards: int, statuses: Sequence[ShardStatus]) -> Metric:
         for state in _SHARD_STATES:
             family.add_metric((str(index), state), counts[index, state])
     return family
+
+
+def mirror_families(parts: Sequence[PartStatus]) -> Iterator[Metric]:
+    """Yield the metrics of a job with mirrored shards."""
+    family = GaugeMetricFamily(
+        "backupsync_shard_parts",
+        "Number of the model's parts in each state (Redundant, SingleCopy or CopiesOnOneNode), in a job "
+        "with mirrored shards.",
+        labels=("state",),
+    )
+    counts = Counter(map(_part_state, parts))
+    for state in _PART_STATES:
+        family.add_metric((state,), counts[state])
+    yield family
+
+
+def _part_state(part: PartStatus) -> str:
+    if part.mirror is None:
+        return "SingleCopy"
+    return "CopiesOnOneNode" if part.same_node else "Redundant"
 
 
 def chief_families(chief: ChiefStatus | None) -> Iterator[Metric]:

@@ -63,7 +63,7 @@ groups:
 
       - alert: BackupSyncWorkersMissing
         # More than b of the N + b workers are missing, so fewer than N are live. Workers that wait for cluster capacity
-        # do not count as missing. Workers cannot join while a shard or the chief is missing, which have their own alerts.
+        # do not count as missing. Training cannot begin without a shard or the chief, which have their own alerts.
         expr: |
           sum by (namespace, job_name, pod) (backupsync_workers{state="Live"})
           < on (namespace, job_name, pod)
@@ -73,7 +73,11 @@ groups:
           unless on (namespace, job_name, pod)
           backupsync_ddp_saved_seconds
           unless on (namespace, job_name, pod)
-          backupsync_shard_state{state=~"Missing|Lost"} > 0
+          (
+            backupsync_shard_state{state=~"Missing|Lost"} > 0
+            and on (namespace, job_name, pod)
+            backupsync_aggregator_phase{phase="Joining"} == 1
+          )
           unless on (namespace, job_name, pod)
           backupsync_chief_state{state=~"Missing|Lost"} == 1
           unless on (namespace, job_name)
@@ -111,12 +115,21 @@ groups:
             The job needs all N + b workers.
 
       - alert: BackupSyncShardMissing
-        # A lost shard is normally replaced within seconds, and its aggregator with it, so the pod label is dropped.
+        # The aggregator may be replaced along with a lost shard, so the pod label is dropped. A job with a chief keeps
+        # training without the shard. So does one with mirrors, which BackupSyncShardCopyMissing covers.
         expr: |
           max by (namespace, job_name, shard) (
             backupsync_shard_state{state=~"Missing|Lost"} > 0
             and on (namespace, job_name, pod)
             backupsync_aggregator_phase{phase="Joining"} == 1
+            or
+            backupsync_shard_state{state=~"Missing|Lost"} > 0
+            and on (namespace, job_name, pod)
+            backupsync_aggregator_phase{phase="Training"} == 1
+            unless on (namespace, job_name, pod, shard)
+            backupsync_shard_state{state=~"Waiting|Live|Leaving"} > 0
+            unless on (namespace, job_name, pod)
+            backupsync_shard_parts
           )
           unless on (namespace, job_name)
           backupsync_job_pending_pods{role="shard", waits_for="room"} > 0
@@ -126,7 +139,24 @@ groups:
           summary: "Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.job_name }} is missing"
           description: >-
             For ten minutes the shard has been lost or has not connected to the aggregator, and no shard is waiting for
-            cluster capacity. The job cannot train without all of its shards.
+            cluster capacity. A job needs all shards to start or resume. One with a chief that is already training
+            continues more slowly.
+
+      - alert: BackupSyncShardCopyMissing
+        # This allows an autoscaler the time to add a node for the replacement of a lost shard.
+        expr: |
+          sum by (namespace, job_name) (
+            backupsync_shard_parts{state=~"SingleCopy|CopiesOnOneNode"}
+            and on (namespace, job_name, pod)
+            backupsync_aggregator_phase{phase=~"Training|Evaluating"} == 1
+          ) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Part of the model of {{ $labels.namespace }}/{{ $labels.job_name }} has no copy on a second node"
+          description: >-
+            For 15 minutes some parts of the model have had one copy, or both copies on one node. Training continues,
+            but if that node is lost, the job resumes from its latest checkpoint.
 
       - alert: BackupSyncChiefMissing
         # A chief connects at its first training step, and a script may load data and evaluate before that.
@@ -282,7 +312,8 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.job_name }} is slow"
           description: >-
-            For ten minutes every iteration has waited for this shard, and backup workers cannot compensate for that.
+            For ten minutes this shard has been slow, which backup workers cannot compensate for. With mirrors or a chief,
+            another shard serves its part if that is faster.
             In Enforce mode the operator moves it to another node; in Observe and DryRun mode it only reports it.
 
       - alert: BackupSyncStragglerFollowsRank

@@ -60,3 +60,13 @@
     'backupsync_required_gradients{@aggregator}': 3x60
     'backupsync_ddp_saved_seconds{@aggregator}': '0x60'
   at: {20m: []}
+- when: a shard is lost too, but another has taken over
+  series:
+    'backupsync_workers{@aggregator,state="Live"}': 2x60
+    'backupsync_required_gradients{@aggregator}': 4x60
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x60
+    'backupsync_shard_state{@aggregator,shard="1",state="Lost"}': 1x60
+  at:
+    13m:
+      - labels: {namespace: team, job_name: digits, pod: digits-aggregator-1}
+        summary: team/digits has 2 live workers, fewer than N
