@@ -150,17 +150,17 @@ def test_a_drained_shard_hands_over_at_once_and_stays_a_mirror_until_it_is_repla
         assert places(job) == [(0, 1), (1, 2), (2, 0)]
 
 
-@pytest.mark.parametrize(("seconds", "primary"), [(0.5, 2), (2.0, 1)], ids=["faster", "slower"])
+@pytest.mark.parametrize(("seconds", "primary"), [(0.5, 2), (0.95, 1)], ids=["faster", "no gain"])
 def test_a_slow_shard_hands_its_part_over_for_as_long_as_that_is_faster(seconds, primary):
     with CheckedTraining(mirrors=True).job as job:
         job.start().train(1)
         timings = job.parts.timings
-        timings._shards[1].slow, timings.iteration_seconds = True, 1.0
+        timings._shards[1].lagging, timings.iteration_seconds = 3, 1.0
         job.train(2)
-        assert (places(job)[1], job.status.shards[1].slow) == ((2, 1), True)
+        assert (places(job)[1], job.status.shards[1].slow) == ((2, 1), False)
         timings.windows, timings.iteration_seconds = timings.windows + 1, seconds
         job.train(2)
-        assert places(job)[1][0] == primary
+        assert (places(job)[1][0], job.status.shards[1].slow) == (primary, primary == 2)
 
 
 def test_workers_of_the_previous_version_survive_a_failover_and_the_move_back(monkeypatch):

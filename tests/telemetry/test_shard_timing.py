@@ -106,3 +106,13 @@ def test_a_moved_shard_starts_without_measurements_and_keeps_its_byte_totals() -
     assert (moved.slow, moved.step_seconds, moved.delay_seconds) == (False, None, None)
     assert not any(job.run(40))
     assert (job.timings.received_bytes[0], job.timings.sent_bytes[0]) == (75 * 300, 75 * 100)
+
+
+@pytest.mark.parametrize(("lag", "behind"), [(0.3, 2), (0.05, None)])
+def test_a_short_persistent_lag_suggests_a_hand_over_without_making_the_shard_slow(lag, behind):
+    timings = ShardTimings()
+    for iteration in range(31):
+        assert timings.furthest_behind() is None
+        timings.gradient_arrived({0: 0.0, 1: 0.0, 2: lag})
+        timings.iteration_ended(5.0 * iteration)
+    assert (timings.furthest_behind(), timings.metrics_of(2, 0).slow) == (behind, False)

@@ -116,7 +116,9 @@ class ShardSupervisor:
         )
         metrics = self.timings.metrics_of(index, size)
         # A shard that serves two parts is expected to be behind.
-        slow = link.slow or (metrics.slow and self.parts.served_by(link) == [self.parts.all[index]])
+        slow = self.placement.is_proven_slow(link) or (
+            metrics.slow and self.parts.served_by(link) == [self.parts.all[index]]
+        )
         return ShardStatus(
             **values_of(ShardMetrics, metrics) | {"slow": slow},
             attempt=attempt,

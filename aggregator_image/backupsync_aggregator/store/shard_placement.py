@@ -17,6 +17,8 @@ from backupsync_aggregator.store.shard_parts import Part, ShardParts
 
 _MOST_MIRRORS: Final = 2
 """Per shard. It gets a second mirror only if most shards are on one other node."""
+_MIN_GAIN: Final = 0.1
+"""The share of the iteration time that a slow shard's hand-over must save."""
 _SLOW_SECONDS: Final = 600.0
 _SLOW_WINDOWS: Final = 100
 """The time and the number of timing windows after which a slow shard is measured again."""
@@ -58,6 +60,10 @@ class ShardPlacement:
         self._nodes = [""] * parts.count
         """The last known node of each shard."""
         self._slow: _SlowShard | None = None
+
+    def is_proven_slow(self, link: ShardLink) -> bool:
+        """Whether the iterations have been faster since this shard handed its part over."""
+        return link.slow and self._slow is not None and self.parts.timings.windows > self._slow.window
 
     def fill_mirrors(self) -> None:
         """Give every part its mirror before training starts."""
@@ -140,17 +146,16 @@ class ShardPlacement:
                 links.dismiss(link, Leave("fenced", detail))
 
     def _check_slow(self) -> None:
-        """Relieve one slow shard, and undo that if the shard that then serves two parts is even slower."""
+        """Hand over the part of a shard that is behind, and undo that unless the next window is faster."""
         timings, now, slow = self.parts.timings, time.monotonic(), self._slow
         if slow is None:
             primaries = [part.primary for part in self.parts.all]
-            found = [link for index, link in enumerate(primaries) if timings.is_slow(index)]
-            if found and len(set(primaries)) == len(primaries):
-                found[0].slow = True
-                self._slow = _SlowShard(found[0], now, timings.windows, timings.iteration_seconds)
+            if (index := timings.furthest_behind()) is not None and len(set(primaries)) == len(primaries):
+                primaries[index].slow = True
+                self._slow = _SlowShard(primaries[index], now, timings.windows, timings.iteration_seconds)
         elif slow.link.lost or (
             now - slow.since > _SLOW_SECONDS and timings.windows - slow.window > _SLOW_WINDOWS
         ):
             slow.link.slow, self._slow = False, None
-        elif timings.windows == slow.window + 1 and timings.iteration_seconds > slow.iteration_seconds:
-            slow.link.slow = False
+        elif timings.windows == slow.window + 1:
+            slow.link.slow = timings.iteration_seconds < (1 - _MIN_GAIN) * slow.iteration_seconds

@@ -24,6 +24,9 @@ _USUAL: Final = 0.3
 one for each gradient, and with two shards and few workers that is often the same one."""
 _MIN_SHARE: Final = 0.2
 """The share of the iteration time from which a delay matters. Half of it keeps a slow shard slow."""
+_LAGGING_SHARE: Final = 0.03
+"""The share from which a hand-over is worth trying. The lags show only a fraction of a slow link's cost,
+because its late parameters delay all parts of the next gradients alike."""
 _MIN_SECONDS: Final = 0.02
 """Shorter delays also occur among healthy processes that share a CPU."""
 _LARGER: Final = 1.25
@@ -45,6 +48,8 @@ class _Shard:
     slow: bool = False
     disagreeing: int = 0
     """Consecutive windows whose result differed from `slow`."""
+    lagging: int = 0
+    """Consecutive windows in which it was slightly behind."""
 
     @property
     def step_seconds(self) -> float | None:
@@ -53,10 +58,14 @@ class _Shard:
     def delay(self, quantile: float) -> float:
         return max(0.0, _quantile(self.arrival_lags, quantile) + _quantile(self.step_lags, quantile))
 
-    def close_window(self, limit: float, *, expected_behind: bool) -> None:
+    def close_window(self, iteration_seconds: float, *, expected_behind: bool) -> None:
+        limit = max(_MIN_SECONDS, _MIN_SHARE * iteration_seconds)
         if self.arrival_lags or self.step_lags:
             self.delay_seconds = self.delay(0.5)
-            behind = not expected_behind and self.delay(_USUAL) >= (limit / 2 if self.slow else limit)
+            delay = 0.0 if expected_behind else self.delay(_USUAL)
+            lags = delay >= max(_MIN_SECONDS, _LAGGING_SHARE * iteration_seconds)
+            self.lagging = self.lagging + 1 if lags else 0
+            behind = delay >= (limit / 2 if self.slow else limit)
             self.disagreeing = self.disagreeing + 1 if behind != self.slow else 0
             if self.disagreeing >= _WINDOWS:
                 self.slow, self.disagreeing = behind, 0
@@ -107,9 +116,10 @@ class ShardTimings:
         for reports in self._step_reports.values():
             reports.pop(index, None)
 
-    def is_slow(self, index: int) -> bool:
-        """Whether a shard persistently delays iterations."""
-        return index in self._shards and self._shards[index].slow
+    def furthest_behind(self) -> int | None:
+        """Return the shard with the longest persistent delay, even if that is too short to call it slow."""
+        found = (index for index, shard in self._shards.items() if shard.lagging >= _WINDOWS)
+        return max(found, key=lambda index: self._shards[index].delay_seconds or 0.0, default=None)
 
     def metrics_of(self, index: int, parameter_bytes: int) -> ShardMetrics:
         """Return the values that the status shows for a shard."""
@@ -128,10 +138,9 @@ class ShardTimings:
                 self._shards[index].step_lags.append(lag)
         self.windows += 1
         self.iteration_seconds = median(end - start for start, end in pairwise(self._ends))
-        limit = max(_MIN_SECONDS, _MIN_SHARE * self.iteration_seconds)
         larger = self._behind_because_larger()
         for index, shard in self._shards.items():
-            shard.close_window(limit, expected_behind=index in larger)
+            shard.close_window(self.iteration_seconds, expected_behind=index in larger)
 
     def _behind_because_larger(self) -> set[int]:
         """Return the shards whose size explains a delay, so that moving them would not help.
