@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-import transformers
 from message_facts import mentions
 from torch.optim import lr_scheduler
 
@@ -18,6 +17,10 @@ from backupsync_aggregator.tensors.schedule_checks import (
 
 BATCH = 8
 COSINE = {"name": "CosineAnnealingLR"}
+
+
+def transformers():
+    return pytest.importorskip("transformers")
 
 
 def job(schedule: dict, workers: int = 2, mode: str = "Sync", **training) -> JobSpec:
@@ -89,19 +92,19 @@ def reference_rates(steps: int, make) -> list[float]:
         ),
         (
             {"name": "get_constant_schedule_with_warmup", "num_warmup_steps": 5},
-            lambda o: transformers.get_constant_schedule_with_warmup(o, 5),
+            lambda o: transformers().get_constant_schedule_with_warmup(o, 5),
         ),
         (
             {"name": "get_linear_schedule_with_warmup", "num_warmup_steps": 5},
-            lambda o: transformers.get_linear_schedule_with_warmup(o, 5, 30),
+            lambda o: transformers().get_linear_schedule_with_warmup(o, 5, 30),
         ),
         (
             {"name": "get_linear_schedule_with_warmup", "num_warmup_steps": 0.1},
-            lambda o: transformers.get_linear_schedule_with_warmup(o, 3, 30),
+            lambda o: transformers().get_linear_schedule_with_warmup(o, 3, 30),
         ),
         (
             {"name": "get_cosine_schedule_with_warmup", "num_warmup_steps": 5},
-            lambda o: transformers.get_cosine_schedule_with_warmup(o, 5, 30),
+            lambda o: transformers().get_cosine_schedule_with_warmup(o, 5, 30),
         ),
         (
             {
@@ -109,15 +112,15 @@ def reference_rates(steps: int, make) -> list[float]:
                 "num_warmup_steps": 5,
                 "num_cycles": 3,
             },
-            lambda o: transformers.get_cosine_with_hard_restarts_schedule_with_warmup(o, 5, 30, 3),
+            lambda o: transformers().get_cosine_with_hard_restarts_schedule_with_warmup(o, 5, 30, 3),
         ),
         (
             {"name": "get_polynomial_decay_schedule_with_warmup", "num_warmup_steps": 5, "power": 2},
-            lambda o: transformers.get_polynomial_decay_schedule_with_warmup(o, 5, 30, power=2),
+            lambda o: transformers().get_polynomial_decay_schedule_with_warmup(o, 5, 30, power=2),
         ),
         (
             {"name": "get_inverse_sqrt_schedule", "num_warmup_steps": 5},
-            lambda o: transformers.get_inverse_sqrt_schedule(o, 5),
+            lambda o: transformers().get_inverse_sqrt_schedule(o, 5),
         ),
     ],
     ids=lambda value: value["name"] if isinstance(value, dict) else "",

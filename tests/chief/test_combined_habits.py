@@ -30,6 +30,8 @@ STRAGGLER = {"stepSeconds": 0.005, "rules": [{"kind": "Persistent", "ranks": [0]
 def test_a_job_gives_the_weights_and_files_of_plain_python(seed, scripts):
     chance, backups, job = random.Random(seed), seed % 2, scripts.job
     habits = {habit for habit in HABITS if chance.random() < 0.5}
+    if "accelerate" in habits:
+        pytest.importorskip("accelerate")
     if backups:
         habits.add("same_examples")
     elif not habits & {"accumulate", "sampler"}:

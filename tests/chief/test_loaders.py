@@ -118,6 +118,9 @@ torch.save(model.state_dict(), "result.pt")
     ids=["plain", "lightning", "trainer"],
 )
 def test_samplers_subclasses_and_wrappers_train_as_in_a_single_process(lines, workers, scripts):
+    pytest.importorskip("lightning")
+    pytest.importorskip("timm")
+    pytest.importorskip("transformers")
     expected = scripts.alone(OWN_LOADERS + lines)
     torch.testing.assert_close(scripts.train(OWN_LOADERS + lines, workers), expected, atol=1e-5, rtol=1e-5)
 

@@ -113,6 +113,7 @@ result = rank == 0
 
 @pytest.mark.slow
 def test_lightning_and_fabric_know_the_rank_before_a_trainer_exists(scripts):
+    pytest.importorskip("lightning")
     lines = """
 from lightning import Fabric, Trainer
 from lightning.pytorch.utilities import rank_zero_only

@@ -153,6 +153,7 @@ def test_variables_that_differ_and_sums_that_do_not_arrive_are_named(scripts):
 
 
 def test_what_load_state_restores_reaches_the_workers(scripts):
+    pytest.importorskip("accelerate")
     script = """
         from accelerate import Accelerator
 
@@ -221,6 +222,7 @@ torch.save([model.weight.item(), trainer.seen], "result.pt")
 
 
 def test_a_trainers_changes_and_sums_arrive(scripts):
+    pytest.importorskip("transformers")
     assert scripts.train(TRAINER) == pytest.approx([3.0, 32])
     assert scripts.warnings <= {"SameMiniBatches"}
 
@@ -256,6 +258,7 @@ torch.save([model.weight.item(), *map(float, trainer.callback_metrics.values())]
 
 
 def test_lightnings_changes_and_sums_arrive(scripts):
+    pytest.importorskip("lightning")
     assert scripts.train(CURRICULUM + LIGHTNING, workers=2) == pytest.approx([4, 64, 64, 64])
     assert scripts.warnings <= {"SameMiniBatches"}
 

@@ -133,6 +133,7 @@ for _ in prepare(model, loader)[1]:
 
 @pytest.mark.slow
 def test_lightning_skips_a_batch_without_a_loss_or_with_nan(scripts):
+    pytest.importorskip("lightning")
     lines = """
 import lightning
 
@@ -159,6 +160,7 @@ torch.save((model.state_dict(), trainer.callback_metrics["loss"]), "result.pt")
 
 @pytest.mark.slow
 def test_the_trainer_leaves_out_a_batch_with_nan(scripts):
+    pytest.importorskip("transformers")
     lines = """
 from backupsync.transformers import Trainer
 from transformers import TrainingArguments

@@ -100,6 +100,8 @@ def test_a_program(jobs, block):
 
 @pytest.mark.parametrize("block", blocks(r"\A    def "))
 def test_a_method_of_a_program(jobs, block):
+    if "LoraConfig" in block:
+        pytest.importorskip("peft")
     job = jobs("method")
     source = (FOR_LORA if "LoraConfig" in block else "") + FOR_METHODS + block
     assert_learns(write(job, source, entrypoint="mine:Mine"))
@@ -122,6 +124,7 @@ def test_a_plain_loop_with_a_chief(jobs, block):
 
 @pytest.mark.parametrize("block", blocks("class SFTTrainer"))
 def test_a_trainer_of_trl_in_float16(jobs, block, monkeypatch):
+    pytest.importorskip("trl")
     job = jobs("trl")
     monkeypatch.chdir(job.directory)
     (job.directory / "mine.py").write_text(block + FOR_TRL, encoding="utf-8")
