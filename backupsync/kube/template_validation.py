@@ -242,11 +242,12 @@ def _check_pod_template(at: str, template: Mapping[str, Any]) -> Iterator[Proble
         return
     yield from _check_mapping(f"{at}.spec.securityContext", spec.get("securityContext"))
     yield from _check_list(f"{at}.spec.volumes", spec.get("volumes"))
-    yield from _check_list(f"{at}.spec.containers", spec.get("containers"))
-    containers = spec.get("containers")
-    for index, container in enumerate(containers if isinstance(containers, list) else ()):
-        if isinstance(container, Mapping):
-            yield from _check_container(f"{at}.spec.containers[{index}]", container)
+    for field in ("containers", "initContainers"):
+        containers = spec.get(field)
+        yield from _check_list(f"{at}.spec.{field}", containers)
+        for index, container in enumerate(containers if isinstance(containers, list) else ()):
+            if isinstance(container, Mapping):
+                yield from _check_container(f"{at}.spec.{field}[{index}]", container)
 
 
 def _check_container(at: str, container: Mapping[str, Any]) -> Iterator[Problem]:

@@ -76,3 +76,15 @@ def test_the_templates_own_shared_memory_is_kept():
     for spec, expected in ((own, [{"sizeLimit": "1Gi"}]), ({"hostIPC": True}, [])):
         made = render(WORKER, {"worker": {"processes": 2, "template": {"spec": spec}}})
         assert shared_memory(made) == expected
+
+
+def test_other_containers_keep_sharing_the_workers_shared_memory():
+    own = {"name": "apart", "volumeMounts": [{"name": "own", "mountPath": "/dev/shm"}]}
+    spec = {
+        "containers": [{"name": "cache"}, {"name": "worker"}, own],
+        "initContainers": [{"name": "loader", "restartPolicy": "Always"}],
+    }
+    made = render(WORKER, {"worker": {"template": {"spec": spec}}})
+    assert shared_memory(made, "cache") == shared_memory(made) == [{"medium": "Memory"}]
+    assert made["spec"]["initContainers"][0]["volumeMounts"] == container(made, "cache")["volumeMounts"]
+    assert container(made, "apart") == own

@@ -12,7 +12,7 @@ from backupsync.lifecycle.types import ReplicaId
 KEYS = st.sampled_from(
     ["nodeSelector", "affinity", "tolerations", "priorityClassName", "runtimeClassName", "schedulerName",
      "schedulingGates", "hostNetwork", "dnsConfig", "hostAliases", "imagePullSecrets", "serviceAccountName",
-     "topologySpreadConstraints", "resourceClaims", "shareProcessNamespace", "initContainers", "overhead",
+     "topologySpreadConstraints", "resourceClaims", "shareProcessNamespace", "overhead",
      "activeDeadlineSeconds", "preemptionPolicy", "setHostnameAsFQDN", "hostUsers", "aFieldOfNextYear"]
 )  # fmt: skip
 CONTAINER_KEYS = st.sampled_from(
@@ -69,6 +69,7 @@ def templates(draw: Any, role: str) -> dict[str, Any]:
     mine = [draw(containers(role))] if draw(st.booleans()) else []
     if mine or others:
         spec["containers"] = draw(st.permutations([*mine, *others]))
+    spec["initContainers"] = draw(st.lists(containers("fetch"), max_size=1))
     if draw(st.booleans()):
         spec["volumes"] = draw(VOLUMES)
     if draw(st.booleans()):
@@ -91,6 +92,11 @@ def contains(rendered: Any, given: Any, path: str = "") -> None:
         assert rendered == given, path
 
 
+def with_shared_memory(sidecar: dict[str, Any], role: str) -> dict[str, Any]:
+    mounts = [*sidecar.get("volumeMounts", ()), {"name": "backupsync-shm", "mountPath": "/dev/shm"}]
+    return sidecar | {"volumeMounts": mounts} if role == "worker" else sidecar
+
+
 @settings(max_examples=80, deadline=None)
 @given(data=st.data(), role=st.sampled_from(["worker", "aggregator"]))
 def test_unmanaged_fields_are_unchanged(data: Any, role: Any) -> None:
@@ -99,14 +105,16 @@ def test_unmanaged_fields_are_unchanged(data: Any, role: Any) -> None:
     rendered = render(ReplicaId(role, 0, 1), {role: {"template": template}})
     assert template == before, "the manifest itself is left alone"
     spec, given_spec = rendered["spec"], before["spec"]
+    for ours, other in zip(spec["initContainers"], given_spec["initContainers"], strict=True):
+        contains(ours, with_shared_memory(other, role))
     for key, value in given_spec.items():
-        if key not in ("containers", "volumes"):
+        if key not in ("containers", "initContainers", "volumes"):
             contains(spec[key], value, key)
     contains(rendered["metadata"]["labels"], before["metadata"]["labels"])
     theirs = given_spec.get("containers", [])
     for other in theirs:
         if other["name"] != role:
-            assert container(rendered, other["name"]) == other, "a sidecar is not ours"
+            assert container(rendered, other["name"]) == with_shared_memory(other, role)
             continue
         ours = container(rendered, role)
         for key, value in other.items():

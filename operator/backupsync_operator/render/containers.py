@@ -276,6 +276,17 @@ def complete_container(
     return result
 
 
+def share_memory(main: dict[str, Any], pod_spec: dict[str, Any]) -> None:
+    """Give a pod's other containers the /dev/shm that was added to `main`, as they share the default one."""
+    mount = {"name": _SHM, "mountPath": _SHM_PATH}
+    if mount not in main["volumeMounts"]:
+        return
+    for container in (*pod_spec["containers"], *(pod_spec.get("initContainers") or ())):
+        mounts = container.get("volumeMounts") or []
+        if not _has_shared_memory(mounts, pod_spec):
+            container["volumeMounts"] = [*mounts, dict(mount)]
+
+
 def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the init containers that the operator adds to a pod whose main container is complete."""
     if role not in _PROGRAM_ROLES or not context.job.spec.needs_init_container:

@@ -20,6 +20,7 @@ from backupsync_operator.render.containers import (
     environment,
     gpus_of,
     init_containers,
+    share_memory,
     threads_of,
     volumes,
 )
@@ -50,7 +51,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     _complete_containers(context, replica, spec)
     if added := init_containers(context, replica.role, spec):
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
-    _keep_init_logs(spec.get("initContainers"))
+    _keep_init_logs(spec.get("initContainers") or [])
     spec["volumes"] = volumes(context, replica.role, spec)
     if replica.role == "worker":
         context.kind.complete_worker(replica, spec)
@@ -107,13 +108,13 @@ def _complete_containers(context: JobContext, replica: ReplicaId, spec: dict[str
             if asked := _resources(context, replica.role):
                 container["resources"] = asked
             containers[index] = complete_container(context, replica.role, container, spec, variables)
+            share_memory(containers[index], spec)
 
 
-def _keep_init_logs(containers: object) -> None:
+def _keep_init_logs(containers: list[dict[str, Any]]) -> None:
     """Make the kubelet copy the end of a failed init container's log into the pod's status."""
-    for container in containers if isinstance(containers, list) else ():
-        if isinstance(container, dict) and "name" in container:
-            container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
+    for container in containers:
+        container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
 
 
 def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
