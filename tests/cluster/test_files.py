@@ -6,8 +6,10 @@ import subprocess
 import sys
 
 import pytest
+from typer.testing import CliRunner
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync_client.cli.app import app
 from backupsync_client.cluster import ClusterError, Invalid, NotFound
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod
 from backupsync_client.cluster.events import belongs_to_job
@@ -94,6 +96,25 @@ def test_a_name_that_windows_would_misread_is_refused_only_there(tmp_path, monke
     with monkeypatch.context() as patch, pytest.raises(ClusterError, match="WSL"):
         patch.setattr(sys, "platform", "win32")
         list(receive(io.BytesIO(sent), tmp_path))
+
+
+@pytest.mark.parametrize(("first", "second"), [("Logs", "logs"), ("e\u0301", "\u00e9")])
+def test_names_that_the_disk_does_not_distinguish_are_reported(tmp_path, first, second):
+    paths = (f"{first}/a", f"{second}/a", "z")
+    sent = "".join(f'{{"path": "{p}", "size": 1, "written": 0}}\n{i}same\n' for i, p in enumerate(paths))
+    assert len(list(receive(io.BytesIO(sent.encode()), tmp_path / "exact"))) == 3
+    (tmp_path / second).symlink_to(first)  # one directory with both names, as on macOS
+    with pytest.raises(ClusterError, match=f"{second}/a would overwrite {first}/a.*--out"):
+        list(receive(io.BytesIO(sent.encode()), tmp_path))
+    assert [(tmp_path / path).read_text() for path in paths[::2]] == ["0", "2"]
+
+
+@pytest.mark.parametrize("chief", [None, {"attempt": 1}])
+def test_only_a_job_without_a_chief_is_said_to_have_only_checkpoints(fake, kubeconfig, chief):
+    fake.put(JOB, job_object("Succeeded", startTime="2026-01-01T00:00:00Z", chief=chief))
+    result = CliRunner().invoke(app, ["get-files", "digits", "data.bin"])
+    assert "emptyDir" in result.stderr
+    assert ("--mount" in result.stderr) is (chief is None)
 
 
 def test_the_directory_of_a_chief_is_one_run_on_the_claim(run):

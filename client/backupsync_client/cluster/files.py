@@ -4,8 +4,10 @@ import io
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import unicodedata
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import IO, Final
 
@@ -125,12 +127,42 @@ def _volume(connection: Connection, name: str, image: str | None) -> Iterator[tu
 
 def receive(stream: IO[bytes], out: Path | None) -> Iterator[File]:
     """Yield the files in the script's output, after writing each below `out` unless that is None."""
+    written: dict[str, list[str]] = defaultdict(list)
+    skipped = []
     while line := stream.readline():
         try:
             file = msgspec.json.decode(line, type=File, strict=False)
         except msgspec.MsgspecError as error:
             raise ClusterError(f"the list of files was truncated: {error}; try again") from error
-        yield file if out is None else _write(stream, file, out)
+        similar = written[unicodedata.normalize("NFD", file.path.casefold())]
+        if out is None:
+            yield file
+        elif other := next((path for path in similar if _is_same_file(out / path, out / file.path)), None):
+            _read_content(stream, file, lambda _chunk: None)
+            skipped.append(f"{file.path} would overwrite {other}")
+        else:
+            yield _write(stream, file, out)
+            similar.append(file.path)
+    if skipped:
+        raise ClusterError(
+            f"{out}: this file system does not distinguish some names: {', '.join(skipped)}; all other files "
+            "were saved, so download each skipped file by its name, with another --out"
+        )
+
+
+def _is_same_file(one: Path, other: Path) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(one.lstat(), other.lstat())
+    return False
+
+
+def _read_content(stream: IO[bytes], file: File, write: Callable[[bytes], object]) -> bool:
+    """Pass a file's content to `write`, and return whether the file changed meanwhile."""
+    for start in range(0, file.size, _CHUNK):
+        write(stream.read(min(_CHUNK, file.size - start)))
+    if (ending := stream.readline()) not in (b"same\n", b"changed\n"):
+        raise ClusterError(f"the download of {file.path} was truncated; try again")
+    return ending == b"changed\n"
 
 
 def _write(stream: IO[bytes], file: File, out: Path) -> File:
@@ -148,13 +180,10 @@ def _write(stream: IO[bytes], file: File, out: Path) -> File:
         target.parent.mkdir(parents=True, exist_ok=True)
         try:
             with part.open("wb") as written:
-                for start in range(0, file.size, _CHUNK):
-                    written.write(stream.read(min(_CHUNK, file.size - start)))
-            if (ending := stream.readline()) not in (b"same\n", b"changed\n"):
-                raise ClusterError(f"the download of {file.path} was truncated; try again")
+                changed = _read_content(stream, file, written.write)
             part.replace(target)
         finally:
             part.unlink(missing_ok=True)
     except OSError as error:
         raise ClusterError(f"cannot write {target}: {error.strerror}; choose another directory") from error
-    return msgspec.structs.replace(file, changed=ending == b"changed\n")
+    return msgspec.structs.replace(file, changed=changed)

@@ -1,6 +1,7 @@
 """`backupsync files` and `backupsync get-files`."""
 
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -10,7 +11,8 @@ from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
-from backupsync_client.cli.output import print_result
+from backupsync_client.cli.output import print_message, print_result
+from backupsync_client.cluster import Client, NotFound
 from backupsync_client.formatting import size
 
 Paths = Annotated[
@@ -39,6 +41,7 @@ def files(
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with target.client() as client:
+        _note_checkpoints_only(client, job)
         found = client.files(job, paths or (), image=image)
     text = [
         f"{file.written.astimezone():%Y-%m-%d %H:%M}  {size(file.size):>8}  {file.path}" for file in found
@@ -69,12 +72,23 @@ def get_files(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     out = out or Path(job)
     with target.client() as client:
+        _note_checkpoints_only(client, job)
         found = client.get_files(job, out, paths or (), image=image)
     text = [f"{out / file.path}  ({size(file.size)})" for file in found]
     note = "" if found else _no_files(job)
     if changed := [file.path for file in found if file.changed]:
         note = f"warning: these files changed during the download and may be incomplete: {', '.join(changed)}"
     print_result(CommandResult(text=text, data=found, note=note), output)
+
+
+def _note_checkpoints_only(client: Client, name: str) -> None:
+    with suppress(NotFound):  # only its volume may remain
+        job = client.get(name)
+        if job.start_time and not (job.chief or job.ddp):
+            print_message(
+                f"note: job {name} has neither a chief nor --ddp, so only its checkpoints are available; to "
+                "keep the files that its workers write, mount a volume (`submit --mount CLAIM:/PATH`)"
+            )
 
 
 def _no_files(job: str) -> str:
