@@ -66,18 +66,6 @@ def event(job: Job, reason: str) -> str:
     return wait(found, explain=job.explain)
 
 
-def set_quota(ns: Namespace, hard: Object) -> None:
-    quota = {
-        "apiVersion": "v1",
-        "kind": "ResourceQuota",
-        "metadata": {"name": "team"},
-        "spec": {"hard": hard},
-    }
-    ns.api.kubectl("apply", "-n", ns.name, "-f", "-", text=json.dumps(quota))
-    get = ("get", "-n", ns.name, "quota/team", "-ojson")
-    wait(lambda: json.loads(ns.api.kubectl(*get)).get("status", {}).get("hard") == hard)
-
-
 @pytest.mark.allow_warnings("ContainerMisnamed")
 def test_a_misnamed_container_is_reported_everywhere(ns: Namespace, backupsync: Cli) -> None:
     template = {"spec": {"containers": [shell("pytorch", "true", env=[{"name": "SLOPE", "value": "5"}])]}}
@@ -118,13 +106,13 @@ def test_host_network_workers_join_and_a_port_conflict_is_explained(ns: Namespac
 )
 @pytest.mark.allow_warnings(*LOST_AGGREGATOR, "Forbidden", "WorkerGaveWay")
 def test_the_aggregator_gets_its_share_of_a_quota(ns: Namespace, resource: str, three: str, two: str) -> None:
-    set_quota(ns, {resource: three})
+    ns.set_quota({resource: three})
     job = ns.start_durable("squeezed", **endless(), aggregation={"workers": 1, "backupWorkers": 2})
     job.wait_until_live(2, timeout=300)
     assert "exceeded quota" in event(job, "Forbidden")
 
     if resource == "pods":  # its replacement needs quota that only a backup worker can free
-        set_quota(ns, {resource: two})
+        ns.set_quota({resource: two})
     ns.api.delete("pod", ns.name, "squeezed-aggregator-1")
 
     job.wait(lambda: attempt_of(job.aggregator() or job.pods()[0]) == 2 and job.iteration(), timeout=300)

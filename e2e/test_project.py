@@ -3,6 +3,7 @@
 import hashlib
 import json
 import random
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -157,3 +158,27 @@ def test_a_suspended_job_gets_its_project_and_keeps_it_when_all_pods_are_lost(
         ns.api.delete("pod", ns.name, pod)
     job.wait(lambda: job.live() == {(0, 2)}, timeout=300)
     job.wait_for_more()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("obstacle", ["", "pods/exec", "exceeded quota"])
+def test_a_work_tree_is_uploaded_only_if_the_cluster_allows_it(
+    ns: Namespace, cli: Cli, obstacle: str
+) -> None:
+    (cli.folder / ".git").mkdir()
+    (cli.folder / "data.bin").write_bytes(random.Random(0).randbytes(2_000_000))
+    (cli.folder / "train.py").write_text("import os\nopen(f'found-{os.path.exists(\"data.bin\")}', 'w')\n")
+    create, role = partial(ns.api.kubectl, "-n", ns.name, "create"), "--clusterrole=edit"
+    if obstacle == "pods/exec":
+        create("role", "submit", "--verb=get,create,patch", "--resource=backupsyncjobs,configmaps")
+        role = "--role=submit"
+    elif obstacle:
+        ns.set_quota({"persistentvolumeclaims": "1"})
+    create("rolebinding", "ada", role, "--user=ada")
+
+    submitted = cli("submit", "--as", "ada", "--ddp", "--workers", "1", script=("train.py",))
+
+    assert submitted.code == 0, submitted.err
+    assert obstacle in submitted.err
+    ns.job("train").wait_until_succeeded()
+    assert [file["path"] for file in cli("files", "train", "-o", "json").json] == [f"found-{not obstacle}"]

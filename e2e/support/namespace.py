@@ -1,6 +1,7 @@
 """A namespace for one test, which enforces the `restricted` Pod Security level."""
 
 import hashlib
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,18 @@ class Namespace:
         """Create a ConfigMap."""
         body = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
         self.api.create("configmap", self.name, body)
+
+    def set_quota(self, hard: Object) -> None:
+        """Apply a ResourceQuota, and wait until it is enforced."""
+        quota = {
+            "apiVersion": "v1",
+            "kind": "ResourceQuota",
+            "metadata": {"name": "team"},
+            "spec": {"hard": hard},
+        }
+        self.api.kubectl("apply", "-n", self.name, "-f", "-", text=json.dumps(quota))
+        get = ("get", "-n", self.name, "quota/team", "-ojson")
+        wait(lambda: json.loads(self.api.kubectl(*get)).get("status", {}).get("hard") == hard)
 
     def job(self, name: str) -> Job:
         """Return a handle on a job, which need not exist."""

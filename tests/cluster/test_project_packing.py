@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from backupsync_client.cluster import Ended
 from backupsync_client.cluster.project import Project, ProjectFile
 from backupsync_client.cluster.project_archive import fits_client_side_apply, fits_manifest, pack_project
 from backupsync_client.cluster.submission import Submission
+from backupsync_client.cluster.upload import UploadFailed
 
 from .cluster_objects import JOB, job_object
 
@@ -44,7 +44,7 @@ def test_a_large_project_is_named_by_its_content(tmp_path):
     assert pack_project(job_object(), project) == packed
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, Ended])
+@pytest.mark.parametrize("error", [KeyboardInterrupt, UploadFailed])
 def test_a_failed_upload_deletes_the_job(client, fake, error):
     def fail(sent, waiting):
         if error is KeyboardInterrupt:
@@ -53,7 +53,7 @@ def test_a_failed_upload_deletes_the_job(client, fake, error):
         fake.put(JOB, fake.objects[JOB] | {"status": {"conditions": [failed]}})
 
     job = job_object() | {"metadata": {"name": "digits", "namespace": "team"}, "status": {}}
-    with pytest.raises(error, match="quota.*deleted" if error is Ended else None):
+    with pytest.raises(error, match="quota.*deleted" if error is UploadFailed else None):
         client.send(Submission(job=job, program=None, others=(), program_source="", archive=b"1"), fail)
     assert JOB not in fake.objects
 

@@ -1,4 +1,4 @@
-"""`submit` against an API server: Secrets and claims, an older operator, and `--replace`."""
+"""`submit` against an API server: Secrets and claims, and `--replace`."""
 
 from pathlib import Path
 
@@ -49,8 +49,9 @@ def test_missing_secrets_keys_and_claims_are_named_before_anything_is_created(fa
     assert submit("--secret A=wandb:token").exit_code == 0
 
 
-def test_a_user_who_may_not_read_secrets_can_submit(fake):
-    fake.refusals.append(("GET", f"{CORE}/secrets/hub", 403, status(403, "Forbidden", "no")))
+@pytest.mark.parametrize("code", [403, 400])
+def test_a_user_who_cannot_read_secrets_can_submit(fake, code):
+    fake.refusals.append(("GET", f"{CORE}/secrets/hub", code, status(code, "Refused", "no")))
     result = submit("--secret hub")
     assert result.exit_code == 0 and mentions(result.stderr, "Secret hub", "not checked")
 
@@ -60,17 +61,6 @@ def test_a_manifest_may_name_a_secret_that_is_created_later():
     Path("job.yaml").write_text(f"{manifest_text('workers: 1')}\n  worker: {worker}")
     result = submit(target="job.yaml")
     assert result.exit_code == 0 and mentions(result.stderr, "Secret hub", "not found")
-
-
-def test_an_older_operator_gets_the_script_without_its_large_work_tree(fake):
-    Path(".git").mkdir()
-    Path("rows.csv").write_bytes(bytes(2_000_000))
-    fake.refusals.append(
-        ("POST", JOBS, 400, status(400, "BadRequest", 'unknown field "spec.program.archive"'))
-    )
-    result = submit()
-    assert result.exit_code == 0 and mentions(result.stderr, "rows.csv", "upgrade")
-    assert fake.objects[f"{CORE}/configmaps/train-program"]["data"] == {"train.py": "first"}
 
 
 @pytest.mark.parametrize("kind", ["", "--ddp", "--ddp --script-resumes"])

@@ -87,7 +87,7 @@ class JobSource(NamedTuple):
             return read_text(self.file, ManifestError)
         kind, mode = "module" if self.is_module else "script", "ddp" if self.enables("ddp") else "chief"
         program = {kind: self.file.as_posix(), mode: True} | ({"argv": self.argv} if self.argv else {})
-        spec = {"program": program | sections.pop("program", {}), "aggregation": {"workers": 1}} | sections
+        spec = {"program": program, "aggregation": {"workers": 1}} | sections
         name = job_name_of(Path(f"{self.file}.py") if self.is_module else self.file)
         return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
 

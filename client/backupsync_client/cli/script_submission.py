@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
+from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube.template_validation import template_problems
@@ -248,8 +249,8 @@ def submission_of(
     selection: Selection | None,
     namespace: str | None,
     default_namespace: str,
-) -> tuple[Submission, list[str]]:
-    """Validate a job and pack the selected files, if any. Also returns notes. Raises BackupSyncError."""
+) -> Submission:
+    """Validate a job and pack the selected files, if any. Raises BackupSyncError."""
     pip = pods.read_requirements()
     if not source.is_script:
         pods.reject_script_options(source.file)
@@ -276,10 +277,8 @@ def submission_of(
         text,
         project=project,
     )
-    notes = [*dict.fromkeys(pip.notes), *(project.notes if project else ())]
-    if submission.archive and selection and not selection.option:
-        notes.append("a project of this size needs a volume; to upload less, pass --exclude or --program")
-    return submission, [*notes, *_shard_notes(job.spec)]
+    notes = (*dict.fromkeys(pip.notes), *(project.notes if project else ()), *_shard_notes(job.spec))
+    return structs.replace(submission, remarks=notes)
 
 
 def _shard_notes(spec: JobSpec) -> list[str]:

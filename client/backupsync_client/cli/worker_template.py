@@ -11,7 +11,7 @@ from typing import Any, Final
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.quantities import is_quantity, parse_quantity
-from backupsync.kube.template_validation import ADDED_ANNOTATION
+from backupsync_client.cluster.program_configmap import ensure_field, worker_container
 
 _VARIABLE: Final = r"[A-Za-z_][A-Za-z0-9_.-]*"
 _OBJECT_NAME: Final = r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?"
@@ -49,13 +49,8 @@ class WorkerTemplate:
 
     def __init__(self, template: dict[str, Any] | None) -> None:
         self.template = copy.deepcopy(template or {})
-        self._pod = _child(self.template, "spec", {})
-        containers = _child(self._pod, "containers", [])
-        if all(each.get("name") != "worker" for each in containers):
-            if containers:  # lets the operator warn that one of them may have been meant as the worker
-                _child(_child(self.template, "metadata", {}), "annotations", {})[ADDED_ANNOTATION] = "worker"
-            containers.append({"name": "worker"})
-        self.container: dict[str, Any] = next(each for each in containers if each.get("name") == "worker")
+        self.container = worker_container(self.template)
+        self._pod = self.template["spec"]
         self._variables: dict[str, dict[str, Any]] = {}
 
     def add_variables(self, option: str, variables: Mapping[str, str]) -> None:
@@ -67,7 +62,7 @@ class WorkerTemplate:
     def add_secret(self, argument: str) -> None:
         """Apply `--secret NAME` or `--secret VARIABLE=NAME:KEY`."""
         if re.fullmatch(_OBJECT_NAME, argument):
-            _child(self.container, "envFrom", []).append({"secretRef": {"name": argument}})
+            ensure_field(self.container, "envFrom", []).append({"secretRef": {"name": argument}})
         elif found := _SECRET_KEY.fullmatch(argument):
             variable, name, key = found.groups()
             _check_not_reserved("--secret", variable or key)
@@ -90,7 +85,7 @@ class WorkerTemplate:
             )
         claim, read_only = found[1], found[3] == "ro"
         path = PurePosixPath(posixpath.normpath(f"/{found[2].lstrip('/')}"))
-        mounts = _child(self.container, "volumeMounts", [])
+        mounts = ensure_field(self.container, "volumeMounts", [])
         reserved = any(path.is_relative_to(own) or own.is_relative_to(path) for own in _RESERVED_PATHS)
         if reserved or any(PurePosixPath(str(each.get("mountPath"))) == path for each in mounts):
             raise BackupSyncError(f"--mount {argument}: the pods already use {path}; choose another path")
@@ -113,7 +108,7 @@ class WorkerTemplate:
 
     def resources(self, kind: str) -> Any:
         """Return the container's `requests` or `limits`, to be changed in place."""
-        return _child(_child(self.container, "resources", {}), kind, {})
+        return ensure_field(ensure_field(self.container, "resources", {}), kind, {})
 
     def _set_variable(self, option: str, name: str, source: dict[str, Any]) -> None:
         if self._variables.setdefault(name, source) != source:
@@ -123,7 +118,7 @@ class WorkerTemplate:
 
     def _volume_of(self, claim: str, read_only: bool) -> str:
         """Return the name of a claim's volume. A pod with two volumes for one claim may never start."""
-        volumes = _child(self._pod, "volumes", [])
+        volumes = ensure_field(self._pod, "volumes", [])
         for volume in volumes:
             if (source := volume.get("persistentVolumeClaim") or {}).get("claimName") == claim:
                 source["readOnly"] = read_only and source.get("readOnly", False)
@@ -131,9 +126,3 @@ class WorkerTemplate:
         name = f"mounted-claim-{len(volumes)}"
         volumes.append({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}})
         return name
-
-
-def _child(parent: dict[str, Any], key: str, empty: Any) -> Any:
-    """Like `setdefault`, but also replaces null."""
-    parent[key] = parent.get(key) or empty
-    return parent[key]

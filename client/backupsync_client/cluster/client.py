@@ -2,14 +2,13 @@
 
 import copy
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from backupsync.kube import names
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.auth import Impersonation
 from backupsync_client.cluster.checkpoint_volume import list_runs, retained_runs
@@ -17,12 +16,10 @@ from backupsync_client.cluster.connection import (
     FIELD_MANAGER,
     MERGE_PATCH,
     Connection,
-    Object,
-    RetryPolicy,
-    with_retries,
 )
+from backupsync_client.cluster.deletion import delete_job
 from backupsync_client.cluster.download import fetch_model, fetch_retained, fetch_trace
-from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut
+from backupsync_client.cluster.errors import Invalid
 from backupsync_client.cluster.events import list_events
 from backupsync_client.cluster.explain import explain_job, list_leases, operator_warning
 from backupsync_client.cluster.files import read_files
@@ -30,10 +27,16 @@ from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.references import Reference, check_references
 from backupsync_client.cluster.replacement import replace_job
-from backupsync_client.cluster.submission import Submission, check_on_server, read_submission, send
+from backupsync_client.cluster.submission import (
+    Submission,
+    check_on_server,
+    read_submission,
+    send,
+    with_fallback,
+)
 from backupsync_client.cluster.types import Event, File, Job, LogLine, Run, job_of
 from backupsync_client.cluster.upload import UploadProgress
-from backupsync_client.cluster.watch import Until, find_job, has_reached, watch_job
+from backupsync_client.cluster.watch import Until, describe_job, find_job, get_job, wait_for_job, watch_job
 
 
 class Client:
@@ -125,7 +128,8 @@ class Client:
             Conflict: A job with this name already exists.
         """
         packed = None if program is None else Path(program)
-        return self.send(read_submission(Path(manifest), None, self.namespace, packed, pack))
+        read = partial(read_submission, Path(manifest), None, self.namespace, packed, pack)
+        return with_fallback(lambda archives: read(archives=archives), self.send, warnings.warn)
 
     def send(self, submission: Submission, progress: UploadProgress | None = None) -> Job:
         """Create a job from the result of `read_submission`. Returns and raises as `submit` does."""
@@ -161,9 +165,7 @@ class Client:
         Raises:
             Conflict: The earlier job has not stopped, or its storage does not fit the new job.
         """
-        client = self.within(submission.job["metadata"]["namespace"])
-        delete = partial(client.delete, submission.name, wait=True, timeout=300)
-        return replace_job(client._connection, submission, delete, progress)
+        return replace_job(self._connection, submission, progress)
 
     def get(self, name: str) -> Job:
         """Get a job.
@@ -177,7 +179,7 @@ class Client:
         Raises:
             NotFound: The job does not exist.
         """
-        return job_of(self._get(name))
+        return job_of(get_job(self._connection, name))
 
     def list(self, *, all_namespaces: bool = False) -> Sequence[Job]:
         """List jobs.
@@ -217,22 +219,7 @@ class Client:
             Ended: The job can no longer reach the state, for example because it failed.
             TimedOut: The timeout expired.
         """
-        deadline = None if timeout is None else time.monotonic() + timeout
-        job: Job | None = None
-        for document in watch_job(self._connection, name, deadline):
-            if document is None and job is None and until != "deleted":
-                raise NotFound(
-                    f"{self._describe(name)}: not found; `backupsync list --cluster` lists the jobs"
-                )
-            job = job_of(document) if document is not None else job
-            if document is not None and job is not None and on_change is not None:
-                on_change(job)
-            if has_reached(until, job, gone=document is None):
-                return job or job_of({"metadata": {"name": name, "namespace": self.namespace}})
-        state = f"it is {job.state}" if job else "the job could not be read in that time"
-        raise TimedOut(
-            f"{self._describe(name)}: did not reach the state {until} within {timeout:g} s; {state}"
-        )
+        return wait_for_job(self._connection, name, until, timeout, on_change)
 
     def watch(self, name: str, *, timeout: float | None = None) -> Iterator[Job]:
         """Watch a job until it is deleted.
@@ -345,7 +332,8 @@ class Client:
         wanted = {"workers": workers, "backupWorkers": backup_workers}
         changed = {key: value for key, value in wanted.items() if value is not None}
         if not changed:
-            raise Invalid(f"{self._describe(name)}: nothing to change; pass workers, backup_workers, or both")
+            what = describe_job(self._connection, name)
+            raise Invalid(f"{what}: nothing to change; pass workers, backup_workers, or both")
         return self._patch(name, {"spec": {"aggregation": changed}})
 
     def suspend(self, name: str) -> Job:
@@ -374,15 +362,9 @@ class Client:
             NotFound: The job does not exist.
             TimedOut: The timeout expired.
         """
-        job = self.get(name)
-        body = {"propagationPolicy": "Background", "preconditions": {"uid": job.uid}}
-        path, what = paths.jobs(self.namespace, name), self._describe(name)
-        with suppress(NotFound):  # already gone, perhaps by a request whose response was lost
-            with_retries(lambda: self._connection.request("DELETE", path, what, body=body))
-        if wait:
-            deadline = None if timeout is None else time.monotonic() + timeout
-            self._wait_until_deleted(job, deadline)
-        return self._delete_or_keep_claim(name, job.uid, checkpoints)
+        return delete_job(
+            self._connection, self.get(name), checkpoints=checkpoints, wait=wait, timeout=timeout
+        )
 
     def get_model(
         self, name: str, out: Path, *, averaged: bool = False, image: str | None = None, best: bool = False
@@ -440,7 +422,7 @@ class Client:
             name: The job's name.
             out: The file to write.
         """
-        fetch_trace(self._connection, self._get(name), out)
+        fetch_trace(self._connection, get_job(self._connection, name), out)
 
     def checkpoints(
         self, name: str, *, remove: Sequence[str] = (), image: str | None = None
@@ -463,61 +445,10 @@ class Client:
             return retained_runs(self._connection, name, remove, image)
         return list_runs(self._connection, job, remove, image)
 
-    def _get(self, name: str) -> Object:
-        if (job := find_job(self._connection, name)) is None:
-            remedy = "`backupsync list --cluster` lists the jobs, and -n NAMESPACE selects another namespace"
-            raise NotFound(f"{self._describe(name)}: not found; {remedy}")
-        return job
-
     def _patch(self, name: str, change: dict[str, Any]) -> Job:
         path = paths.jobs(self.namespace, name)
         query = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
-        what = self._describe(name)
+        what = describe_job(self._connection, name)
         return job_of(
             self._connection.request("PATCH", path, what, query=query, body=change, content_type=MERGE_PATCH)
         )
-
-    def _wait_until_deleted(self, job: Job, deadline: float | None) -> None:
-        pods = paths.core(self.namespace, "pods")
-        query = (("labelSelector", f"{names.UID_LABEL}={job.uid}"),)
-        retry = RetryPolicy()
-        left: list[Object] = []
-        while True:
-            try:
-                left = self._connection.request("GET", pods, "pods", query=query).get("items") or []
-                if not left and self._is_gone(job):
-                    return
-                retry.record_success()
-            except ClusterError as error:
-                retry.raise_if_fatal(error)
-            if deadline is not None and time.monotonic() > deadline:
-                remaining = ", ".join(pod["metadata"]["name"] for pod in left[:5]) or "the job"
-                raise TimedOut(
-                    f"{self._describe(job.name)}: timed out waiting for the deletion of {remaining}"
-                )
-            time.sleep(0.5)
-
-    def _is_gone(self, job: Job) -> bool:
-        found = find_job(self._connection, job.name)
-        return found is None or job_of(found).uid != job.uid
-
-    def _delete_or_keep_claim(self, name: str, uid: str, delete: bool) -> str | None:
-        """Delete the checkpoint claim, or return its name if it is kept."""
-        claim = names.claim_name(name)
-        path, what = paths.core(self.namespace, "persistentvolumeclaims", claim), f"claim {claim}"
-        try:
-            if delete:
-                with_retries(lambda: self._connection.request("DELETE", path, what))
-                return None
-            meta = self._connection.request("GET", path, what)["metadata"]
-        except NotFound:
-            return None
-        except Forbidden:
-            if delete:
-                raise
-            return claim
-        owned = any(owner.get("uid") == uid for owner in meta.get("ownerReferences") or [])
-        return None if owned else claim
-
-    def _describe(self, name: str) -> str:
-        return f"job {name} in namespace {self.namespace}"

@@ -111,17 +111,15 @@ class Connection:
         finally:
             response.close()
 
-    def websocket(
-        self, path: str, what: str, *, query: Query = (), protocol: str = "v4.channel.k8s.io"
-    ) -> Any:
-        """Open a `websocket.WebSocket` with this subprotocol."""
+    def websocket(self, path: str, what: str, *, query: Query = ()) -> Any:
+        """Open a `websocket.WebSocket` for `exec`."""
         from websocket import WebSocketBadStatusException  # noqa: PLC0415
 
         while True:
             transport = self._login.transport()
             with self._translate_errors():
                 try:
-                    return transport.open_websocket(_target(path, query), protocol, self.timeout)
+                    return transport.open_websocket(_target(path, query), "v4.channel.k8s.io", self.timeout)
                 except WebSocketBadStatusException as error:
                     if error.status_code != 401 or not self._login.renew(transport):
                         raise self._error(error.status_code, error.resp_body or b"", what) from error

@@ -1,6 +1,7 @@
 """Packs the user's program into a ConfigMap and mounts it in the worker pods."""
 
 import base64
+import copy
 from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -10,12 +11,12 @@ from backupsync.kube import names
 from backupsync.kube.template_validation import ADDED_ANNOTATION
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import ProgramSpec
+from backupsync.spec.pods import value_at
 
 MAX_BYTES: Final = 1024 * 1024
 """The API server's size limit for a ConfigMap."""
 MANAGER: Final = "backupsync-cli"
 """Value of the ConfigMap's managed-by label."""
-_VOLUME: Final = "program"
 _IMAGE_REMEDY: Final = (
     "build a custom image based on the worker image (see docs/how-to/bring-your-own-image.md)"
 )
@@ -109,35 +110,47 @@ def with_program(
 ) -> dict[str, Any]:
     """Return a copy of the manifest with `JOB-program` mounted at /program in the workers."""
     name = job["metadata"]["name"]
-    spec = dict(job["spec"])
-    worker = dict(spec.get("worker") or {})
-    template = dict(worker.get("template") or {})
-    pod = dict(template.get("spec") or {})
-    containers = [dict(container) for container in pod.get("containers") or []]
-    ours = next((c for c in containers if c.get("name") == "worker"), None)
-    if ours is None:
-        if containers:  # lets the operator warn that one of them may have been meant as the worker
-            metadata = template.get("metadata") or {}
-            annotations = {**(metadata.get("annotations") or {}), ADDED_ANNOTATION: "worker"}
-            template["metadata"] = {**metadata, "annotations": annotations}
-        ours = {"name": "worker"}
-        containers.append(ours)
-    mount = {"name": _VOLUME, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
-    ours["volumeMounts"] = [*(ours.get("volumeMounts") or []), mount]
+    check_volume_name(job)
+    worker = copy.deepcopy(job["spec"].get("worker") or {})
+    template = ensure_field(worker, "template", {})
+    container = worker_container(template)
+    mount = {"name": names.PROGRAM_VOLUME, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
+    ensure_field(container, "volumeMounts", []).append(mount)
     items = [
         {"key": key, "path": path} | ({"mode": 0o755} if path in executables else {})
         for path, key in keys_of(files).items()
     ]
-    volume = {"name": _VOLUME, "configMap": {"name": names.program_name(name), "items": items}}
-    taken = [v for v in pod.get("volumes") or [] if v.get("name") == _VOLUME]
-    if taken:
+    volume = {"name": names.PROGRAM_VOLUME, "configMap": {"name": names.program_name(name), "items": items}}
+    ensure_field(template["spec"], "volumes", []).append(volume)
+    return job | {"spec": job["spec"] | {"worker": worker}}
+
+
+def check_volume_name(job: dict[str, Any]) -> None:
+    """Raise BackupSyncError if the worker template has a volume with the name of the program's."""
+    volumes = value_at(job, "spec", "worker", "template", "spec", "volumes") or ()
+    if any(volume.get("name") == names.PROGRAM_VOLUME for volume in volumes):
         raise BackupSyncError(
-            f"spec.worker.template.spec.volumes: the name {_VOLUME!r} is reserved for the uploaded program; "
-            "rename that volume, or mount the program yourself and pass --no-program"
+            f"spec.worker.template.spec.volumes: the name {names.PROGRAM_VOLUME!r} is reserved for the "
+            "uploaded program; rename that volume, or mount the program yourself and pass --no-program"
         )
-    pod |= {"containers": containers, "volumes": [*(pod.get("volumes") or []), volume]}
-    spec["worker"] = worker | {"template": template | {"spec": pod}}
-    return job | {"spec": spec}
+
+
+def worker_container(template: dict[str, Any]) -> dict[str, Any]:
+    """Return the container `worker` of a template, after adding it if necessary."""
+    if not _worker(template):
+        containers = ensure_field(ensure_field(template, "spec", {}), "containers", [])
+        if containers:  # lets the operator warn that one of them may have been meant as the worker
+            ensure_field(ensure_field(template, "metadata", {}), "annotations", {})[ADDED_ANNOTATION] = (
+                "worker"
+            )
+        containers.append({"name": "worker"})
+    return _worker(template)
+
+
+def ensure_field(parent: dict[str, Any], key: str, empty: Any) -> Any:
+    """Like `setdefault`, but replace null, and copy a value, since a YAML alias may share it."""
+    parent[key] = copy.copy(parent.get(key) or empty)
+    return parent[key]
 
 
 def _worker(template: dict[str, Any] | None) -> dict[str, Any]:

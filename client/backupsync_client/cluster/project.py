@@ -24,6 +24,8 @@ class Project(NamedTuple):
     empty_directories: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     """Tells the user what was left out, and why."""
+    archives: bool = True
+    """Whether the files may be packed as an archive."""
 
     @property
     def size(self) -> int:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
-from backupsync_client.cluster.program_configmap import MAX_BYTES, config_map, with_program
+from backupsync_client.cluster.program_configmap import MAX_BYTES, check_volume_name, config_map, with_program
 from backupsync_client.cluster.project import Project, ProjectFile
 
 _APPLY_BYTES: Final = 255 * 1024
@@ -29,15 +29,16 @@ class PackedProject(NamedTuple):
 def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
     """Pack a project for a job, as readable files if they fit. Raises BackupSyncError."""
     name, namespace = job["metadata"]["name"], job["metadata"]["namespace"]
+    check_volume_name(job)
     job = _with_archive(job, None)  # a manifest that was read from a cluster may name an earlier archive
     archive = build_archive(project)
     reference = {"sha256": hashlib.sha256(archive).hexdigest()}
     choices = []
-    if fits_items(project) and not _builds_a_package(job):
+    if fits_items(project, any_number=not project.archives) and not _builds_a_package(job):
         files = {file.path: _read(file) for file in project.files}
         mounted = with_program(job, files, {file.path for file in project.files if file.executable})
         choices.append(PackedProject(mounted, config_map(name, namespace, files)))
-    if len(archive) <= MAX_BYTES:
+    if len(archive) <= MAX_BYTES and (project.archives or not choices):
         unpacking = _with_archive(job, reference | {"configMap": names.program_name(name)})
         choices.append(PackedProject(unpacking, config_map(name, namespace, {names.ARCHIVE_KEY: archive})))
     if not choices:
@@ -76,11 +77,12 @@ def build_archive(project: Project, limit: int | None = None) -> bytes:
     return buffer.getvalue()
 
 
-def fits_items(project: Project) -> bool:
+def fits_items(project: Project, *, any_number: bool = False) -> bool:
     """Whether a ConfigMap volume can represent the project. A key has at most 253 characters."""
     paths = [file.path for file in project.files]
     plain = all(path.isprintable() and len(path) < 248 and not path.startswith("..") for path in paths)
-    return plain and len(paths) <= _MAX_ITEMS and project.size <= MAX_BYTES and not project.empty_directories
+    few = any_number or len(paths) <= _MAX_ITEMS
+    return plain and few and project.size <= MAX_BYTES and not project.empty_directories
 
 
 def _builds_a_package(job: dict[str, Any]) -> bool:

@@ -53,7 +53,7 @@ class Selection(NamedTuple):
     work_tree: bool = True
     """Whether a git work tree is uploaded although no option asks for it."""
     archives: bool = True
-    """Whether the cluster's operator is new enough to unpack an archive."""
+    """Whether the cluster accepts an archive. Otherwise the files must fit into a ConfigMap as they are."""
 
     @property
     def root(self) -> Path | None:
@@ -246,8 +246,8 @@ class _Selector:
             limit = f"the limit is {MAX_PROJECT_BYTES // 2**20} MiB"
         elif max(len(files), len(project.empty_directories)) > MAX_FILES:
             limit = f"the limit is {MAX_FILES:,} files"
-        elif not (self._selection.archives or fits_items(project)):
-            limit, remedies = "this cluster's operator takes only a small project", f"upgrade it, {remedies}"
+        elif not (self._selection.archives or fits_items(project, any_number=required)):
+            limit = "it must fit into a ConfigMap"
         elif self._selection.dry_run and not (fits_manifest if required else _fits_kubectl_apply)(project):
             limit, remedies = "--dry-run can print only a small project", f"omit --dry-run, {remedies}"
         else:
@@ -278,7 +278,7 @@ class _Selector:
         empty = self._empty_directories(files, scan)
         present = {*files, *_parents(files), *empty}
         notes += (*_omission_notes(left_out | self._included.left_out, files), *self._argument_notes(present))
-        return Project(tuple(files.values()), empty, notes)
+        return Project(tuple(files.values()), empty, notes, self._selection.archives)
 
     def _rest(self, files: _Files, scan: Scan) -> Iterator[str]:
         """Yield the visible neighbors of the uploaded files that no other note names."""

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from backupsync.kube.names import claim_name
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
-from backupsync_client.cluster.errors import Forbidden, NotFound
+from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound
 
 _SECRET, _CLAIM = "Secret", "PersistentVolumeClaim"
 _FIELDS: Final = {
@@ -58,9 +58,10 @@ def check_references(
         what = f"{reference.kind} {reference.name} in namespace {namespace}"
         try:
             found = find_object(connection, namespace, reference.kind, reference.name)
-        except Forbidden:
+        except ClusterError as error:
             if reference in required:
-                warnings.append(f"{what}: was not checked, because you may not read it")
+                why = "you may not read it" if isinstance(error, Forbidden) else str(error)
+                warnings.append(f"{what}: was not checked: {why}")
             continue
         if (problem := _problem(reference, found, namespace)) and reference in required:
             errors.append(f"{what}: {problem}")

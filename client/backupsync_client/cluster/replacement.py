@@ -1,6 +1,5 @@
 """Replaces a stopped job by a new one with the same name, which takes over the script's working directory."""
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -13,6 +12,7 @@ from backupsync.kube.quantities import parse_quantity
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
 from backupsync_client.cluster.connection import MERGE_PATCH, Connection, Object, with_retries
+from backupsync_client.cluster.deletion import delete_job
 from backupsync_client.cluster.errors import Conflict
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.submission import Submission, check_on_server, send
@@ -25,15 +25,13 @@ _REPLACED_RUN: Final = f"{names.GROUP}/replaced-run"
 
 
 def replace_job(
-    connection: Connection,
-    submission: Submission,
-    delete: Callable[[], object],
-    progress: UploadProgress | None,
+    connection: Connection, submission: Submission, progress: UploadProgress | None
 ) -> tuple[Job, str]:
     """Delete the earlier job, if any, once the new one is known to be valid; then send that.
 
     Also returns a sentence about the earlier job's files. Raises Conflict if that job has not stopped.
     """
+    connection = connection.within(submission.job["metadata"]["namespace"])
     earlier = find_job(connection, submission.name)
     if earlier is not None:
         _require_stopped(job_of(earlier))
@@ -53,7 +51,7 @@ def replace_job(
         ]
         _patch(connection, claim, {"annotations": {_REPLACED_RUN: run}, "ownerReferences": owners or None})
     if earlier is not None:
-        delete()
+        delete_job(connection, job_of(earlier), checkpoints=False, wait=True, timeout=300)
     job = send(connection, submission, progress)
     if claim is not None:
         owns = parse_job(submission.job).spec.checkpoint.retention == "Delete"

@@ -1,18 +1,19 @@
 """Submits a job: validates the manifest, packs the program, and creates the objects on the cluster."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
 from backupsync.kube.template_validation import (
     check_fields,
+    container_of,
     gpu_warnings,
     template_problems,
     template_warnings,
@@ -22,7 +23,7 @@ from backupsync.spec.manifest import NO_OVERRIDES, parse_manifest_file
 from backupsync.spec.overrides import Overrides
 from backupsync.spec.validation import read_text
 from backupsync_client.cluster import paths, program_configmap
-from backupsync_client.cluster.checkpoint_volume import owned_by
+from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
 from backupsync_client.cluster.connection import (
     APPLY_PATCH,
     FIELD_MANAGER,
@@ -36,12 +37,14 @@ from backupsync_client.cluster.project import Project
 from backupsync_client.cluster.project_archive import PackedProject, pack_project
 from backupsync_client.cluster.project_selection import Selection, brings_its_program, select_project
 from backupsync_client.cluster.types import Job, job_of
-from backupsync_client.cluster.upload import UploadProgress, upload
+from backupsync_client.cluster.upload import UploadFailed, UploadProgress, check_permissions, upload
 
 _SHOWN = 5
 """Number of packed files to list by name."""
 _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
+OPTIONAL_UPLOAD_SECONDS: Final = 120.0
+"""How long to wait for the upload pod if the job can also be submitted with fewer files."""
 _NEWER_FIELDS: Final = {"spec.program.archive": "this project", "spec.checkpoint.runDirectory": "--replace"}
 
 
@@ -60,6 +63,10 @@ class Submission(Struct, frozen=True, kw_only=True):
     """Warnings, such as a possibly misspelt field or a model that will not outlive its pod."""
     archive: bytes | None = None
     """The program's archive, if it is too large for a ConfigMap."""
+    upload_timeout: float = 600.0
+    """Seconds to wait for the pod that receives the archive."""
+    remarks: tuple[str, ...] = ()
+    """What the user is told before the job is sent, such as the files that are left out."""
 
     @property
     def name(self) -> str:
@@ -77,11 +84,13 @@ def read_submission(
     text: str | None = None,
     modules: Sequence[Path] = (),
     project: Project | None = None,
+    archives: bool = True,
 ) -> Submission:
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
     `packed` is the file or directory to pack, by default the one that `spec.program` names, and `modules` are
     further files beside it. `project` replaces both. `text` replaces the content of the manifest file.
+    Without `archives`, only what fits into a ConfigMap uncompressed is packed.
     """
     text = read_text(manifest, ManifestError) if text is None else text
     checked, document, others = parse_manifest_file(text, str(manifest), changes)
@@ -102,7 +111,7 @@ def read_submission(
         raise BackupSyncError(f"{manifest}: {problem}")
     place = checkpoint_location(checked, "UID")
     note = "; ".join([*warnings, *([] if place.durable else [place.message])])
-    selection = Selection(program=packed, include=modules, work_tree=False)
+    selection = Selection(program=packed, include=modules, work_tree=False, archives=archives)
     found = project or (select_project(manifest, checked, selection) if pack or packed else None)
     if found is None:
         source = _where_expected(checked, pack)
@@ -154,10 +163,38 @@ class OlderOperator(Invalid):
     """The cluster's CRD lacks a field that `submit` has added to the job."""
 
 
+def with_fallback(
+    read: Callable[[bool], Submission], submit: Callable[[Submission], Job], warn: Callable[[str], object]
+) -> Job:
+    """Submit a job. If the cluster does not accept its archive, try again without the optional files.
+
+    `read` is told whether it may pack an archive, and raises BackupSyncError if the required files need one.
+    """
+    whole, plain = read(True), None
+    if "archive" in whole.job["spec"]["program"]:
+        with suppress(BackupSyncError):
+            plain = read(False)
+    if plain is None:
+        return submit(whole)
+    if whole.archive and container_of(parse_job(whole.job), "aggregator").get("image"):
+        reason = (
+            "the aggregator's own image may be too old to serve a large project; if it is not, pass --project"
+        )
+    else:
+        try:
+            return submit(structs.replace(whole, upload_timeout=OPTIONAL_UPLOAD_SECONDS))
+        except (OlderOperator, UploadFailed) as error:
+            reason = str(error)
+    warn(f"{reason}\nsubmitting job {whole.name} with only the files that fit into a ConfigMap")
+    return submit(plain)
+
+
 def check_on_server(connection: Connection, submission: Submission) -> bool:
     """Let the API server validate the job. Returns whether its name is free, which is checked last."""
     namespace = str(submission.job["metadata"]["namespace"])
     what = f"job {submission.name} in namespace {namespace}"
+    if submission.archive is not None:
+        check_permissions(connection, namespace, submission.name)
     try:
         connection.request("POST", paths.jobs(namespace), what, query=_DRY_RUN, body=submission.job)
     except Conflict:
@@ -184,7 +221,8 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
     for document in submission.others:
         with_retries(partial(_apply, connection, document, namespace))
     if submission.archive is not None:
-        return job_of(upload(connection, _create(connection, job, path, what), submission.archive, progress))
+        created = _create(connection, job, path, what)
+        return job_of(upload(connection, created, submission.archive, progress, submission.upload_timeout))
     packed = submission.program
     if packed is None:
         return job_of(_create(connection, job, path, what))

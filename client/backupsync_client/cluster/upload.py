@@ -9,36 +9,88 @@ from backupsync import reasons
 from backupsync.kube import names, pod_status
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
+from backupsync_client.cluster.deletion import request_deletion
 from backupsync_client.cluster.errors import ClusterError, Ended, Forbidden, NotFound, TimedOut
 from backupsync_client.cluster.pod_exec import CommandOutput
-from backupsync_client.cluster.types import job_of
+from backupsync_client.cluster.references import find_object
+from backupsync_client.cluster.types import Job, job_of
 from backupsync_client.cluster.watch import find_job
 
 UploadProgress = Callable[[int, str], None]
 """Receives the number of bytes sent, and what the upload is waiting for, if anything."""
 
-WAIT_SECONDS: Final = 600.0
+BINDING_SECONDS: Final = 20.0
+"""A claim without a StorageClass is bound within this time, if a matching volume exists."""
 RETRY_SECONDS: Final = 10.0
 """The pod exits when it has the archive, which can look like a failure until its status says so."""
 _TRIES: Final = 3
 _CHUNK: Final = 1 << 18
 
 
-def upload(connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None) -> Object:
+class UploadFailed(ClusterError):  # noqa: N818 -- the condition's reason
+    """The cluster did not accept a project's archive. No job was left behind."""
+
+
+def check_permissions(connection: Connection, namespace: str, name: str) -> None:
+    """Raise UploadFailed if the user may not upload an archive, or delete the job after a failure."""
+    job = {"group": names.GROUP, "resource": names.PLURAL, "name": name}
+    pod = {"resource": "pods", "name": names.upload_name(name)}
+    needed = {
+        f"get {names.PLURAL}": job,
+        f"delete {names.PLURAL}": job,
+        "get pods": pod,
+        "get pods/exec": pod | {"subresource": "exec"},  # a WebSocket is opened with GET
+        "create pods/exec": pod | {"subresource": "exec"},
+    }
+    missing = [
+        permission
+        for permission, target in needed.items()
+        if _is_denied(connection, target | {"namespace": namespace, "verb": permission.split()[0]})
+    ]
+    if missing:
+        raise UploadFailed(
+            f"job {name}: a project above 1 MiB needs permissions that you lack in namespace {namespace}: "
+            f"{', '.join(missing)}; ask for the `edit` role"
+        )
+
+
+def _is_denied(connection: Connection, attributes: Object) -> bool:
+    version = "authorization.k8s.io/v1"
+    path = paths.of_kind(version, "selfsubjectaccessreviews", None, "")
+    body = {
+        "apiVersion": version,
+        "kind": "SelfSubjectAccessReview",
+        "spec": {"resourceAttributes": attributes},
+    }
+    with suppress(ClusterError):  # the upload itself then finds out
+        return not connection.request("POST", path, "permissions", body=body)["status"]["allowed"]
+    return False
+
+
+def upload(
+    connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None, timeout: float
+) -> Object:
     """Upload the archive of a new job, and return the job. If that fails, the job is deleted."""
-    meta = job["metadata"]
-    connection = connection.within(meta["namespace"])
+    created = job_of(job)
+    connection = connection.within(created.namespace)
     try:
-        return _upload(connection, job, archive, progress or (lambda _sent, _waiting: None))
+        return _upload(connection, job, archive, progress or (lambda _sent, _waiting: None), timeout)
+    except Ended:
+        raise
     except ClusterError as error:
-        error.args = (f"job {meta['name']}: {error}; {_delete(connection, meta)}",)
+        if _delete(connection, created):
+            raise UploadFailed(f"job {created.name}: {error}; the job was deleted") from error
+        remedy = "the job cannot start without its project, so submit it again with --replace"
+        error.args = (f"job {created.name}: {error}; {remedy}",)
         raise
     except BaseException:
-        _delete(connection, meta)
+        _delete(connection, created)
         raise
 
 
-def _upload(connection: Connection, job: Object, archive: bytes, progress: UploadProgress) -> Object:
+def _upload(
+    connection: Connection, job: Object, archive: bytes, progress: UploadProgress, timeout: float
+) -> Object:
     failures: list[ClusterError] = []
     sent, due = 0, time.monotonic()
     while waiting := _waiting_for(job):
@@ -53,10 +105,12 @@ def _upload(connection: Connection, job: Object, archive: bytes, progress: Uploa
             except ClusterError as error:
                 failures.append(error)
             due = time.monotonic() + RETRY_SECONDS
-        elif time.monotonic() > due + WAIT_SECONDS:
-            raise TimedOut(f"gave up after {WAIT_SECONDS:.0f} s of {waiting}")
+        elif time.monotonic() > due + timeout:
+            raise TimedOut(f"gave up after {timeout:.0f} s of {waiting}")
         elif not (sent or failures):
             progress(0, waiting)
+            if time.monotonic() > due + BINDING_SECONDS:
+                _check_claim(connection, job)
         time.sleep(0.5)
         job = _read_again(connection, job["metadata"])
     return job
@@ -65,12 +119,12 @@ def _upload(connection: Connection, job: Object, archive: bytes, progress: Uploa
 def _read_again(connection: Connection, meta: Object) -> Object:
     job = with_retries(lambda: find_job(connection, meta["name"]))
     if job is None or job["metadata"]["uid"] != meta["uid"]:
-        raise Ended("the upload was cancelled")
+        raise Ended(f"job {meta['name']}: was deleted during its upload")
     return job
 
 
 def _waiting_for(job: Object) -> str:
-    """Return why the upload is not complete, or an empty string. Raises Ended if it has failed."""
+    """Return why the upload is not complete, or an empty string. Raises ClusterError if it has failed."""
     found = job_of(job)
     accepted = found.condition("Accepted")
     if found.images:  # the operator has planned the job
@@ -78,8 +132,20 @@ def _waiting_for(job: Object) -> str:
     if accepted is None:
         return "waiting for the operator"
     if accepted.reason != reasons.UPLOAD_PENDING:
-        raise Ended(accepted.message)
+        raise ClusterError(accepted.message)
     return accepted.message
+
+
+def _check_claim(connection: Connection, job: Object) -> None:
+    """Raise ClusterError if nothing will provision a volume for the archive's own claim."""
+    name = names.upload_name(job["metadata"]["name"])
+    with suppress(Forbidden):
+        claim = find_object(connection, connection.namespace, "PersistentVolumeClaim", name)
+        if claim and not (claim["spec"].get("storageClassName") or claim["spec"].get("volumeName")):
+            raise ClusterError(
+                f"a project above 1 MiB needs a volume, but the claim {name} has no StorageClass; ask for a "
+                "default one, or set spec.checkpoint.volumeClaimTemplate.spec.storageClassName"
+            )
 
 
 def _running_pod(connection: Connection, job: Object) -> Object | None:
@@ -105,12 +171,9 @@ def _send(connection: Connection, job: Object, pod: Object, archive: bytes, prog
         running.finish()
 
 
-def _delete(connection: Connection, meta: Object) -> str:
-    """Delete the job, and describe the result."""
-    path, body = paths.jobs(meta["namespace"], meta["name"]), {"preconditions": {"uid": meta["uid"]}}
-    try:
-        with suppress(NotFound):
-            connection.request("DELETE", path, f"job {meta['name']}", body=body)
-    except ClusterError:
-        return "the job cannot start without its project, so delete it and submit it again"
-    return "the job was deleted"
+def _delete(connection: Connection, job: Job) -> bool:
+    """Delete the job, and return whether that succeeded."""
+    with suppress(ClusterError):
+        request_deletion(connection, job)
+        return True
+    return False

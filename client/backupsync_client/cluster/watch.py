@@ -2,14 +2,14 @@
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Literal, get_args
 
 from backupsync import reasons
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy
-from backupsync_client.cluster.errors import ClusterError, Ended, NotFound, NotInstalled
-from backupsync_client.cluster.types import Job
+from backupsync_client.cluster.errors import ClusterError, Ended, NotFound, NotInstalled, TimedOut
+from backupsync_client.cluster.types import Job, job_of
 
 Until = Literal["accepted", "running", "suspended", "succeeded", "failed", "finished", "deleted"]
 UNTIL: Final[tuple[Until, ...]] = get_args(Until)
@@ -19,6 +19,32 @@ _WATCH_SECONDS: Final = 240.0
 _READ_TIMEOUT_SECONDS: Final = 75.0
 """A live watch sends a bookmark every minute, so a longer silence means a dead connection."""
 _PAUSE_SECONDS: Final = 1.0
+
+
+def wait_for_job(
+    connection: Connection,
+    name: str,
+    until: Until,
+    timeout: float | None,
+    on_change: Callable[[Job], object] | None,
+) -> Job:
+    """Wait until a job reaches a state; see `Client.wait`."""
+    deadline = None if timeout is None else time.monotonic() + timeout
+    job: Job | None = None
+    for document in watch_job(connection, name, deadline):
+        if document is None and job is None and until != "deleted":
+            raise NotFound(
+                f"{describe_job(connection, name)}: not found; `backupsync list --cluster` lists the jobs"
+            )
+        job = job_of(document) if document is not None else job
+        if document is not None and job is not None and on_change is not None:
+            on_change(job)
+        if has_reached(until, job, gone=document is None):
+            return job or job_of({"metadata": {"name": name, "namespace": connection.namespace}})
+    state = f"it is {job.state}" if job else "the job could not be read in that time"
+    raise TimedOut(
+        f"{describe_job(connection, name)}: did not reach the state {until} within {timeout:g} s; {state}"
+    )
 
 
 def has_reached(until: Until, job: Job | None, *, gone: bool) -> bool:
@@ -84,11 +110,24 @@ def watch_job(connection: Connection, name: str, deadline: float | None) -> Iter
         time.sleep(min(_PAUSE_SECONDS, left))
 
 
+def describe_job(connection: Connection, name: str) -> str:
+    """Name a job in an error message."""
+    return f"job {name} in namespace {connection.namespace}"
+
+
+def get_job(connection: Connection, name: str) -> Object:
+    """Return a job's object. Raises NotFound."""
+    if (job := find_job(connection, name)) is None:
+        remedy = "`backupsync list --cluster` lists the jobs, and -n NAMESPACE selects another namespace"
+        raise NotFound(f"{describe_job(connection, name)}: not found; {remedy}")
+    return job
+
+
 def find_job(connection: Connection, name: str) -> Object | None:
     """Return a job's object, or None if it does not exist."""
     path = paths.jobs(connection.namespace, name)
     try:
-        return connection.request("GET", path, f"job {name} in namespace {connection.namespace}")
+        return connection.request("GET", path, describe_job(connection, name))
     except NotInstalled:
         raise
     except NotFound:

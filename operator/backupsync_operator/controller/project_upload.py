@@ -51,18 +51,19 @@ class ProjectUploads:
         return incomplete
 
     async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
-        """Create the claim and the pod, or return what prevents that."""
+        """Create the claims and the pod, or return what prevents that."""
         aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
-        claim = project.archive_claim(context) or render.claim(context)
-        assert claim is not None
+        # The checkpoint claim comes first, so that the archive's claim cannot use up its quota.
+        claims = filter(None, (render.claim(context), project.archive_claim(context)))
         try:
             with suppress(checkpoint_claims.WarmStartSourceRunning):
                 await checkpoint_claims.check_warm_start(self._api, context)
-            await self._children.ensure(record, claim)
-            self._children.check_claim(record, context)
-            existing = self._store.children(CLAIMS, record.key).get(claim["metadata"]["name"])
-            if existing and (ending := checkpoint_claims.deletion_message(existing, record.uid)):
-                return IncompleteUpload(reasons.UPLOAD_PENDING, ending, SHORT_BACKOFF_SECONDS)
+            for claim in claims:
+                await self._children.ensure(record, claim)
+                self._children.check_claim(record, context)
+                existing = self._store.children(CLAIMS, record.key).get(claim["metadata"]["name"])
+                if existing and (ending := checkpoint_claims.deletion_message(existing, record.uid)):
+                    return IncompleteUpload(reasons.UPLOAD_PENDING, ending, SHORT_BACKOFF_SECONDS)
             await self._children.ensure(record, project.upload_pod(context, aggregator))
         except Invalid as error:
             rejected = rejection(error)

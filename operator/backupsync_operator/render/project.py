@@ -11,7 +11,7 @@ from backupsync_operator.render.context import JobContext
 Object = dict[str, Any]
 
 _CONTAINER: Final = "backupsync-project"
-_FILES, _ARCHIVE = "backupsync-project", "backupsync-archive"
+_FILES, _ARCHIVE = names.PROGRAM_VOLUME, "backupsync-archive"
 _ARCHIVE_MOUNT: Final = {"name": _ARCHIVE, "mountPath": names.ARCHIVE_DIRECTORY}
 _CLAIM_SIZE: Final = "1Gi"
 _UPLOAD_RESOURCES: Final = {"cpu": "500m", "memory": "256Mi"}
@@ -70,7 +70,11 @@ def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> 
     else:
         return
     spec["volumes"] = [*(spec.get("volumes") or ()), *volumes]
-    main["volumeMounts"] = [*(main.get("volumeMounts") or ()), mount]
+    mounts = main.get("volumeMounts") or ()
+    if all(
+        each.get("mountPath") != mount["mountPath"] for each in mounts
+    ):  # a chief may have its own program
+        main["volumeMounts"] = [*mounts, mount]
 
 
 def init_containers(context: JobContext, main: Object, installer: Object) -> list[Object]:

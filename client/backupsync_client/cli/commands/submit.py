@@ -1,7 +1,7 @@
 """`backupsync submit` and `backupsync wait`."""
 
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
+from functools import cache, partial
 from typing import Annotated, Final
 
 import typer
@@ -17,8 +17,7 @@ from backupsync_client.cli.script_submission import PodOptions, UploadOptions, s
 from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.project_archive import fits_client_side_apply
-from backupsync_client.cluster.project_selection import Selection
-from backupsync_client.cluster.submission import OlderOperator, Submission
+from backupsync_client.cluster.submission import Submission, with_fallback
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 
 TIMED_OUT: Final = 124
@@ -70,20 +69,34 @@ def submit(
     selection = uploads.selection(source, dry_run=dry_run)
     read = partial(submission_of, source, pods, namespace=target.namespace)
     if dry_run:
-        submission, notes = read(selection, default_namespace="")
+        submission = read(selection, default_namespace="")
         _print_objects(submission, output)
         print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
-        _print_notes([*notes, submission.note, "this output is for a new job, without --replace" * replace])
+        _print_notes(
+            [
+                *submission.remarks,
+                submission.note,
+                "this output is for a new job, without --replace" * replace,
+            ]
+        )
         return
     with target.client() as client:
-        submission = _checked(client, partial(read, default_namespace=client.namespace), selection, pods)
-        job = _send(client, submission, replace)
+
+        @cache
+        def pack(archives: bool) -> Submission:
+            return read(
+                selection and selection._replace(archives=archives), default_namespace=client.namespace
+            )
+
+        job = with_fallback(
+            pack, partial(_send, client, pods, replace), lambda why: _print_notes(why.splitlines())
+        )
         if follow:
             job = _follow(client.within(job.namespace), job, target)
     if output is Output.JSON:
         print_json(job)
     elif not follow:
-        typer.echo(f"job {job.name}: follow it with `{_logs_command(submission, target, job)}`")
+        typer.echo(f"job {job.name}: follow it with `{_logs_command(pack(True), target, job)}`")
     if follow and job.state != "Succeeded":
         raise typer.Exit(ENDED)
 
@@ -120,24 +133,8 @@ def wait(
         typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(found))
 
 
-def _checked(
-    client: Client,
-    read: Callable[[Selection | None], tuple[Submission, list[str]]],
-    selection: Selection | None,
-    pods: PodOptions,
-) -> Submission:
-    """Return a submission that the cluster accepts, after printing what the user should know about it."""
-    submission, notes = read(selection)
-    try:
-        _print_notes([*notes, *client.check(submission, pods.references)])
-    except OlderOperator:
-        if selection is None or not selection.archives:
-            raise
-        return _checked(client, read, selection._replace(archives=False), pods)
-    return submission
-
-
-def _send(client: Client, submission: Submission, replace: bool) -> Job:
+def _send(client: Client, pods: PodOptions, replace: bool, submission: Submission) -> Job:
+    _print_notes([*submission.remarks, *client.check(submission, pods.references)])
     with upload_progress(submission.archive) as progress:
         job, files = (
             client.replace(submission, progress) if replace else (client.send(submission, progress), "")

@@ -1,0 +1,103 @@
+"""A cluster that does not accept a large project still runs the script, unless the project was asked for."""
+
+import random
+from pathlib import Path
+
+import pytest
+from api_errors import status
+from message_facts import mentions
+from typer.testing import CliRunner
+
+from backupsync_client.cli.app import app
+from backupsync_client.cluster import submission, upload
+
+from .cluster_objects import JOBS
+
+CORE, JOB = "/api/v1/namespaces/team", f"{JOBS}/train"
+PROGRAM = f"{CORE}/configmaps/train-program"
+
+
+@pytest.fixture(autouse=True)
+def work_tree(kubeconfig, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(upload, "BINDING_SECONDS", 0)
+    Path(".git").mkdir()
+    Path("train.py").write_text("pass")
+    Path("rows.bin").write_bytes(random.randbytes(1_200_000))
+
+
+def submit(*options):
+    return CliRunner().invoke(app, ["submit", *options, "train.py"])
+
+
+def older_operator(fake):
+    fake.refusals.append(
+        ("POST", JOBS, 400, status(400, "BadRequest", 'unknown field "spec.program.archive"'))
+    )
+    return "upgrade"
+
+
+def no_exec(fake):
+    path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+    fake.refusals.extend(("POST", path, 201, {"status": {"allowed": index < 3}}) for index in range(5))
+    return "pods/exec"
+
+
+def no_storage_class(fake):
+    fake.put(f"{CORE}/persistentvolumeclaims/train-upload", {"spec": {"accessModes": ["ReadWriteOnce"]}})
+    return "StorageClass"
+
+
+def assert_only_the_script_was_sent(fake, result, cause):
+    assert result.exit_code == 0, result.stderr
+    assert cause in result.stderr and mentions(result.stderr, "left out", "rows.bin")
+    assert fake.objects[PROGRAM]["data"] == {"train.py": "pass"}
+    assert "archive" not in fake.objects[JOB]["spec"]["program"]
+
+
+@pytest.mark.parametrize("obstacle", [older_operator, no_exec, no_storage_class])
+def test_the_script_is_submitted_without_its_work_tree(fake, obstacle):
+    cause = obstacle(fake)
+    assert_only_the_script_was_sent(fake, submit(), cause)
+
+
+@pytest.mark.parametrize("obstacle", [older_operator, no_exec, no_storage_class])
+@pytest.mark.parametrize("option", ["--project=.", "--include=rows.bin", "--program=."])
+def test_files_that_were_asked_for_are_never_left_out(fake, obstacle, option):
+    cause, result = obstacle(fake), submit(option)
+    assert result.exit_code == 2 and cause in result.stderr
+    assert JOB not in fake.objects
+
+
+def test_the_wait_for_an_optional_upload_ends(fake, monkeypatch):
+    monkeypatch.setattr(submission, "OPTIONAL_UPLOAD_SECONDS", 0)
+    assert_only_the_script_was_sent(fake, submit(), "waiting for the operator")
+
+
+def test_a_pinned_aggregator_image_need_not_serve_the_project(fake):
+    pinned = "aggregator.template.spec.containers=[{name: aggregator, image: old}]"
+    assert_only_the_script_was_sent(fake, submit("--set", pinned), "--project")
+
+
+def test_a_job_that_is_deleted_during_its_upload_is_not_submitted_again(fake):
+    fake.refusals.append(("GET", JOB, 404, status(404, "NotFound", "gone")))
+    assert submit().exit_code != 0 and PROGRAM not in fake.objects
+
+
+@pytest.mark.parametrize(("count", "lines"), [(1, 100_000), (250, 1)])
+def test_an_older_operator_gets_any_program_that_fits_into_a_config_map(fake, count, lines):
+    Path("train.py").write_text("import lab")
+    Path("lab").mkdir()
+    for index in range(count):
+        Path(f"lab/m{index}.py").write_text("# a\n" * lines)
+    older_operator(fake)
+    assert submit().exit_code == 0
+    assert len(fake.objects[PROGRAM]["data"]) == count + 1
+
+
+def test_the_python_client_leaves_out_the_file_of_an_argument_with_a_warning(fake, client):
+    printed = submit("--dry-run", "--no-program", "--set", "program.argv=[rows.bin]")
+    Path("job.yaml").write_text(printed.stdout)
+    with pytest.warns(UserWarning, match=no_exec(fake)):
+        client.submit("job.yaml")
+    assert fake.objects[PROGRAM]["data"] == {"train.py": "pass"}
