@@ -268,7 +268,7 @@ def test_get_model_turns_to_the_volume_when_the_job_ends_during_the_transfer(
         for job in (job_object(state, images={"aggregator": "a:1"}) for state in ("Running", "Succeeded"))
     )
     fake.put(JOB, running)
-    running = client._get("digits")
+    running = fake.objects[JOB]
     fake.put(JOB, ended)
     fake.put(pod_path("aggregator"), pod_object("aggregator"))
 
