@@ -66,8 +66,8 @@ BENCHMARKS: Final = {
     "shards": Benchmark(shard_links.measure, 26, root=True),
     "mirror-cost": Benchmark(mirrored_shards.measure_cost, 4, root=True),
     "mirror-slow-link": Benchmark(mirrored_shards.measure_slow_link, 12, root=True),
-    "mirror-memory": Benchmark(mirrored_shards.measure_memory, 1, root=True),
-    "mirror-failures": Benchmark(lost_machines.measure, 14, root=True),
+    "mirror-memory": Benchmark(mirrored_shards.measure_memory, 2, root=True),
+    "mirror-failures": Benchmark(lost_machines.measure, 28, root=True),
     **{name: Benchmark(partial(ddp_machines.measure, name), 2, root=True) for name in ddp_machines.SCENARIOS},
     "ddp-loss": Benchmark(ddp_time_to_loss.measure, 4, root=True),
     "ddp-cpu": Benchmark(ddp_overhead.measure_cpu, 1.5),
@@ -158,7 +158,7 @@ def main() -> int:
     parser.add_argument(
         "--figures", nargs="+", choices=[*BENCHMARKS, *GROUPS], help="run only these benchmarks"
     )
-    parser.add_argument("--minutes", type=float, help="total time budget (default: 115, or 215 with --full)")
+    parser.add_argument("--minutes", type=float, help="total time budget (default: 130, or 230 with --full)")
     parser.add_argument("--repeats", type=int, default=Config._field_defaults["repeats"])
     parser.add_argument("--million", type=int, default=25, help="model size in millions of parameters")
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 4, 8])
@@ -174,7 +174,7 @@ def main() -> int:
     args = parser.parse_args()
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    minutes = args.minutes or (215.0 if args.full else 115.0)
+    minutes = args.minutes or (230.0 if args.full else 130.0)
     config = Config(out, args.repeats, minutes * 60, args.million, tuple(args.workers))
     config = config._replace(rows=tuple(args.rows), against=args.against, congestion=args.congestion)
     chosen = args.figures or (["shards"] if args.rows else default_benchmarks(full=args.full))

@@ -1,7 +1,7 @@
 """Benchmark `mirror-failures`: what lost machines cost a job with mirrors, `torchrun` and torchft.
 
 A machine loses its link, and then its processes are killed. Later a new one starts at the same address. Each
-system also has an undisturbed run. All runs take place at the same time, each on eight machines of its own.
+system also has an undisturbed run at the same time, on eight other machines.
 """
 
 import json
@@ -248,12 +248,13 @@ def rows(
 def measure(config: Config) -> list[Row]:
     """Measure each system once. Raises RuntimeError without network namespaces."""
     network.require()
-    systems = list(SYSTEMS)
+    systems = [MIRRORS, "torchft"]
     if find_spec("torchft") is None:
         print("skipped, because it is not installed: torchft")
         systems.remove("torchft")
     psutil.cpu_percent()
-    updates = record(systems, SCHEDULE, config)
+    # torchrun's restarts need free CPUs, so it runs alone.
+    updates = record(systems, SCHEDULE, config) | record(["torchrun"], SCHEDULE, config)
     found = [each for name, runs in updates.items() for each in rows(name, *runs, SCHEDULE)]
     details = {"scale": SCALE._asdict(), "CPU load": psutil.cpu_percent() / 100, "updates": updates}
     write(config, "mirror-failures", found, details)

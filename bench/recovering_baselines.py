@@ -24,7 +24,9 @@ from torch.distributed import run
 from torch.nn.parallel import DistributedDataParallel
 
 TIMEOUT: Final = timedelta(seconds=3)
-"""For a collective operation, and for a machine's heartbeats."""
+"""For a collective operation, and for torchft's heartbeats."""
+RENDEZVOUS: Final = "last_call_timeout=3,keep_alive_interval=2,keep_alive_max_attempt=3"
+"""With one second for both times, torchrun's agents keep excluding each other on a busy host."""
 CHECKPOINT_EVERY: Final = 10
 CHECKPOINT: Final = Path("checkpoint.pt")
 PORT: Final = 29400
@@ -67,10 +69,9 @@ def torchrun(address: str, leader: str, machines: int, work: tuple[int, float, i
     _set_hostname(address)
     # In a shared store, restarted ranks would find the addresses of their predecessors.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    heartbeats = f"keep_alive_interval=1,keep_alive_max_attempt={TIMEOUT.seconds}"
     options = [f"--nnodes={machines - 1}:{machines}", "--max-restarts=100", f"--local-addr={address}"]
     options += ["--rdzv-backend=c10d", f"--rdzv-endpoint={leader}:{PORT}", "--rdzv-id=bench"]
-    options += [f"--rdzv-conf=is_host={address == leader},last_call_timeout=1,{heartbeats}"]
+    options += [f"--rdzv-conf=is_host={address == leader},{RENDEZVOUS}"]
     run.main([*options, "--start-method=fork", "--run-path", __file__, json.dumps(work)])
 
 
