@@ -220,3 +220,13 @@ def test_local_requirements_are_uploaded():
     sent = upload("--project . --requirements requirements.txt train.py")
     assert sent.spec["program"]["requirements"] == ["./.", "./wheels/a-1-py3-none-any.whl"]
     assert "wheels/a-1-py3-none-any.whl" in sent.paths
+
+
+def test_the_users_own_ignore_file_applies_but_no_outer_rule_in_a_submodule():
+    git("init")
+    write("private.txt", "top.json", "lib/tracked.json")
+    git("init", "--separate-git-dir", ".git/lib", "lib")
+    put(".gitignore", "*.json")
+    put(".git/own-rules", "private.txt")
+    git("config", "core.excludesFile", ".git/own-rules")
+    assert upload("train.py").paths == {"train.py", ".gitignore", "lib/tracked.json"}

@@ -91,6 +91,8 @@ class Scan:
         entries, above = sorted(path.iterdir()), (*above, path.resolve())
         self.directories.append(name)
         if rules is not None:
+            if (path / ".git").is_file():  # the outer rules do not apply in a submodule
+                rules = _repository_rules(path)
             rules += _read_rules(path, ".gitignore")
         for entry in entries:
             if not self.overflowed:
@@ -151,13 +153,23 @@ def _top(directory: Path) -> Path | None:
 def _inherited_rules(directory: Path) -> _IgnoreRules | None:
     """Return the patterns from above a directory, or None if they ignore the directory itself."""
     place = _top(directory) or (Path.cwd() if directory.is_relative_to(Path.cwd()) else directory)
-    rules = _read_rules(place, ".git/info/exclude")
+    rules = _repository_rules(place)
     for part in directory.relative_to(place).parts:
         rules += _read_rules(place, ".gitignore")
         place /= part
         if _is_ignored(place, "/", rules):
             return None
     return rules
+
+
+def _repository_rules(top: Path) -> _IgnoreRules:
+    """Return the patterns that git applies to a whole work tree: the user's own, and the clone's."""
+    if not os.path.lexists(top / ".git"):
+        return ()
+    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")  # noqa: PTH111 -- never raises
+    own = _git(top, "config", "--path", "core.excludesFile").strip() or f"{home}/git/ignore"
+    clone = _git(top, "rev-parse", "--git-path", "info/exclude").strip() or ".git/info/exclude"
+    return _read_rules(top, own) + _read_rules(top, clone)
 
 
 def _read_rules(directory: Path, name: str) -> _IgnoreRules:
@@ -207,12 +219,17 @@ def _is_ignored(path: Path, slash: str, rules: _IgnoreRules) -> bool:
 
 def _tracked_but_ignored(directory: Path) -> Iterable[str]:
     """Return the files that were added with `git add --force`, to which .gitignore does not apply."""
-    command = ["git", "ls-files", "-z", "--cached", "--ignored", "--exclude-standard"]
+    listed = _git(directory, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
+    return filter(None, listed.split("\0"))
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    """Return a command's output, or nothing if git is not installed."""
+    command = ["git", *arguments]
     try:
-        listed = subprocess.run(command, cwd=directory, capture_output=True, check=False).stdout  # noqa: S603
-    except OSError:  # git is not installed
-        return ()
-    return filter(None, os.fsdecode(listed).split("\0"))
+        return os.fsdecode(subprocess.run(command, cwd=directory, capture_output=True, check=False).stdout)  # noqa: S603
+    except OSError:
+        return ""
 
 
 def _is_environment(path: Path) -> bool:
