@@ -28,6 +28,9 @@ model, loader = backupsync.prepare(model, DataLoader(data, batch_size), accumula
 
 def forward(x, y):
     time.sleep(0 if steps else 0.02)
+    while index == 3 and (out / "hold").exists():  # in a step's second micro-batch
+        (out / "held").touch()
+        time.sleep(0.02)
     return (model(x) - y).square().mean()
 
 step = 0
@@ -78,12 +81,21 @@ def test_with_mirrors_a_replay_without_faults_has_the_same_bits(jobs, compressio
     assert_replays(job)
 
 
-def test_with_a_chief_the_model_is_that_of_plain_python(jobs):
+@pytest.mark.parametrize("lost", ["shards", "aggregator"])
+def test_with_a_chief_the_model_is_that_of_plain_python(jobs, lost):
     job = jobs("chief-failover")
     (script := job.directory / "train.py").write_text(SCRIPT)
     aggregation = {"workers": 2, "shards": 2, "wire": WIRE}
     job.write_with_chief("train.py", str(job.directory), "2", "0", aggregation=aggregation).start()
-    disturb(job, mirrors=False)
+    if lost == "shards":
+        disturb(job, mirrors=False)
+    else:
+        (job.directory / "hold").touch()
+        job.wait((job.directory / "held").exists)
+        job.kill(job.aggregator_pid())
+        job.wait(lambda: job.epoch == 2)
+        (job.directory / "hold").unlink()
+        job.wait_for_more(3)
     (job.directory / "finish").touch()
     assert job.finish() == 0, job.explain()
     subprocess.run([sys.executable, script, job.directory, "4", str(job.iteration)], check=True)

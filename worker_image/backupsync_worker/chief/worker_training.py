@@ -220,6 +220,11 @@ class WorkerTraining(Training):
                     f"this worker's gradient for step {self.steps_done} was not finite, and its script "
                     "cannot go back to take another mini-batch, so the worker restarts"
                 )
+            if self.script_holds_batch and self.micro_batch:
+                raise RestartRequired(
+                    f"step {self.steps_done} must be computed again, and this worker's script cannot go back "
+                    "to its first micro-batch, so the worker restarts"
+                )
             if self.script_holds_batch:
                 message = self.published.get(KEY, b"")
                 worker_state().apply_after_batch(message, self.steps_done, self.history.first_step)
