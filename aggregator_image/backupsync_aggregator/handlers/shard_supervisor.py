@@ -60,8 +60,10 @@ class ShardSupervisor:
 
     def release_terminating(self, leave: Leave) -> None:
         """Let the shards that have received SIGTERM exit, because the job has ended."""
+        # After a success, workers may still have to fetch the final parameters.
+        deadline = time.monotonic() - (self._move_seconds if leave.why == "succeeded" else 0.0)
         for link in self.links.connected:
-            if link.leaving_since is not None:
+            if link.leaving_since is not None and link.leaving_since <= deadline:
                 self.links.dismiss(link, leave)
 
     def obstacle(self) -> tuple[reasons.Reason, str] | None:
