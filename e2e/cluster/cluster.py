@@ -22,7 +22,7 @@ from cluster.settings import Settings, from_environment, node_index, saved
 from cluster.shell import locked, run, until
 from cluster.stopwatch import Stopwatch
 
-VOLUMES: Final = 24
+VOLUMES: Final = 64
 WATCHERS: Final = 1024
 OWN_IMAGES: Final = (PAUSE, *BUILT)
 
@@ -144,8 +144,9 @@ class Cluster(Faults):
             filled = values(self.settings, any_node)
             self.kubectl("apply", "-f", "-", stdin=render(HERE / "manifests" / "dns.yaml", filled))
             self.kubectl("apply", "-f", HERE / "manifests" / "storage.yaml")
-            self.add_volumes(VOLUMES)
             done.touch()
+        if (missing := VOLUMES - len(self._volumes_in("Available"))) > 0:
+            self.add_volumes(missing)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -243,14 +244,17 @@ class Cluster(Faults):
 
     def reclaim_volumes(self) -> list[str]:
         """Wipe the volumes whose claim is gone, make them available again, and return their names."""
-        found = (self.api.get("/api/v1/persistentvolumes") or {}).get("items", [])
-        names = [item["metadata"]["name"] for item in found if item["status"].get("phase") == "Released"]
+        names = self._volumes_in("Released")
         for name in names:
             self.api.delete(f"/api/v1/persistentvolumes/{name}")
             storage.wipe(self.settings, name)
         if names:
             self.kubectl("apply", "-f", "-", stdin=storage.manifest(self.settings, names))
         return names
+
+    def _volumes_in(self, phase: str) -> list[str]:
+        found = (self.api.get("/api/v1/persistentvolumes") or {}).get("items", [])
+        return [item["metadata"]["name"] for item in found if item["status"].get("phase") == phase]
 
     # ---- inspection
 

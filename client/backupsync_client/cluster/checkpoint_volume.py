@@ -274,7 +274,7 @@ def pod_with_checkpoints(
         raise NotFound(f"job {info.name}: {gone}")
     image = image or info.images.get("aggregator")
     if not image:
-        raise NotFound(f"job {info.name}: the operator has not accepted it yet, so there is no checkpoint")
+        raise NotFound(f"job {info.name}: it has not started yet, so it has no checkpoint or files")
     with temporary_reader(connection, job, place, image, writable=writable) as found:
         yield found
 

@@ -88,7 +88,7 @@ def _state_of(pod: str, status: Object) -> IncompleteUpload | None:
     why = unscheduled or pod_status.waiting_reason(status, names.UPLOAD_CONTAINER)
     if "unbound immediate" in str(why):
         why = (
-            "its PVC is not bound yet; without a default StorageClass, set "
+            "its PVC is not bound yet (see `kubectl describe pvc`); without a default StorageClass, set "
             "spec.checkpoint.volumeClaimTemplate.spec.storageClassName, or upload less than 1 MiB (--exclude)"
         )
     message = f"waiting for pod {pod}, which receives the project"
