@@ -236,7 +236,7 @@ class Cluster(Faults):
 
     def add_volumes(self, count: int) -> list[str]:
         """Add PersistentVolumes of the class `e2e-shared`, and return their names."""
-        taken = [int(place.name.removeprefix("e2e-")) for place in self.settings.shared.glob("e2e-*")]
+        taken = [int(place.name.removeprefix("e2e-")) for place in self.settings.shared.glob("e2e-[0-9]*")]
         first = max(taken, default=0) + 1
         names = [f"e2e-{number}" for number in range(first, first + count)]
         self.kubectl("apply", "-f", "-", stdin=storage.manifest(self.settings, names))
