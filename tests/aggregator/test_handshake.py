@@ -25,7 +25,7 @@ def test_a_worker_with_the_key_is_welcomed_and_the_first_is_asked_for_its_parame
     [
         ({"key": b"x" * 32}, wire.RefusalCode.WRONG_KEY, "key"),
         ({"job": "another"}, wire.RefusalCode.WRONG_JOB, "another"),
-        ({"protocol": 1}, wire.RefusalCode.PROTOCOL, "protocol 2 to 8"),
+        ({"protocol": 1}, wire.RefusalCode.PROTOCOL, f"protocol 2 to {wire.PROTOCOL}"),
         ({"attempt": 2}, wire.RefusalCode.NOT_A_MEMBER, "only the attempts [1]"),
     ],
 )

@@ -88,7 +88,9 @@ def local():
         if not os.environ.get("FRESH"):
             environment.link_torch()
         printed = environment.install("local")
-        assert re.search(r"(Collecting|already satisfied:) torch[<>]", printed), "the wheel must require torch"
+        assert re.search(r"(Collecting|already satisfied:) torch[<>]", printed), (
+            "the wheel must require torch"
+        )
         yield environment
 
 

@@ -33,8 +33,12 @@ class Template(StrEnum):
 
 _MANIFESTS: Final = {Template.PROGRAM: "program.yaml", Template.DDP: "ddp.yaml"}
 _REQUIREMENTS: Final = {
-    Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3"},
-    Template.LIGHTNING: {"lightning": ">=2.4,<3"},
+    Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3,<2"},
+    Template.LIGHTNING: {
+        "lightning": ">=2.4,<3",
+        "pytorch-lightning": ">=2.4,<3",
+        "torchmetrics": ">=0.10,<2",
+    },
 }
 """The packages that a template needs besides torch. The first name is also the extra that installs them."""
 
@@ -114,7 +118,7 @@ def _write(directory: Path, texts: dict[str, str]) -> None:
 
 def _next_steps(directory: Path, template: Template) -> str:
     """Return the commands that train the example, including those that install what is missing."""
-    packages = list(_REQUIREMENTS.get(template, ()))
+    packages = [name.replace("-", "_") for name in _REQUIREMENTS.get(template, ())]
     place = shlex.quote(f"./{directory}" if str(directory).startswith("-") else str(directory))
     sections = {
         "Train it on this machine": [
