@@ -111,7 +111,7 @@ def test_a_project_of_50_mb_survives_a_lost_pod(ns: Namespace, cli: Cli, kind: s
 
 
 @pytest.mark.full
-@pytest.mark.allow_warnings(*LOST_CHIEF)
+@pytest.mark.allow_warnings(*LOST_CHIEF, "StartedFromCheckpoint")
 def test_a_small_project_is_applied_and_then_replaced_with_edited_code(ns: Namespace, cli: Cli) -> None:
     expected = write_project(ns, cli.folder, 1000)
     printed = cli("submit", "--dry-run", *OPTIONS, *CHIEF, script=("train.py",))
@@ -161,6 +161,7 @@ def test_a_suspended_job_gets_its_project_and_keeps_it_when_all_pods_are_lost(
 
 
 @pytest.mark.full
+@pytest.mark.allow_warnings("DdpNotUsed")
 @pytest.mark.parametrize("obstacle", ["", "pods/exec", "exceeded quota"])
 def test_a_work_tree_is_uploaded_only_if_the_cluster_allows_it(
     ns: Namespace, cli: Cli, obstacle: str

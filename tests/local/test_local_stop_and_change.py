@@ -78,6 +78,7 @@ def test_a_second_ctrl_c_ends_at_once_and_leaves_no_process(job):
 def test_scaling_restarts_no_other_worker(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW, aggregation={"workers": 2, "backupWorkers": 1}).start()
+    job.wait(lambda: len(job.live()) == 3)
     job.wait_for_iteration(3)
     before = {rank: job.worker_pid(rank) for rank in range(3)}
     result = job.call("scale", "tiny", "--workers", "3", "--backup-workers", "1", "--local")

@@ -69,6 +69,7 @@ def test_while_the_status_cannot_be_written_training_continues_and_nothing_is_st
         job.write(training={"iterations": 60}, program=SLOW, aggregation={"workers": 1, "backupWorkers": 1})
         job.start()
         job.wait_for_iteration(3)
+        job.wait(lambda: job.worker_pid(0) is not None)
         full[0] = True
         job.kill(job.worker_pid(0))
         job.wait(lambda: "StateNotWritten" in reasons(job))
