@@ -1,7 +1,8 @@
 """Copies and compares the raw memory of tensors."""
 
 import ctypes
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Final
 
 import torch
@@ -63,11 +64,16 @@ def fingerprint(tensor: Tensor) -> Tensor:
     return data[:whole].view(torch.int64).sum() + data[whole:].sum()
 
 
-def _memcmp(one: Bytes, other: Bytes) -> bool:
-    """Compare with the C library; NumPy would allocate a result array first."""
+@cache
+def _load_memcmp() -> Callable[[int, int, int], int]:
     compare = ctypes.CDLL(None).memcmp
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    return bool(compare(one.ctypes.data, other.ctypes.data, len(one)) == 0)
+    return compare
+
+
+def _memcmp(one: Bytes, other: Bytes) -> bool:
+    """Compare with the C library; NumPy would allocate a result array first."""
+    return _load_memcmp()(one.ctypes.data, other.ctypes.data, len(one)) == 0
 
 
 def owns_storage(tensor: Tensor) -> bool:
