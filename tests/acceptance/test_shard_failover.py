@@ -75,6 +75,7 @@ def test_with_mirrors_a_replay_without_faults_has_the_same_bits(jobs, compressio
     aggregation = {"mirrorShards": True, "wire": WIRE | {"compression": compression}}
     job = write(jobs("mirrored"), 2, **aggregation).start()
     disturb(job, mirrors=True)
+    job.wait(lambda: job.metric('backupsync_shard_parts{state="CopiesOnOneNode"}') == 2)
     assert job.stop() == 130, job.explain()
     total = job.iteration + 2
     assert write(job, 2, total, **aggregation).run() == 0, job.explain()

@@ -17,7 +17,7 @@ import msgspec
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
-from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
+from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime import termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, Transport
@@ -236,7 +236,7 @@ class LaunchBuilder:
             threads=max(1, aggregator_threads() // aggregation.shard_replicas),
             checkpoint_directory=self._facts.checkpoint_directory,
         )
-        return ProcessConfig(launch, self._directory.shard_log(index, attempt))
+        return ProcessConfig(launch, self._directory.shard_log(index, attempt), {NODE_VARIABLE: "local"})
 
     def _trace_limit(self, spec: JobSpec) -> int:
         """A replay is verified from its temporary trace, so that trace is unlimited."""
