@@ -1,5 +1,6 @@
 """Nodes with workers or the aggregator on them crash, are partitioned, or get a termination notice."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -112,15 +113,17 @@ def test_a_restarted_node_is_named_and_counts_no_crash(ns: Namespace, faults: Fa
     job = ns.start_durable(
         "restarted",
         **endless(),
-        aggregation={"workers": 1},
+        aggregation={"workers": 1, "wire": {"heartbeatSeconds": None, "timeoutSeconds": None}},
         worker={"template": worker_template(on_node(victim))},
         aggregator={"template": pod_template("aggregator", on_node(victim))},
         runPolicy={"nodeLostGraceSeconds": 600, "backoffLimit": 0},
     )
     job.wait(lambda: job.holds("Ready") and job.status["progress"].get("checkpointIteration"))
 
+    began = time.monotonic()
     faults.crash(victim, wait=False)
     job.wait(lambda: f"node {victim} has stopped responding" in job.condition("Ready")["message"])
+    print(f"the status reported the silent aggregator after {time.monotonic() - began:.1f} s")
     faults.start(victim)
 
     both = {"AggregatorReplaced", "WorkerReplaced"}

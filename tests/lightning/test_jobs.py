@@ -5,6 +5,7 @@ import json
 import os
 import re
 import runpy
+import signal
 import sys
 import tempfile
 from dataclasses import asdict
@@ -81,6 +82,18 @@ def test_processes_and_shards_match_lightning(job):
     write(job, options, {"workers": 1, "shards": 2})
     assert job.run("--set", "worker.processes=2") == 0, job.explain()
     assert_same_results(job.directory, train_reference(job, options, processes=2))
+
+
+@pytest.mark.slow
+def test_a_job_with_a_frozen_shard_matches_lightning(job):
+    options = Options({"accumulate_grad_batches": 2, "limit_train_batches": 6}, faults={"4": "wait"})
+    write(job, options, {"workers": 1, "shards": 2}).start()
+    job.wait((job.directory / "fault-4").exists)
+    job.kill(job.shard_pid(1), signal.SIGSTOP)
+    (job.directory / "continue").touch()
+    assert job.finish() == 0, job.explain()
+    assert_same_results(job.directory, train_reference(job, options))
+    assert (job.status.aggregator.attempt, logged_steps(job)) == (1, list(range(12)))
 
 
 def example_accuracy(directory):

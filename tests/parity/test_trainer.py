@@ -135,6 +135,16 @@ def test_parity(job, case, aggregation):
         assert [step for step in logged if step is not None] == list(range(12))
 
 
+@pytest.mark.slow
+def test_parity_with_a_killed_shard(job):
+    start(job, "language", "5:wait", aggregation=PAIR | {"shards": 2})
+    job.wait((job.directory / "5:wait").exists)
+    job.kill(job.shard_pid(1))
+    (job.directory / "5:continue").touch()
+    assert_parity(job, "language")
+    assert (job.epoch, job.lines(Resumed)) == (1, [])
+
+
 @pytest.mark.parity
 def test_parity_in_bfloat16(job):
     assert_parity(start(job, "bfloat16", aggregation=ALONE), "bfloat16")
