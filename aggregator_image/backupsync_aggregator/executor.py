@@ -141,7 +141,7 @@ class Executor:
         store = self._require_store()
         if store.shards is None or not store.shards.record_failure(peer.member, message, len(self._peers)):
             return False
-        _log.warning("%s cannot reach shard %d: %s", peer.name, message.shard, printable(message.detail))
+        _log.warning("%s reconnects to shard %d: %s", peer.name, message.shard, printable(message.detail))
         self.forget(peer.member)
         return self._messenger.send_layout(peer, store)
 

@@ -98,7 +98,7 @@ class Messenger:
         ):
             result = store.parameters.updates
             if store.shards is not None:
-                store.shards.renew_if_moved(peer.member)
+                store.shards.prepare_result(peer.member)
             self.send_layout(peer, store)
             self._send_frozen(peer, store)
             self._send_moving(peer, result, store, exact=True)

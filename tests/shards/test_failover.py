@@ -1,5 +1,6 @@
 """With mirrors, the other shards take over from one that fails, whatever the moment."""
 
+import math
 from collections import Counter
 from itertools import product
 
@@ -7,12 +8,13 @@ import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file
-from simulated_sharded_job import ShardedJob, job_with
+from simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import FAILOVER
+from backupsync_aggregator import event_loop
 from backupsync_aggregator.store.shard_placement import choose_mirrors
 from backupsync_worker.connection import join
 
@@ -79,6 +81,51 @@ def test_a_replacement_is_filled_while_the_job_trains_and_has_the_same_bits():
         for index in range(3):
             one, other = (job.servers[job.shard(at % 3)].parts[index]._state for at in (index, index + 1))
             torch.testing.assert_close(one._tensors(), other._tensors(), rtol=0, atol=0)
+
+
+def test_a_shard_holds_only_one_snapshot_at_a_time():
+    with ShardedJob(mirrors=True, shards=2) as job:
+        job.start().train(2)
+        job.network.kill(job.shard(1))
+        job.train(1)
+        job.add_attempt(1)
+        filling = set()
+
+        def restored() -> bool:
+            filling.add(sum(not mirror.filled for part in job.parts.all for mirror in part.mirrors))
+            return job.mirrored
+
+        job.network.run_until(restored)
+        assert filling == {0, 1}
+
+
+def withhold_the_result_of_shard_1(job: ShardedJob, monkeypatch) -> None:
+    monkeypatch.setattr(event_loop, "LINGER_SECONDS", math.inf)  # as if a backend waited for the scripts
+    job.start().network.run_until(lambda: job.ended)
+    job.network.delayed |= {(job.shard(1), f"worker {rank}") for rank in range(2)}
+    job.network.run_until(lambda: not len(job.store.shards))
+    job.network.run_for(1)
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+def test_the_final_parameters_come_from_the_mirror_of_a_shard_that_fails_to_send_them(fault, monkeypatch):
+    training = CheckedTraining(mirrors=True, training={"iterations": 2})
+    with training.job as job:
+        withhold_the_result_of_shard_1(job, monkeypatch)
+        (job.network.kill if fault == "killed" else job.freeze)(job.shard(1))
+        job.finish()
+        assert [same(model.state_dict(), training.versions[2]) for model in job.models.values()] == [True] * 2
+
+
+@pytest.mark.parametrize("also_lost", ["shard 2.1", AGGREGATOR])
+def test_a_worker_that_cannot_get_the_final_parameters_warns_and_exits(also_lost, caplog, monkeypatch):
+    with ShardedJob(mirrors=True, training={"iterations": 2}) as job:
+        withhold_the_result_of_shard_1(job, monkeypatch)
+        job.network.kill(job.shard(1))
+        job.network.kill(also_lost)
+        job.finish()
+        assert job.exit_code("worker 0") is Exit.SUCCESS
+        assert mentions(caplog.text, "could not load the final parameters", "model.safetensors")
 
 
 def test_a_wrongly_suspected_shard_discards_its_state_and_is_filled_again():

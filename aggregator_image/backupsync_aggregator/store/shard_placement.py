@@ -101,10 +101,15 @@ class ShardPlacement:
     def _add_copies(self, *, keeps_training: bool) -> None:
         for part, wanted in zip(self.parts.all, self._wanted(), strict=True):
             for link in wanted:
-                if link not in part.holders and link.retry_at <= time.monotonic():
+                due = link not in part.holders and link.retry_at <= time.monotonic()
+                if due and not (keeps_training and self._sends_snapshot(part.primary)):
                     self.parts.add_mirror(part, link, keeps_training=keeps_training)
         if not keeps_training:
             self.parts.wait_for_fills()
+
+    def _sends_snapshot(self, link: ShardLink) -> bool:
+        """Whether a shard is filling a copy. It fills one at a time, as each needs a part's memory."""
+        return any(not mirror.filled for part in self.parts.served_by(link) for mirror in part.mirrors)
 
     def _move(self, *, only_urgent: bool) -> None:
         parts, copies = self.parts, 1 + self._spec.has_mirrors

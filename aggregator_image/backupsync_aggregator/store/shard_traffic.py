@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, repeat
 from typing import Final, Literal, NamedTuple, Protocol
 
 from backupsync.spec import JobSpec
@@ -24,7 +24,7 @@ from backupsync.wire.messages import (
 from backupsync.wire.partition import Partition
 from backupsync.wire.schema import Schema, elements
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.shard_links import ShardLink
+from backupsync_aggregator.network.shard_links import ShardLink, ShardLost
 from backupsync_aggregator.round.effects import Apply, Contribution
 from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradient, IncomingGradients
@@ -64,8 +64,6 @@ class WorkerConnections:
         self._connections: dict[MemberId, int] = {}
         self.outdated: set[MemberId] = set()
         """Workers that need a new connection before their next work."""
-        self._moved: set[MemberId] = set()
-        """Workers that have been told of a move since their last gradient."""
         self._failures: dict[MemberId, dict[ShardLink, _Failures]] = {}
         """The shards that each worker has failed to reach since its last gradient."""
 
@@ -86,15 +84,15 @@ class WorkerConnections:
 
     def announce(self, part: Part, serials: Mapping[int, int]) -> None:
         """Tell the workers about a part's new primary, and which gradient each connection must send again."""
-        self._moved = set(self._connections)
         for member, number in self._connections.items():
             if not self.notify(member, ShardMoved(part.index, part.address, serials.get(number))):
                 self.outdated.add(member)
 
-    def renew_if_moved(self, member: MemberId) -> None:
-        """Replace a connection that its worker may have given up after a move, before its last use."""
-        if member in self._moved:
-            self.outdated.add(member)
+    def prepare_result(self, member: MemberId) -> None:
+        """Fail over for a worker that joins after the job has ended, when nobody watches the shards."""
+        if member not in self._connections and self._model.spec.has_mirrors:
+            with suppress(ShardLost):  # the worker warns, and the job has still succeeded
+                self._parts.ask_all(repeat(shard.Ping()))
 
     def is_open(self, member: MemberId, connection: int) -> bool:
         """Whether a worker still has the connection over which it sent a gradient."""
@@ -148,7 +146,6 @@ class WorkerConnections:
     def record_success(self, member: MemberId) -> None:
         """Note that a worker has reached all shards."""
         self._failures.pop(member, None)
-        self._moved.discard(member)
 
     def _count_cut_off(self, member: MemberId, link: ShardLink) -> int:
         """Record a worker's failure, and count the workers that have kept failing for a whole timeout."""

@@ -202,7 +202,7 @@ class Membership:
         PROGRAM_FILES.records_configuration = False
         while self._link is None:
             largest = max(model.moving_bytes, model.frozen_bytes, self._wire.chunk_bytes)
-            joined = self._joiner.join(model.schema, largest, self._stop.check)
+            joined = self._joiner.join(model.schema, largest, self.check_stop)
             self.inbox = self._create_inbox(joined.welcome.epoch, model)
             self._mappings = self._map(joined.welcome.gradient, model.schema)
             self._link = joined.link
@@ -233,6 +233,10 @@ class Membership:
         """Join again with the same model."""
         assert self._model is not None, "cannot reconnect, because join() was never called"
         self.join(self._model)
+
+    def fetch_result_again(self) -> bool:
+        """Ask for final parameters that a shard did not send; return whether the aggregator has answered."""
+        return False
 
     def lose(self, why: ConnectionLost) -> None:
         """Close a connection that has failed."""

@@ -6,6 +6,7 @@ and is given new connections to all shards.
 """
 
 import logging
+import math
 import secrets
 import time
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ import zmq
 from msgspec import UnsetType
 
 from backupsync.errors import BackupSyncError
+from backupsync.errors import Refused as RefusedError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.process import raise_open_file_limit
 from backupsync.spec import JobSpec
@@ -36,7 +38,14 @@ from backupsync.wire.partition import GradientPart, Partition
 from backupsync.wire.schema import ITEM_BYTES, Schema
 from backupsync.zmq_client import SLICE, ConnectionLost, Link
 from backupsync_worker.connection.inbox import Inbox, ShardedInbox
-from backupsync_worker.connection.membership import GOODBYE_SECONDS, GradientMessage, Membership, ModelInfo
+from backupsync_worker.connection.membership import (
+    GOODBYE_SECONDS,
+    GradientMessage,
+    Membership,
+    ModelInfo,
+    RestartRequired,
+)
+from backupsync_worker.runtime.signals_and_restart import Stopped
 
 _TIMEOUTS: Final = 6
 """Timeouts for which a worker tries to reach a shard before it exits, so that it is replaced."""
@@ -168,6 +177,8 @@ class ShardedMembership(Membership):
         self._chunk_parts: dict[tuple[int, int], dict[int, GradientPart]] = {}
         self._counted_with_shards = (0, 0)
         self._unconfirmed_bytes = 0
+        self._deadline = math.inf
+        """When the worker stops waiting for the aggregator of a job that has ended."""
         raise_open_file_limit()
         super().__init__(launch, spec, *arguments)
 
@@ -349,6 +360,28 @@ class ShardedMembership(Membership):
         if shards.unconfirmed and not isinstance(leave.result, UnsetType):
             self.inbox.forget("moving")
         self._close_shards()
+
+    def fetch_result_again(self) -> bool:
+        """Join once more, because a job that has succeeded sends its result to every worker that joins."""
+        self.lose(ConnectionLost("a shard did not send its part of the final parameters"))
+        self._deadline = time.monotonic() + 2 * self._wire.timeout_seconds
+        try:
+            self.join_again()
+            while self.inbox.leave is None:
+                self.check_stop()
+                self.wait(1.0)
+                self.poll()
+        except (ConnectionLost, RefusedError, RestartRequired, Stopped):
+            return False
+        finally:
+            self._deadline = math.inf
+        return True
+
+    def check_stop(self) -> None:
+        """Raise Stopped after SIGTERM, or if the aggregator of a job that has ended does not answer."""
+        super().check_stop()
+        if time.monotonic() > self._deadline:
+            raise Stopped
 
     def _close_shards(self, linger: float = 0.0) -> None:
         if self._shards is None:

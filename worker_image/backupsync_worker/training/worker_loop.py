@@ -308,7 +308,8 @@ class WorkerLoop:
         if self._flat.changes is None or not self._flat.changes.custom_loop:
             return False
         try:
-            missing = "" if self._load(iteration) else "they were not received"
+            loaded = self._load(iteration) or (self._member.fetch_result_again() and self._load(iteration))
+            missing = "" if loaded else "they were not received"
         except ProgramError as error:  # the job has succeeded, so a problem with this copy is not fatal
             missing = str(error)
         if missing:
