@@ -67,6 +67,7 @@ BENCHMARKS: Final = {
     "mirror-cost": Benchmark(mirrored_shards.measure_cost, 4, root=True),
     "mirror-slow-link": Benchmark(mirrored_shards.measure_slow_link, 12, root=True),
     "mirror-memory": Benchmark(mirrored_shards.measure_memory, 2, root=True),
+    "mirror-state": Benchmark(mirrored_shards.measure_state, 3),
     "mirror-failures": Benchmark(lost_machines.measure, 28, root=True),
     **{name: Benchmark(partial(ddp_machines.measure, name), 2, root=True) for name in ddp_machines.SCENARIOS},
     "ddp-loss": Benchmark(ddp_time_to_loss.measure, 4, root=True),

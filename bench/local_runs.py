@@ -113,6 +113,10 @@ class Run:
                 return int(event.message.partition(" as process ")[2].split(":")[0])
         return None
 
+    def has_event(self, reason: str) -> bool:
+        """Whether the job has had an event with this reason."""
+        return any(event.reason == reason for event in read_events(self._events))
+
     @property
     def iterations(self) -> int:
         """Iterations so far."""

@@ -1,9 +1,11 @@
 """Benchmarks `mirror-cost`, `mirror-slow-link` and `mirror-memory`, on the eight machines of `shards`.
 
 A paused shard would lose its part to its mirror. So the sides run one after the other, with N = 7, b = 1 and
-the default timeouts, and a trial is a series of consecutive iterations.
+the default timeouts, and a trial is a series of consecutive iterations. `mirror-state` runs local jobs.
 """
 
+import os
+import signal
 import statistics
 import tempfile
 import time
@@ -16,9 +18,12 @@ import network_namespaces as network
 import shard_links
 from ddp_baseline import peak_bytes
 from interleaving import Side, Start, Timing
+from local_runs import NEVER, manifest, running
 from measurement import Config, Row, ratio, row, run_trials, write
+from peak_memory import until
 from shard_links import BUCKETS, FAST, MACHINES, MTU, SLOW, WARM_UP, Scale, Variant
 
+from backupsync import reasons
 from backupsync.spec import WireSpec
 
 SCALES: Final = (FAST, SLOW)
@@ -31,6 +36,7 @@ MEMORY_GIGABITS: Final = 10.0
 TINY_PARAMETERS: Final = 16_384
 PLAIN: Final = "no mirrors"
 MIRRORS: Final = "mirrors"
+REFILL: Final = "refill"
 
 
 def paced_job(scale: Scale, *, mirrors: bool) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -115,6 +121,44 @@ def _shard_peaks(parameters: int) -> dict[str, float]:
         with _trained(_job(scale, mirrors=name == MIRRORS), SERIES) as side:
             peaks[name] = max(map(peak_bytes, side.pids[MACHINES : 2 * MACHINES]))
     return peaks
+
+
+def _state_peaks(parameters: int, directory: Path, *, mirrors: bool) -> dict[str, float]:
+    """Return a shard's peaks in a local job with much state and one gradient, also after a failover."""
+    program = {"entrypoint": "paced_model:Paced", "args": {"parameters": parameters, "seconds": 0.2}}
+    sizes = {"workers": 1, "shards": 2, "mirrorShards": mirrors}
+    job = manifest("state", program, sizes, NEVER, optimizer={"name": "AdamW", "lr": 0.01}, emaDecay=0.99)
+    with tempfile.TemporaryDirectory(dir=directory) as name, running(job, Path(name)) as run:
+        until(lambda: run.iterations >= 2 * SERIES, run)
+        kept, lost = run.pid("shard 0 "), run.pid("shard 1 ")
+        assert kept is not None
+        assert lost is not None
+        training = peak_bytes(kept)
+        if not mirrors:
+            return {PLAIN: training}
+        os.kill(lost, signal.SIGKILL)
+        until(lambda: run.has_event(reasons.SHARD_RESTORED), run)
+        end = run.iterations + 2 * SERIES
+        until(lambda: run.iterations >= end, run)
+        return {MIRRORS: training, REFILL: peak_bytes(kept)}
+
+
+def measure_state(config: Config) -> list[Row]:
+    """Compare a shard's peaks above those of a tiny model, where most of its memory is state."""
+
+    def trial(directory: Path) -> dict[str, float]:
+        tiny = _state_peaks(TINY_PARAMETERS, directory, mirrors=False)[PLAIN]
+        plain, ours = (_state_peaks(config.million * 10**6, directory, mirrors=one) for one in (False, True))
+        return {name: peak - tiny for name, peak in (plain | ours).items()}
+
+    trials = run_trials(trial, config._replace(repeats=min(TRIALS, config.repeats)))
+    name = "peak memory of a shard with mirrors / without, AdamW and one worker"
+    found = [
+        ratio(name, trials, MIRRORS, PLAIN, PLAIN, "<= 2.2"),
+        ratio(f"{name}, while it fills a replacement", trials, REFILL, PLAIN, PLAIN, ""),
+    ]
+    write(config, "mirror-state", found, {"bytes": trials})
+    return found
 
 
 def measure_memory(config: Config) -> list[Row]:

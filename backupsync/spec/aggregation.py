@@ -155,8 +155,9 @@ class AggregationSpec(SpecModel):
     state, and workers exchange tensors with all shards directly. Defaults to 1: the aggregator holds all."""
     mirror_shards: bool | None = None
     """Whether each shard's part is also kept on a second shard, on another node, which takes over if the
-    first is lost or slow. The job then loses no iteration, and each shard needs twice the memory. A job with
-    a chief needs no mirrors, and ignores this field. Defaults to false."""
+    first is lost or slow. The job then loses no iteration. Each shard holds twice the state, or three times
+    while a lost shard is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults to
+    false."""
     choose: Choose | None = None
     """Whether to look for a better split into workers and backups. After each window (`stragglers.window`),
     Recommend reports a split that would be at least 5 % faster. Adapt moves N toward it, by one per window

@@ -1079,9 +1079,9 @@ spec:
                   mirrorShards:
                     description: >-
                       Whether each shard's part is also kept on a second shard, on another node, which
-                      takes over if the first is lost or slow. The job then loses no iteration, and each
-                      shard needs twice the memory. A job with a chief needs no mirrors, and ignores this
-                      field. Defaults to false.
+                      takes over if the first is lost or slow. The job then loses no iteration. Each shard
+                      holds twice the state, or three times while a lost shard is replaced. A job with
+                      a chief needs no mirrors, and ignores this field. Defaults to false.
                     type: boolean
                   choose:
                     description: >-

@@ -142,7 +142,8 @@ def _failover(spec: JobSpec) -> Iterator[str]:
     if not spec.has_chief and not spec.has_mirrors:
         yield (
             "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "
-            "Mirrors double each shard's memory and add about 1/N to the traffic, which the times above omit."
+            "Mirrors double each shard's state, or triple it while a lost shard is replaced. They add about "
+            "1/N to the traffic, which the times above omit."
         )
     stable = "the aggregator and the chief" if spec.has_chief else "the aggregator"
     yield f"\nIf the workers run on spot machines, keep {stable} on a stable node, with a nodeSelector."
