@@ -81,6 +81,12 @@ LOGGED_AFTER_TRAINING = groups.PROGRAM_WARNINGS.declare(
     "The script called `log()` after training had ended. Values are sent with gradients, so these are lost.",
     remedy="Print or save them, or return them from `evaluate`.",
 )
+FINAL_PARAMETERS_MISSING = groups.PROGRAM_WARNINGS.declare(
+    "FinalParametersMissing",
+    "A worker could not load the final parameters, for example because a shard without a mirror failed after "
+    "the last update. The code after its training loop has used older ones.",
+    remedy="Use the job's `model.safetensors`, which `backupsync get-model` fetches.",
+)
 TRAINS_WITHOUT_JOINING = groups.PROGRAM_WARNINGS.declare(
     "TrainsWithoutJoining",
     "The script runs backward passes or optimizer steps and has not attached a model. The warning is "

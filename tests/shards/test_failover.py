@@ -10,6 +10,7 @@ from message_facts import mentions
 from safetensors.torch import load_file
 from simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
+from backupsync.lifecycle.completion import DRAIN_SECONDS
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
 from backupsync.wire import shard_messages as shard
@@ -117,6 +118,15 @@ def test_the_final_parameters_come_from_the_mirror_of_a_shard_that_fails_to_send
         assert [same(model.state_dict(), training.versions[2]) for model in job.models.values()] == [True] * 2
 
 
+def test_the_job_waits_for_scripts_whose_final_parameters_are_slow_to_arrive(monkeypatch):
+    with ShardedJob(training={"iterations": 2}) as job:
+        withhold_the_result_of_shard_1(job, monkeypatch)
+        scripts = job.service._loop._parts.scripts
+        assert not scripts._after_loop
+        job.network.run_for(DRAIN_SECONDS)
+        assert {member.rank for member in scripts._after_loop} == {0, 1}
+
+
 @pytest.mark.parametrize("also_lost", ["shard 2.1", AGGREGATOR])
 def test_a_worker_that_cannot_get_the_final_parameters_warns_and_exits(also_lost, caplog, monkeypatch):
     with ShardedJob(mirrors=True, training={"iterations": 2}) as job:
@@ -125,7 +135,7 @@ def test_a_worker_that_cannot_get_the_final_parameters_warns_and_exits(also_lost
         job.network.kill(also_lost)
         job.finish()
         assert job.exit_code("worker 0") is Exit.SUCCESS
-        assert mentions(caplog.text, "could not load the final parameters", "model.safetensors")
+        assert mentions(caplog.text, "FinalParametersMissing", "model.safetensors")
 
 
 def test_a_wrongly_suspected_shard_discards_its_state_and_is_filled_again():

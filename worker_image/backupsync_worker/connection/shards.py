@@ -26,8 +26,10 @@ from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, matches
 from backupsync.wire.frames import Buffer, largest_message
 from backupsync.wire.messages import (
+    AFTER_LOOP,
     Assign,
     FromAggregator,
+    Heartbeat,
     Leave,
     Parameters,
     Refused,
@@ -53,6 +55,8 @@ _RETRY_SECONDS: Final = 1.0
 _MOVE_HEARTBEATS: Final = 3
 _MOVE_SECONDS: Final = 0.1
 """How long a worker waits to hear that a lost shard's part has moved, with and without failover."""
+_SLOW_RESULT_SECONDS: Final = 2.0
+"""If the final parameters take longer, the worker makes the job wait for the rest of its script."""
 _UPLOAD_WINDOW: Final = 8 * 1024 * 1024
 """Bytes of the initial parameters that may be on their way to the aggregator."""
 _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
@@ -349,9 +353,13 @@ class ShardedMembership(Membership):
     def _receive_result(self, shards: ShardConnections, leave: Leave) -> None:
         """Wait for the final parameters, which the shards send after the aggregator has sent LEAVE."""
         last = time.monotonic()
+        report_at = last + _SLOW_RESULT_SECONDS
         with suppress(ConnectionLost):
             while not isinstance(leave.result, UnsetType) and shards.unconfirmed:
                 self.progress += 1
+                if time.monotonic() >= report_at:
+                    report_at = math.inf
+                    self._connected().try_send(Heartbeat(self.progress, AFTER_LOOP))
                 if received := shards.receive(SLICE):
                     last = time.monotonic()
                     self._take(received)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec import UnsetType
 
+from backupsync import reasons
 from backupsync.errors import ProgramError, Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
@@ -313,10 +314,11 @@ class WorkerLoop:
         except ProgramError as error:  # the job has succeeded, so a problem with this copy is not fatal
             missing = str(error)
         if missing:
-            _log.warning(
-                "this worker could not load the final parameters into its model (read them from the job's "
-                "model.safetensors instead): %s",
-                missing,
+            self._member.notice(
+                reasons.FINAL_PARAMETERS_MISSING,
+                f"worker {self._launch.rank} could not load the final parameters into its model "
+                f"({missing[:500]})",
+                "read them from the job's model.safetensors instead",
             )
         return not missing
 
