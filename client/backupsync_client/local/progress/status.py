@@ -133,7 +133,8 @@ def phase_of(snapshot: Snapshot) -> str:
     if snapshot.status.scripts is not None:
         return "Finishing"
     if snapshot.aggregator is not None and snapshot.status.phase == "Running":
-        return kind_of(snapshot.job.spec).phase(snapshot.aggregator)
+        phase = kind_of(snapshot.job.spec).phase(snapshot.aggregator)
+        return "Finishing" if phase == "Succeeded" else phase  # the scripts may still fail
     return snapshot.status.phase
 
 
