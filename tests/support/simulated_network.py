@@ -25,7 +25,7 @@ from backupsync_aggregator import event_loop
 from backupsync_aggregator.network.transport import PeerUnreachable
 from backupsync_aggregator.service import base as service
 from backupsync_aggregator.shard import main as shard_main
-from backupsync_worker.connection import join, shards
+from backupsync_worker.connection import join, shard_connections
 
 _PATIENCE = (0.1, 0.1, 0.2, 0.5, 1, 2, 5, 10, *[30] * 50)
 """The seconds that pass each time that nothing else can happen, before a wait fails."""
@@ -298,7 +298,7 @@ class Network:
         patch(shard_main, "ClientLink", client)
         patch(connector, "Link", client)
         patch(join, "Link", client)
-        for module in (event_loop, shards):
+        for module in (event_loop, shard_connections):
             patch(module, "zmq", SimpleNamespace(Poller=partial(Poller, self), POLLIN=zmq.POLLIN))
         clock = SimpleNamespace(**vars(time) | {"monotonic": lambda: self.now, "sleep": self._sleep})
         for name, module in list(sys.modules.items()):

@@ -7,7 +7,6 @@ and is given new connections to all shards.
 
 import logging
 import math
-import secrets
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,7 +22,6 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.process import raise_open_file_limit
 from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import attach_proof, matches
 from backupsync.wire.frames import Buffer, largest_message
 from backupsync.wire.messages import (
     AFTER_LOOP,
@@ -32,7 +30,6 @@ from backupsync.wire.messages import (
     Heartbeat,
     Leave,
     Parameters,
-    Refused,
     Shards,
     ShardUnreachable,
 )
@@ -47,6 +44,7 @@ from backupsync_worker.connection.membership import (
     ModelInfo,
     RestartRequired,
 )
+from backupsync_worker.connection.shard_connections import ShardConnectionLost, ShardConnections
 from backupsync_worker.runtime.signals_and_restart import Stopped
 
 _TIMEOUTS: Final = 6
@@ -64,102 +62,8 @@ _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
 _log = logging.getLogger(__name__)
 
 
-class ShardConnectionLost(ConnectionLost):
-    """The connection to a shard was lost, but not the one to the aggregator."""
-
-    def __init__(self, index: int, why: object) -> None:
-        super().__init__(str(why))
-        self.index = index
-
-
 class ShardsUnreachable(BackupSyncError):  # noqa: N818 -- a state, not a fault
     """The worker has been unable to reach a shard for too long."""
-
-
-class ShardConnections:
-    """One link to each shard, under one of the aggregator's connection numbers."""
-
-    def __init__(self, number: int, key: bytes, patience: float) -> None:
-        """A failed link is reported only after `patience` seconds, in which its part may move."""
-        self.number = number
-        self.links: dict[int, Link[shard.ShardToWorker]] = {}
-        self.opened_at = 0.0
-        self.unproven: dict[int, bytes] = {}
-        """The MAC that each shard must send first."""
-        self.unconfirmed: set[int] = set()
-        """The shards that have not said that they have sent everything."""
-        self.sockets: dict[zmq.Socket[bytes], int] = {}
-        """The sockets to wait for, each with its shard."""
-        self._key, self._patience, self._poller = key, patience, zmq.Poller()
-        self._failures: dict[int, tuple[float, str]] = {}
-
-    def attach(self, index: int, link: Link[shard.ShardToWorker], shard_nonce: bytes) -> None:
-        """Use a new link for a part, in place of any earlier one."""
-        if (old := self.links.get(index)) is not None:
-            link.sent_bytes, link.received_bytes = old.sent_bytes, old.received_bytes
-            self._stop_polling(index)
-            old.close()
-        self._failures.pop(index, None)
-        self.links[index], self.opened_at = link, time.monotonic()
-        signed = shard_nonce, self.number, secrets.token_bytes(32)
-        self.unproven[index] = attach_proof(self._key, "shard", *signed)
-        self.unconfirmed.add(index)
-        link.try_send(shard.Attach(*signed[1:], attach_proof(self._key, "worker", *signed)))
-        for one in link.sockets:
-            self._poller.register(one, zmq.POLLIN)
-            self.sockets[one] = index
-
-    def send(self, index: int, chunk: shard.GradientChunk, payload: Buffer) -> None:
-        """Send a chunk. `receive` reports a failure."""
-        try:
-            if index not in self._failures:
-                self.links[index].send(chunk, payload)
-        except ConnectionLost as error:
-            self.fail(index, str(error))
-
-    def receive(self, seconds: float = 0.0) -> list[tuple[int, Parameters, Buffer]]:
-        """Return the waiting parameters, each with its shard. Raises ShardConnectionLost."""
-        found = []
-        for index in {self.sockets[one] for one, _ in self._poller.poll(round(seconds * 1000))}:
-            try:
-                while index in self.unconfirmed and (received := self.links[index].receive()) is not None:
-                    if isinstance(message := self._check(index, received[0]), Parameters):
-                        found.append((index, message, received[1] or b""))
-            except ConnectionLost as error:
-                self.fail(index, str(error))
-        for index, (deadline, why) in self._failures.items():
-            if time.monotonic() >= deadline:
-                raise ShardConnectionLost(index, why)
-        return found
-
-    def fail(self, index: int, why: str) -> None:
-        """Stop using a link."""
-        self._failures[index] = time.monotonic() + self._patience, why
-        self._stop_polling(index)
-
-    def stop_waiting(self) -> None:
-        """Make the next `receive` report a failed link, without waiting for its part to move."""
-        self._failures = {index: (0.0, why) for index, (_, why) in self._failures.items()}
-
-    def _stop_polling(self, index: int) -> None:
-        for one in self.links[index].sockets:
-            if self.sockets.pop(one, None) is not None:
-                self._poller.unregister(one)
-
-    def _check(self, index: int, message: shard.ShardToWorker) -> shard.ShardToWorker:
-        if isinstance(message, Refused):
-            raise ConnectionLost(f"shard {index} refused this worker: {message.detail}")
-        expected = self.unproven.pop(index, None)
-        if expected is not None and not (
-            isinstance(message, shard.Attached) and matches(expected, message.mac)
-        ):
-            raise ConnectionLost(
-                f"shard {index} could not prove that it holds the job's key (its shared secret)"
-            )
-        if isinstance(message, Leave):
-            self.unconfirmed.discard(index)
-            self._stop_polling(index)
-        return message
 
 
 class ShardedMembership(Membership):
