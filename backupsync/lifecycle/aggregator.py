@@ -223,6 +223,8 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running aggregator that has stopped responding, if that is safe."""
     since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
+        if stopped_responding(draft):
+            draft.note(f"{name_of(replica.id)} is not responding, so its last status may be out of date")
         return
     timeout = max(SILENCE_SECONDS, failures.LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
     if draft.waits_until(since + timeout):

@@ -19,7 +19,7 @@ def report_takeovers(draft: PlanBuilder, before: Sequence[PartStatus]) -> None:
     """Emit events for the parts that have left their shard, or were restored, since `before`."""
     pairs = list(zip(before, draft.status.parts, strict=False))
     if moved := [new for old, new in pairs if new.primary not in (old.primary, new.index)]:
-        message = f"{_servers(moved)} of the model now; no iteration was lost"
+        message = f"a shard is lost, slow or terminating, so {_servers(moved)}; no iteration was lost"
         draft.emit_event("Normal", reasons.SHARD_TAKEN_OVER, message)
     restored = [new for old, new in pairs if _is_in_place(draft, new) and not _is_in_place(draft, old)]
     if restored and draft.status.begun:

@@ -92,5 +92,6 @@ def test_an_overdue_aggregator_is_reported_at_once_and_not_replaced(kind, pods, 
     world.status = planned.status
     assert (world.condition("Ready").status, actions_of(planned)) == (status, [])
     assert text in world.condition("Ready").message
+    assert any("is not responding" in line for line in planned.explanation)
     world.reconcile()
     assert (world.condition("Ready").status, text in world.condition("Ready").message) == ("True", False)

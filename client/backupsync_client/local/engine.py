@@ -339,7 +339,9 @@ def _exit_event(replica: Replica, status: JobStatus) -> Event:
         return event("Warning", reasons.EXITED, f"{name_of(replica.id)} exited: rank {failure.rank} {cause}")
     message = f"{name_of(replica.id)} exited with code {replica.exit_code}"
     # With a chief, this code means that the chief has saved, or that a worker follows it to a checkpoint.
-    if replica.exit_code == 0 or (replica.exit_code == Exit.RESTART and status.chief is not None):
+    restarts = replica.exit_code == Exit.RESTART and status.chief is not None
+    handed_over = replica.exit_code == Exit.FENCED and replica.id.role == "shard"
+    if replica.exit_code == 0 or restarts or handed_over:
         return event("Normal", reasons.EXITED, message)
     return event(
         "Warning",

@@ -316,8 +316,7 @@ class WorkerLoop:
         if missing:
             self._member.notice(
                 reasons.FINAL_PARAMETERS_MISSING,
-                f"worker {self._launch.rank} could not load the final parameters into its model "
-                f"({missing[:500]})",
+                f"at least one worker could not load the final parameters into its model ({missing[:500]})",
                 "read them from the job's model.safetensors instead",
             )
         return not missing
