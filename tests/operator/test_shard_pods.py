@@ -161,6 +161,14 @@ def test_a_shard_may_run_beside_workers_on_gpu_nodes_but_need_not():
     assert beside["weight"] < apart["weight"]
 
 
+def test_a_shard_does_not_avoid_the_pod_that_it_replaces():
+    rendered = render(SHARD, sharded())
+    (apart,) = rendered["spec"]["affinity"]["podAntiAffinity"][PREFERRED]
+    (rule,) = apart["podAffinityTerm"]["labelSelector"]["matchExpressions"]
+    assert (rule["key"], rule["operator"]) == (names.RANK_LABEL, "NotIn")
+    assert rule["values"] == [rendered["metadata"]["labels"][names.RANK_LABEL]]
+
+
 def test_a_shard_with_nodes_of_its_own_is_only_spread():
     spec = render(SHARD, sharded(worker=ON_GPUS, shard={"nodeSelector": {"pool": "stable"}}))["spec"]
     assert list(spec["affinity"]) == ["podAntiAffinity"]

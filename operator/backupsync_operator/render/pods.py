@@ -59,7 +59,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
     apply_defaults(spec, context.defaults[replica.role], peers)
     if replica.role == "shard":
-        shards.place(context, spec)
+        shards.place(context, spec, replica.rank)
     elif replica.role in ("worker", "chief") and (nodes := context.status.nodes_without_gpu):
         # Such a chief does not prefer the aggregator's node, which may be one of them.
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=False)

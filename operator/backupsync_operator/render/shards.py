@@ -8,6 +8,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any, Final
 
+from backupsync.kube import names
 from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync_operator.render.colocation import on_the_same_node, place_beside
 from backupsync_operator.render.context import JobContext
@@ -72,10 +73,13 @@ def _copy_credential_files(context: JobContext, spec: dict[str, Any], container:
     spec["volumes"], container["volumeMounts"] = volumes, mounts
 
 
-def place(context: JobContext, spec: dict[str, Any]) -> None:
+def place(context: JobContext, spec: dict[str, Any], index: int) -> None:
     """Add the default placement to a shard's pod `spec`, except for what its template decides itself."""
     given = pod_spec_of(context.job, "shard")
     if "affinity" not in given and "topologySpreadConstraints" not in given:
         term = on_the_same_node(context.selector("shard"), _SPREAD_WEIGHT)
+        # The scheduler also counts the pod that this one replaces, whose node is about to have no shard.
+        others = {"key": names.RANK_LABEL, "operator": "NotIn", "values": [str(index)]}
+        term["podAffinityTerm"]["labelSelector"]["matchExpressions"] = [others]
         spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
     place_beside(context, spec, "shard", "worker", _BESIDE_WEIGHT)
