@@ -87,6 +87,14 @@ def test_iterations_beyond_the_axis_are_marked_at_its_end():
     assert any("slowest 3%, up to 6" in text.get_text() for text in times.get_legend().get_texts())
 
 
+def test_the_legend_of_several_runs_with_outliers_is_no_wider_than_its_axes():
+    quantiles = [0.1] * 98 + [5.0, 5.5, 6.0]
+    figure = draw([msgspec.structs.replace(report(name), iteration_quantiles=quantiles) for name in "abc"])
+    figure.draw_without_rendering()
+    times = figure.axes[0]
+    assert times.get_legend().get_window_extent().width <= times.get_window_extent().width
+
+
 def test_the_training_loss_is_always_drawn_and_an_evaluation_where_a_run_has_one():
     losses, evaluations = draw([report()]).axes[3:5]
     assert losses.get_ylabel() == "training loss"

@@ -134,7 +134,10 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
             axes.plot(unit.of([end]), [bisect(quantiles, end) / 100], **mark, clip_on=False, zorder=3)
             styles.append(Line2D([], [], **mark, label=found))
     if len(styles) > 1:  # below the axes, because the curves can be anywhere inside them
-        axes.legend(handles=styles, loc="upper center", bbox_to_anchor=(0.5, -0.12), ncols=2, frameon=False)
+        columns = 2 if len(styles) == 2 else 1  # two long labels are wider than the axes
+        axes.legend(
+            handles=styles, loc="upper center", bbox_to_anchor=(0.5, -0.14), ncols=columns, frameon=False
+        )
 
 
 def arrivals(axes: Axes, runs: Sequence[PlottedRun]) -> None:
