@@ -257,6 +257,13 @@ def test_events_are_those_of_the_job_its_pods_and_its_claim(client: Client, fake
     assert (found[0].kind, found[0].count, found[0].object) == ("Warning", 3, "Pod/digits-worker-0-1")
 
 
+def test_events_of_one_second_are_in_the_order_in_which_they_were_written(client: Client, fake):
+    fake.put(JOB, job_object("Running"))
+    for name, reason in (("a", "Created"), ("b", "StragglerDetected"), ("a", "StragglerSurged")):
+        fake.put(f"{EVENTS}/{name}", event("BackupSyncJob", "digits", reason))
+    assert [e.reason for e in client.events("digits")] == ["StragglerDetected", "StragglerSurged"]
+
+
 def test_events_of_the_newer_api_are_read_too():
     document = event("Pod", "p", lastTimestamp=None) | {
         "eventTime": "2026-01-02T03:04:05.678901Z",

@@ -19,6 +19,8 @@ def list_events(connection: Connection, job: Job) -> list[Event]:
     path = paths.core(job.namespace, "events")
     found = connection.request("GET", path, f"events of job {job.name}").get("items") or []
     named = [document for document in found if belongs_to_job(document, job)]
+    # Timestamps have whole seconds, so events of the same second keep the order in which they were written.
+    named.sort(key=lambda document: (document.get("metadata") or {}).get("resourceVersion", "").zfill(20))
     earlier = _earlier_pods(named, job.created) if job.created else set()
     events = [
         event_of(document) for document in named if document["involvedObject"].get("uid") not in earlier
