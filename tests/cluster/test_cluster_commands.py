@@ -238,6 +238,13 @@ def test_a_model_in_the_empty_dir_of_a_finished_job_is_reported_as_gone(call, fa
     assert fake.asked("POST") == [], "no pod was made"
 
 
+def test_delete_says_that_it_keeps_the_files_in_an_object_store(call, fake):
+    job = job_object("Succeeded")
+    fake.put(JOB, job | {"spec": job["spec"] | {"checkpoint": {"path": "s3://models/digits"}}})
+    assert mentions(call("delete", "digits", "--checkpoints").stdout, "kept in s3://models/digits")
+    assert JOB not in fake.objects
+
+
 def test_a_reader_pod_that_fails_is_reported_and_deleted(call, fake):
     claim = {"volumeClaimTemplate": {"spec": {}}}
     job = job_object("Succeeded", images={"aggregator": "a:1"})

@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from backupsync.checkpoints.object_store import is_store_url
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.trace import read_trace
 from backupsync_client.cli.backend import (
@@ -155,7 +156,10 @@ class ClusterBackend(Struct, frozen=True):
     def delete(self, job: str, *, checkpoints: bool, wait: bool, timeout: float | None) -> CommandResult:
         """Delete the job. Kubernetes garbage-collects its pods."""
         with self.client(announce=True) as client:
+            path = client.get(job).checkpoint_path
             claim = client.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout)
+        if is_store_url(path):
+            return delete_result(job, f"{path}; delete them with the store's tools" if checkpoints else path)
         return delete_result(job, f"PersistentVolumeClaim {claim}" if claim else "")
 
 

@@ -101,6 +101,8 @@ class Job(_CamelCase, frozen=True, kw_only=True):
     """The chief. None unless `program.chief` is true and the job has started."""
     ddp: bool = False
     """Whether it is a DDP job (`program.ddp`)."""
+    checkpoint_path: str = ""
+    """The directory or URL of the checkpoints, if the manifest names one (`checkpoint.path`)."""
 
     @property
     def finished(self) -> bool:
@@ -195,6 +197,7 @@ def job_of(document: dict[str, Any]) -> Job:
         "generation": meta.get("generation", 0),
         "aggregation": spec.get("aggregation") or {},
         "ddp": bool((spec.get("program") or {}).get("ddp")),
+        "checkpointPath": (spec.get("checkpoint") or {}).get("path") or "",
         "suspend": bool((spec.get("runPolicy") or {}).get("suspend", False)),
         "stragglers": spec.get("stragglers") or {},
         "stragglersPaused": (meta.get("annotations") or {}).get(PAUSE_ANNOTATION) == "true",

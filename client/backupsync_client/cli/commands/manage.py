@@ -73,6 +73,7 @@ def delete(
 ) -> None:
     """Delete a job, keeping its checkpoints by default.
 
-    On a cluster, the job's pods are stopped. A local job must be stopped first.
+    On a cluster, the job's pods are stopped, and files in an object store are always kept. A local job must
+    be stopped first.
     """
     print_result(jobs.delete(job, checkpoints=checkpoints, wait=wait, timeout=timeout), output)
