@@ -127,7 +127,8 @@ def describe_pending(stuck: list[PendingPod]) -> str:
     )
     if not lines:
         slow = "; ".join([f"{s.pod or s.name} {s.message}" for s in stuck if s.message][:_MAX_LISTED])
-        return ": ".join(filter(None, (f"{len(stuck)} pods are starting", slow))) if stuck else ""
+        pods = "1 pod is" if len(stuck) == 1 else f"{len(stuck)} pods are"
+        return ": ".join(filter(None, (f"{pods} starting", slow))) if stuck else ""
     reported = [s for s in stuck if s.reason]
     several = f"{len(reported)} replicas are pending: {'; '.join(lines[:_MAX_LISTED])}{_pod_names(reported)}"
     first = str(reported[0]) if len(reported) == 1 else several

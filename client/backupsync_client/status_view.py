@@ -105,7 +105,7 @@ class _Column(NamedTuple, Generic[_Row]):
     min_width: int = 0
     """The column is hidden in a terminal narrower than this."""
     rare: bool = False
-    """Few jobs show the column, so the minimum widths do not allow for it."""
+    """Only some jobs show the column, so the minimum widths do not allow for it."""
     shrinks: bool = False
     """The column is truncated before any other."""
 
@@ -146,8 +146,8 @@ def _shard_columns(*, active: bool) -> tuple[_Column[ShardRow], ...]:
         _Column(
             "state", lambda row: _word(row.state, _SHARD_STATES), lambda row: active and row.state, "left"
         ),
-        _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: row.phase, "left"),
-        _Column("node", _node, lambda row: row.node, "left", shrinks=True),
+        _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: row.phase, "left", rare=True),
+        _Column("node", _node, lambda row: row.node, "left", shrinks=True, rare=True),
         _Column("served by", lambda row: _index(row.served_by), _is_taken_over, rare=True),
         _Column("mirror", lambda row: _index(row.mirrored_by), _is_mirrored, rare=True),
         _Column("parameters", _parameters, lambda row: row.parameter_bytes, min_width=57),

@@ -213,8 +213,8 @@ def _overlaps(newest: _Scrapes, other: _Scrapes) -> bool:
 def _missing(query: JobQuery) -> str:
     return (
         f"Prometheus has no samples of {query.pod} from the last {query_range_seconds(query)} s with the "
-        f"labels {', '.join(f'{k}={v!r}' for k, v in query.target.items())}; check that it scrapes the "
-        "pods of jobs with the labels of the chart's PodMonitor"
+        f"labels {', '.join(f'{k}={v!r}' for k, v in query.target.items())}; unless the pod has just "
+        "started, check that it scrapes the pods of jobs with the labels of the chart's PodMonitor"
     )
 
 
