@@ -178,6 +178,15 @@ spec:
                 aggregation.choose cannot be changed once the job exists: delete the job and create it again
               fieldPath: .spec.aggregation.choose
             - rule: >-
+                (has(self.spec.aggregation.skipPolicy) ? self.spec.aggregation.skipPolicy : 'Throughput') ==
+                (has(oldSelf.spec.aggregation.skipPolicy) ? oldSelf.spec.aggregation.skipPolicy : 'Throughput') ||
+                (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) &&
+                self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
+                'ManagedBy'))
+              message: >-
+                aggregation.skipPolicy cannot be changed once the job exists: delete the job and create it again
+              fieldPath: .spec.aggregation.skipPolicy
+            - rule: >-
                 self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues ||
                 (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) &&
                 self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
@@ -392,6 +401,13 @@ spec:
                     has(self.training.iterations) || has(self.training.examples) || has(self.training.epochs)
                   message: "set exactly one of iterations, examples, epochs (given: none)"
                   fieldPath: .training
+                - rule: "!has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)"
+                  message: >-
+                    aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
+                    set program.ddp to true, or remove skipPolicy
+                  messageExpression: >-
+                    'aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
+                    set program.ddp to true, or remove skipPolicy (it is %s)'.format([self.aggregation.skipPolicy])
                 - rule: "!has(self.program.chief) || !self.program.chief || self.aggregation.mode != 'Async'"
                   message: >-
                     program.chief cannot be used with mode Async, because the script steps once per mean

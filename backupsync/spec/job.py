@@ -238,6 +238,15 @@ class JobSpec(SpecModel):
         return {name: value for name, value in fields.items() if to_snake(name) not in OWNED_BY_SCRIPT}
 
     @model_validator(mode="after")
+    def _skip_policy_needs_ddp(self) -> Self:
+        if self.aggregation.skip_policy is not None and not self.is_ddp:
+            raise ValueError(
+                "aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes: "
+                f"set program.ddp to true, or remove skipPolicy (it is {self.aggregation.skip_policy})"
+            )
+        return self
+
+    @model_validator(mode="after")
     def _chief_is_synchronous(self) -> Self:
         if self.has_chief and self.aggregation.mode is Mode.ASYNC:
             raise ValueError(

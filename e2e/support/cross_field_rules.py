@@ -71,6 +71,10 @@ CROSS_FIELD = {
         {"program": {"entrypoint": None, "module": "a"}}, {"program": {"ddp": False}}
     ),
     "resumes without DDP": Case({"program": {"resumes": True}}, {"program": {"resumes": False}}),
+    "a skip policy without DDP": Case(
+        {"aggregation": {"skipPolicy": "Throughput"}},
+        WITH_DDP | {"aggregation": {"skipPolicy": "IterationTime"}},
+    ),
     "DDP with a chief": _with_ddp({"program": {"chief": True}}, {"program": {"chief": False}}),
     "DDP with a chief's template": _with_ddp({"chief": {}}, {"worker": {"processes": 3}}),
     "DDP with args": _with_ddp({"program": {"args": {}}}, {"program": {"argv": ["-x"], "resumes": True}}),

@@ -10,7 +10,7 @@ import typer
 import yaml
 
 from backupsync.errors import BackupSyncError
-from backupsync.spec import ManifestError
+from backupsync.spec import ManifestError, SkipPolicy
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.overrides import Override, Overrides
 from backupsync.spec.validation import read_text
@@ -152,6 +152,17 @@ class JobOptions(NamedTuple):
             "restarted when one is lost.",
         ),
     ] = False
+    skip_policy: Annotated[
+        SkipPolicy | None,
+        typer.Option(
+            "--skip-policy",
+            metavar="Throughput|IterationTime",
+            case_sensitive=False,
+            help="With --ddp, which late workers may skip a backward pass. Throughput skips only for a slow "
+            "machine or late data, and only if that lowers the time per trained example. IterationTime lets "
+            "any late worker skip, also one with a costly batch. (default: Throughput)",
+        ),
+    ] = None
     name: NameOption = None
     settings: SetOption = None
     env: Annotated[
@@ -175,8 +186,9 @@ class JobOptions(NamedTuple):
             )
         if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
             raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-        if source.is_script and not source.enables("ddp") and source.enables("resumes"):
-            raise BackupSyncError("--script-resumes: applies only to a torchrun script; put --ddp before it")
+        for option, given in ("--script-resumes", source.enables("resumes")), ("--skip-policy", self.skip_policy):
+            if given and source.is_script and not source.enables("ddp"):
+                raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
         return source
 
     def _changes(self, processes: int | None) -> Overrides:
@@ -185,6 +197,7 @@ class JobOptions(NamedTuple):
             "--script-resumes": ("program.resumes", self.script_resumes or None),
             "--workers": ("aggregation.workers", self.workers),
             "--backup-workers": ("aggregation.backupWorkers", self.backup_workers),
+            "--skip-policy": ("aggregation.skipPolicy", self.skip_policy and self.skip_policy.value),
             "--shards": ("aggregation.shards", self.shards),
             "--processes": ("worker.processes", processes),
         }
