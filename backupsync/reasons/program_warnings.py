@@ -317,6 +317,13 @@ DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
     "Unless it exchanges gradients in another way, its ranks ran as independent copies.",
     remedy="Wrap the model in `DistributedDataParallel`, or turn on your framework's DDP strategy.",
 )
+SAME_RANK = groups.PROGRAM_WARNINGS.declare(
+    "SameRank",
+    "Several ranks of a DDP job read the same data or claim the same rank, so the job trains on duplicates "
+    "or hangs. Usually the script takes `LOCAL_RANK` as its rank, which is right only on a single node.",
+    remedy="On one machine, pass `--standalone` to `backupsync run`. Otherwise, take the rank from `RANK` or "
+    "`torch.distributed.get_rank()`, and divide the data by it.",
+)
 GRAPH_CHANGED = groups.PROGRAM_WARNINGS.declare(
     "GraphChanged",
     "In a DDP job, a late rank computed its backward pass, because the graph had a custom autograd function "

@@ -52,6 +52,7 @@ class Patch(Enum):
     RANKS = """process_index local_process_index num_processes is_local_main_process on_process
         on_local_main_process print global_rank local_rank world_size is_global_zero prepare_scheduler
         AcceleratedScheduler.step"""
+    DDP_RANKS = "init_process_group DistributedSampler.__init__"
     DDP_SKIPPING = "_pre_forward _post_forward autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
         ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource"""
