@@ -230,3 +230,12 @@ def test_the_users_own_ignore_file_applies_but_no_outer_rule_in_a_submodule():
     put(".git/own-rules", "private.txt")
     git("config", "core.excludesFile", ".git/own-rules")
     assert upload("train.py").paths == {"train.py", ".gitignore", "lib/tracked.json"}
+
+
+def test_a_rule_that_keeps_directories_does_not_keep_their_files():
+    git("init")
+    put(".gitignore", "data/**\n!data/**/\n!.gitkeep\n")
+    write("data/raw/patients.csv", "data/raw/.gitkeep")
+    sent = upload("train.py")
+    assert sent.paths == {"train.py", ".gitignore", "data/raw/.gitkeep"}
+    assert sent.says("left out", ".gitignore", "data/raw/patients.csv")

@@ -4,8 +4,7 @@ import errno
 import os
 import re
 import stat
-import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
@@ -15,6 +14,13 @@ from pathspec import GitIgnoreSpec
 
 from backupsync.errors import BackupSyncError
 from backupsync_client.cluster.project import ProjectFile
+from backupsync_client.cluster.project_ignore import (
+    IgnoreRules,
+    ignored_by_git,
+    rules_in,
+    top_of,
+    tracked_but_ignored,
+)
 
 MAX_FILES: Final = 50_000
 """A scan stops beyond this number of files and directories, since a link may lead to a whole dataset."""
@@ -33,9 +39,6 @@ _SECRETS: Final = GitIgnoreSpec.from_lines([
     "secrets/", "secret.y*ml", "secrets.y*ml", "secrets.json", "secrets.toml", ".token", ".*[-_]token",
     "hf_token", "hf_token.txt", "token.json", "**/huggingface/token",
 ])  # fmt: skip
-
-_IgnoreRules = tuple[tuple[Path, GitIgnoreSpec], ...]
-"""The patterns that apply in a directory, each with the directory of its file; the innermost come last."""
 
 
 class Omission(StrEnum):
@@ -60,6 +63,8 @@ class Scan:
         self.directories: list[str] = []
         self.left_out: dict[str, Omission] = {}
         self._excluded = GitIgnoreSpec.from_lines(map(_exclude_pattern, exclude))
+        self._unconfirmed: dict[Path, dict[Path, str]] = {}
+        """The files that git has not been asked about yet, by the directory in which to ask."""
 
     @property
     def overflowed(self) -> bool:
@@ -76,43 +81,51 @@ class Scan:
 
     def add_package(self, path: Path, name: str) -> None:
         """Add a directory, unless a rule leaves out the directory itself."""
-        rules = (_inherited_rules(path.parent) or ()) + _read_rules(path.parent, ".gitignore")
-        self._visit(path, name, rules, (path.parent.resolve(),))
+        self._visit(path, name, _own_rules(path.parent), (path.parent.resolve(),))
+        self._ask_git()
 
     def add_directory(self, path: Path, name: str, *, gitignore: bool = True) -> None:
         """Add what a directory contains; `name` is "." for the working directory itself."""
-        self._enter(path, name, (_inherited_rules(path) or ()) if gitignore else None, ())
+        first = len(self.directories)
+        self._enter(path, name, _own_rules(path) if gitignore else None, ())
+        self._ask_git()
         if gitignore and Omission.IGNORED in self.left_out.values():
-            for tracked in _tracked_but_ignored(path):
-                if os.path.isfile(path / tracked):  # noqa: PTH113 -- never raises
-                    self.add_file(path / tracked, str(PurePosixPath(name, tracked)))
+            inner = (path / PurePosixPath(each).relative_to(name) for each in self.directories[first + 1 :])
+            for tree in (path, *(each for each in inner if os.path.lexists(each / ".git"))):
+                for file in filter(os.path.isfile, map(tree.joinpath, tracked_but_ignored(tree))):
+                    self.add_file(file, PurePosixPath(name, *file.relative_to(path).parts).as_posix())
 
-    def _enter(self, path: Path, name: str, rules: _IgnoreRules | None, above: tuple[Path, ...]) -> None:
+    def _ask_git(self) -> None:
+        while self._unconfirmed:
+            top, names = self._unconfirmed.popitem()
+            for path in ignored_by_git(top, names):
+                del self.files[names[path]]
+                self.left_out[names[path]] = Omission.IGNORED
+
+    def _enter(self, path: Path, name: str, rules: IgnoreRules | None, above: tuple[Path, ...]) -> None:
         entries, above = sorted(path.iterdir()), (*above, path.resolve())
         self.directories.append(name)
-        if rules is not None:
-            if (path / ".git").is_file():  # the outer rules do not apply in a submodule
-                rules = _repository_rules(path)
-            rules += _read_rules(path, ".gitignore")
         for entry in entries:
             if not self.overflowed:
                 self._visit(entry, str(PurePosixPath(name, entry.name)), rules, above)
 
-    def _visit(self, path: Path, name: str, rules: _IgnoreRules | None, above: tuple[Path, ...]) -> None:
+    def _visit(self, path: Path, name: str, rules: IgnoreRules | None, above: tuple[Path, ...]) -> None:
         slash = "/" * os.path.isdir(path)  # noqa: PTH112 -- never raises
         try:
             if reason := self.omission(path, name, slash, rules) or _obstacle(path, name, above):
                 self.left_out[name + slash] = reason
             elif slash:
-                self._enter(path, name, rules, above)
-            else:
-                self.files.setdefault(name, project_file(path, name))
+                self._enter(path, name, rules and rules.inside(path), above)
+            elif name not in self.files:
+                self.files[name] = project_file(path, name)
+                if rules and rules.top:
+                    self._unconfirmed.setdefault(rules.top, {})[path] = name
         except OSError as error:
             known = {errno.ELOOP: Omission.CYCLE, errno.ENOENT: Omission.BROKEN_LINK}
             self.left_out[name + slash] = known.get(error.errno or 0, Omission.UNREADABLE)
 
     def omission(
-        self, path: Path, name: str, slash: str, rules: _IgnoreRules | None = None
+        self, path: Path, name: str, slash: str, rules: IgnoreRules | None = None
     ) -> Omission | None:
         """Return which rule leaves a path out, if any; `slash` is "/" for a directory."""
         if _CACHES.match_file(name + slash):
@@ -124,7 +137,7 @@ class Scan:
         target = Path(os.path.realpath(path)).parts[-2:] if path.is_symlink() else (name,)
         if any(_SECRETS.match_file(each.lower() + slash) for each in (name, "/".join(target))):
             return Omission.SECRET
-        return Omission.IGNORED if _is_ignored(path, slash, rules or ()) else None
+        return Omission.IGNORED if rules and rules.ignores(path, slash) else None
 
 
 def project_file(path: Path, name: str) -> ProjectFile:
@@ -143,43 +156,12 @@ def absolute(path: Path) -> Path:
 
 def work_tree_of(directory: Path) -> Path | None:
     """Return the top of the git work tree that contains an absolute directory and does not ignore it."""
-    return None if _inherited_rules(directory) is None else _top(directory)
+    return top_of(directory) if rules_in(directory) else None
 
 
-def _top(directory: Path) -> Path | None:
-    return next((each for each in (directory, *directory.parents) if os.path.lexists(each / ".git")), None)
-
-
-def _inherited_rules(directory: Path) -> _IgnoreRules | None:
-    """Return the patterns from above a directory, or None if they ignore the directory itself."""
-    place = _top(directory) or (Path.cwd() if directory.is_relative_to(Path.cwd()) else directory)
-    rules = _repository_rules(place)
-    for part in directory.relative_to(place).parts:
-        rules += _read_rules(place, ".gitignore")
-        place /= part
-        if _is_ignored(place, "/", rules):
-            return None
-    return rules
-
-
-def _repository_rules(top: Path) -> _IgnoreRules:
-    """Return the patterns that git applies to a whole work tree: the user's own, and the clone's."""
-    if not os.path.lexists(top / ".git"):
-        return ()
-    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")  # noqa: PTH111 -- never raises
-    own = _git(top, "config", "--path", "core.excludesFile").strip() or f"{home}/git/ignore"
-    clone = _git(top, "rev-parse", "--git-path", "info/exclude").strip() or ".git/info/exclude"
-    return _read_rules(top, own) + _read_rules(top, clone)
-
-
-def _read_rules(directory: Path, name: str) -> _IgnoreRules:
-    try:
-        lines = (directory / name).read_text(encoding="utf-8-sig", errors="replace").splitlines()
-    except OSError:
-        return ()
-    # For pathspec, `data/**` matches the directory itself, which would hide a later `!data/keep`.
-    lines = [f"{line}/*" if line.endswith("/**") else line for line in lines]
-    return ((directory, GitIgnoreSpec.from_lines(filter(_is_pattern, lines))),)
+def _own_rules(directory: Path) -> IgnoreRules:
+    """Return the rules in a directory. In one that is ignored itself, only its own ignore files apply."""
+    return rules_in(directory) or IgnoreRules(directory).inside(directory)
 
 
 def _is_pattern(line: str) -> bool:
@@ -197,39 +179,6 @@ def _exclude_pattern(given: str) -> str:
     if pattern.startswith(f"{Path.cwd().as_posix()}/"):
         return pattern.removeprefix(Path.cwd().as_posix())
     return pattern[1:] if pattern.startswith("./") else pattern
-
-
-def _is_ignored(path: Path, slash: str, rules: _IgnoreRules) -> bool:
-    """Apply the last pattern that matches the path itself. pathspec would also match its parents."""
-    for directory, spec in reversed(rules):
-        name = path.relative_to(directory).as_posix()
-        for rule in reversed(list(spec.patterns)):
-            if rule.include is None:  # a comment
-                continue
-            text = str(rule.pattern).removeprefix("!").rstrip("/ ")
-            same_depth = "**" in text or text.lstrip("/").count("/") == name.count("/")
-            if (
-                (same_depth and rule.match_file(name + slash))
-                if "/" in text
-                else rule.match_file(path.name + slash)
-            ):
-                return rule.include
-    return False
-
-
-def _tracked_but_ignored(directory: Path) -> Iterable[str]:
-    """Return the files that were added with `git add --force`, to which .gitignore does not apply."""
-    listed = _git(directory, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
-    return filter(None, listed.split("\0"))
-
-
-def _git(directory: Path, *arguments: str) -> str:
-    """Return a command's output, or nothing if git is not installed."""
-    command = ["git", *arguments]
-    try:
-        return os.fsdecode(subprocess.run(command, cwd=directory, capture_output=True, check=False).stdout)  # noqa: S603
-    except OSError:
-        return ""
 
 
 def _is_environment(path: Path) -> bool:

@@ -1,0 +1,157 @@
+"""Reads ignore rules as gitignore(5) describes them, and asks git about the files that they let through.
+
+The rules are also matched here, because git may be missing, and does not look behind a link to a directory.
+"""
+
+import os
+import re
+import subprocess
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+_PIECE: Final = re.compile(r"(?<![^/])\*\*+/|\*+|\[[!^]?+\]?+(?:\[:\w+:\]|\\.|[^]\\])*+\]|\\?.")
+_CLASSES: Final = {
+    "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "blank": r" \t", "cntrl": r"\0-\x1f\x7f", "digit": "0-9",
+    "graph": "!-~", "lower": "a-z", "print": " -~", "punct": r"!-/:-@\[-`{-~", "space": r" \t\n\r",
+    "upper": "A-Z", "xdigit": "0-9A-Fa-f",
+}  # fmt: skip
+_SETTING: Final = re.compile(r'(?im)^\s*(?:core\.)?(excludesfile|ignorecase)\b[ \t=]*"?(.*?)"?\s*$')
+_REDIRECTS_GIT: Final = re.compile(r"GIT_(DIR|COMMON_DIR|WORK_TREE|INDEX_FILE|\w+_PATHSPECS)")
+
+_Patterns = tuple[tuple[re.Pattern[str], bool], ...]
+"""Expressions for absolute paths, each with whether it ignores them. The last match decides."""
+
+
+class IgnoreRules(NamedTuple):
+    """The rules that apply to the entries of one directory."""
+
+    top: Path | None
+    """The directory in which git can be asked about them; None behind a link."""
+    patterns: _Patterns = ()
+    ignore_case: bool = False
+
+    def inside(self, directory: Path) -> "IgnoreRules":
+        """Return the rules in a subdirectory, or in `top` itself."""
+        top, patterns, ignore_case = self
+        if os.path.lexists(directory / ".git"):
+            top, own, ignore_case = _repository_rules(directory)
+            patterns = own if (directory / ".git").is_file() else patterns + own  # a submodule starts anew
+        elif directory != top and os.path.islink(directory):  # noqa: PTH114 -- never raises
+            top = None
+        return IgnoreRules(top, patterns + _patterns(directory, ".gitignore", ignore_case), ignore_case)
+
+    def ignores(self, path: Path, slash: str) -> bool:
+        """Whether an entry is ignored. A link to a directory counts as a directory, and for git as a file."""
+        name = _as_bytes(path.as_posix()) + slash
+        ignored = next(
+            (ignores for regex, ignores in reversed(self.patterns) if regex.fullmatch(name)), False
+        )
+        return ignored or (bool(slash) and path.is_symlink() and self.ignores(path, ""))
+
+
+def top_of(directory: Path) -> Path | None:
+    """Return the top of the git work tree that contains an absolute directory."""
+    return next((each for each in (directory, *directory.parents) if os.path.lexists(each / ".git")), None)
+
+
+def rules_in(directory: Path) -> IgnoreRules | None:
+    """Return the rules in an absolute directory, or None if those above it ignore the directory itself."""
+    place = top_of(directory) or (Path.cwd() if directory.is_relative_to(Path.cwd()) else directory)
+    rules = IgnoreRules(place).inside(place)
+    for part in directory.relative_to(place).parts:
+        place /= part
+        if rules.ignores(place, "/"):
+            return None
+        rules = rules.inside(place)
+    return rules
+
+
+def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:
+    """Return the paths that git ignores, as far as it answers. `top` need not be a repository."""
+    # Without `./`, git would read a leading colon as pathspec magic.
+    names = {f"./{path.relative_to(top).as_posix()}": path for path in paths}
+    with suppress(OSError), TemporaryDirectory() as empty:
+        options = ["--git-dir=.git"]  # unlike a search, this also works in another user's repository
+        if not os.path.lexists(top / ".git"):
+            _git(top, "init", "--bare", "--template=", empty)
+            options = [f"--git-dir={empty}", "-c", f"core.excludesFile={os.devnull}"]
+        command = (*options, "--work-tree=.", "check-ignore", "--no-index", "--stdin", "-z")
+        return [names[name] for name in _git(top, *command, names=names).split("\0") if name in names]
+    return []
+
+
+def tracked_but_ignored(directory: Path) -> Iterable[str]:
+    """Return the files that were added with `git add --force`, to which .gitignore does not apply."""
+    listed = _git(directory, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
+    return filter(None, listed.split("\0"))
+
+
+def _git(directory: Path, *arguments: str, names: Iterable[str] = ()) -> str:
+    """Return a command's output, or nothing if git is not installed."""
+    # A repository's configuration can name programs to run: a file monitor, or a partial clone's transport.
+    command = ["git", "-c", "core.fsmonitor=", *arguments]
+    env = {k: v for k, v in os.environ.items() if not _REDIRECTS_GIT.fullmatch(k)} | {
+        "GIT_ALLOW_PROTOCOL": ""
+    }
+    given = os.fsencode("".join(f"{name}\0" for name in names))
+    with suppress(OSError):
+        done = subprocess.run(command, cwd=directory, env=env, input=given, capture_output=True, check=False)  # noqa: S603
+        return os.fsdecode(done.stdout)
+    return ""
+
+
+def _repository_rules(top: Path) -> IgnoreRules:
+    """Return the rules that git applies to a whole work tree: the user's own, and the clone's."""
+    clone = top / (_read(top / ".git").removeprefix("gitdir:").strip() or ".git")
+    clone /= _read(clone / "commondir").strip()
+    home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
+    files = (f"{home}/git/config", "~/.gitconfig", f"{clone}/config")
+    text = _git(top, "--git-dir=.git", "config", "--list") or "\n".join(map(_read, files))
+    settings = {key.lower(): value for key, value in _SETTING.findall(text)}
+    ignore_case = settings.get("ignorecase", "no").lower() not in ("false", "no", "off", "0")
+    own = os.path.expanduser(settings.get("excludesfile", f"{home}/git/ignore"))  # noqa: PTH111 -- never raises
+    patterns = _patterns(top, own, ignore_case) + _patterns(top, clone / "info/exclude", ignore_case)
+    return IgnoreRules(top, patterns, ignore_case)
+
+
+def _patterns(directory: Path, file: str | Path, ignore_case: bool) -> _Patterns:
+    """Compile a file's patterns. Each matches only a path itself, and nothing below it."""
+    patterns, base = [], re.escape(_as_bytes(directory.as_posix().rstrip("/")))
+    for text in re.split(r"\r?\n", _as_bytes(_read(directory / file))):
+        line = re.sub(r"(\\.)| +$", r"\1", text)
+        glob = line.removeprefix("!").removesuffix("/")
+        if glob and not line.startswith("#"):
+            glob = re.sub(r"/\*\*+$", "/**/*", glob) if "/" in glob else f"**/{glob}"
+            pieces = _PIECE.findall(glob.removeprefix("/"))
+            regex = f"{base}/{''.join(map(_translate, pieces))}(?<!/)/{'' if line.endswith('/') else '?'}"
+            flags = re.ASCII | re.DOTALL | (re.IGNORECASE if ignore_case else 0)
+            patterns.append((re.compile(regex, flags), not line.startswith("!")))
+    return tuple(patterns)
+
+
+def _translate(piece: str) -> str:
+    """Return the regular expression for a wildcard or a character. A malformed one matches nothing."""
+    if piece.startswith("*"):
+        return "(?:.*/)?" if piece.endswith("/") else "[^/]*"
+    if not piece.startswith("[") or piece == "[":
+        return {"?": "[^/]", "[": "(?!)", "\\": "(?!)"}.get(piece, re.escape(piece[-1]))
+    negated = piece[1] in "!^"
+    members = "".join(
+        _CLASSES.get(name, "/") if name else f"{re.escape(low)}-{re.escape(max(low, high))}"
+        for name, low, high in re.findall(r"\[:(\w+):\]|\\?(.)(?:-\\?(.))?", piece[1 + negated : -1])
+    )
+    return f"(?!/)[{'^' * negated}{members}]"
+
+
+def _read(file: str | Path) -> str:
+    with suppress(OSError, RuntimeError, ValueError):
+        return os.fsdecode(Path(file).expanduser().read_bytes().removeprefix(b"\xef\xbb\xbf"))
+    return ""
+
+
+def _as_bytes(text: str) -> str:
+    """Return one character for each byte, since git's wildcards match bytes."""
+    return os.fsencode(text).decode("latin-1")
