@@ -1,11 +1,17 @@
 """A job with a large project starts only after its upload pod has received the whole archive."""
 
+from dataclasses import replace
+
 import pytest
 from documents import terminated
 from operator_cluster import forever, job
-from pod_rendering import environment
+from pod_rendering import context_of, environment
 
 from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
+from backupsync.lifecycle.types import ReplicaId
+from backupsync_operator import render
+from backupsync_operator.render import project
+from backupsync_operator.render.pod_defaults import PodDefaults
 
 PROGRAM = {"entrypoint": "digits:Digits", "archive": {"sha256": "a" * 64}}
 CLAIM = {"volumeClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}}
@@ -57,3 +63,12 @@ def test_a_failed_upload_starts_nothing(run):
             assert cluster.pods() == {"digits-upload"}
 
     run(body)
+
+
+def test_the_upload_pod_has_the_aggregators_annotations_except_those_for_its_containers():
+    defaults = PodDefaults(annotations={"karpenter.sh/do-not-disrupt": "true"})
+    own = {"example.com/team": "a", "container.apparmor.security.beta.kubernetes.io/aggregator": "unconfined"}
+    context = context_of({"program": PROGRAM}, {"annotations": own})
+    context = replace(context, defaults={"aggregator": defaults, "worker": PodDefaults()})
+    made = project.upload_pod(context, render.pod(context, ReplicaId("aggregator", 0, 1)))
+    assert made["metadata"]["annotations"] == {"karpenter.sh/do-not-disrupt": "true", "example.com/team": "a"}

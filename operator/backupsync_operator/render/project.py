@@ -99,6 +99,7 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     """Return the pod that receives the archive, given the aggregator's pod.
 
     It has that pod's user, placement and claims, so its volume is bound where the aggregator can use it.
+    It also has that pod's annotations, which keep autoscalers from evicting it.
     """
     main = next(one for one in aggregator["spec"]["containers"] if one.get("name") == "aggregator")
     container = {
@@ -117,7 +118,11 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     of_replicas = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
     labels = {k: v for k, v in aggregator["metadata"]["labels"].items() if k not in of_replicas}
     labels["app.kubernetes.io/component"] = "upload"
-    return aggregator | {"metadata": context.metadata(names.upload_name(context.name), labels), "spec": spec}
+    metadata = context.metadata(names.upload_name(context.name), labels)
+    # The API server rejects an AppArmor annotation for a container that the pod does not have.
+    given = aggregator["metadata"].get("annotations", {})
+    metadata["annotations"] = {k: v for k, v in given.items() if not k.startswith("container.apparmor.")}
+    return aggregator | {"metadata": metadata, "spec": spec}
 
 
 def _mount(container: Object, path: str) -> Object:
