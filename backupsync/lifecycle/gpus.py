@@ -1,10 +1,11 @@
-"""Pods that cannot use their GPU, or that use only one of several.
+"""Pods that cannot use their GPU, that use only one of several, or that split the GPUs of a node.
 
 An unusable GPU is usually the fault of one node. It counts as a disruption, and the job's later pods avoid
 that node. The job fails only when the chief, or too many ranks, have found no usable GPU in `backoffLimit`
 retries.
 """
 
+from collections import Counter
 from typing import Final
 
 from backupsync import reasons
@@ -87,3 +88,27 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
         )
         draft.update(remarks=(*others, remark))
         draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)
+
+
+def warn_of_shared_nodes(draft: PlanBuilder) -> None:
+    """Warn while GPU workers of a DDP job share a node. Judge only when all of them are scheduled."""
+    workers = [draft.replicas.get(id_of(member)) for member in draft.status.members]
+    nodes = Counter(worker.node if worker else "" for worker in workers)
+    if not nodes or "" in nodes:
+        return
+    [(node, count)] = nodes.most_common(1)
+    others = tuple(
+        remark for remark in draft.status.remarks if remark.reason != reasons.GPU_WORKERS_SHARE_NODE
+    )
+    if count == 1 or not gpus_in(draft.spec.worker.template):
+        draft.update(remarks=others)
+    elif others == draft.status.remarks:
+        remark = Remark(
+            reasons.GPU_WORKERS_SHARE_NODE,
+            f"{count} workers with GPUs share node {node}, and NCCL connects separate pods through the "
+            "network instead of NVLink or shared memory, which can cost more time than a straggler",
+            "run one worker per machine: give it all of the machine's GPUs, and set spec.worker.processes "
+            "to Auto",
+        )
+        draft.update(remarks=(*others, remark))
+        draft.emit_event("Warning", remark.reason, remark.message)

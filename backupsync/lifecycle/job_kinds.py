@@ -13,7 +13,7 @@ from backupsync.lifecycle.ddp import failures as ddp_failures
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.ddp import workers as ddp_workers
 from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH
-from backupsync.lifecycle.gpus import warn_of_idle_gpus
+from backupsync.lifecycle.gpus import warn_of_idle_gpus, warn_of_shared_nodes
 from backupsync.lifecycle.node_drain import drain_nodes
 from backupsync.lifecycle.plan_builder import JobKind, PlanBuilder
 from backupsync.lifecycle.script_completion import ends_with_scripts, wait_for_scripts
@@ -170,6 +170,7 @@ _DDP_STEPS: Final = (
     ddp_workers.replace_straggler,
     pending_pods.watch_pending,
     warn_of_idle_gpus,
+    warn_of_shared_nodes,
     _report_scaling,
     update_desired,
     pass_on_progress,

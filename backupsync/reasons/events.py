@@ -37,6 +37,12 @@ GPUS_IDLE = groups.EVENTS.declare(
     remedy="Set it to [`Auto`](../how-to/gpus.md#how-many-processes), or to 1 if the program uses the other "
     "GPUs itself.",
 )
+GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
+    "GpuWorkersShareNode",
+    "Several GPU workers of a DDP job run on one node. NCCL connects separate pods through the network "
+    "instead of NVLink or shared memory, which can cost more time than a straggler.",
+    remedy="Run [one worker per machine](../how-to/ddp-on-a-cluster.md#gpus), with all of its GPUs.",
+)
 WORKER_HUNG = groups.EVENTS.declare(
     "WorkerHung",
     "A worker was terminated because it had stopped responding or had not joined, and its log was deleted "

@@ -131,3 +131,37 @@ def test_a_pod_with_several_gpus_and_one_process_is_named_once(gpus, processes, 
     world.sections["worker"]["processes"] = "Auto"
     world.reconcile()
     assert world.status.remarks == ()
+
+
+def place_workers(world, *nodes):
+    for rank, node in enumerate(nodes):
+        worker = current(world, rank)
+        world.replicas[worker] = structs.replace(world.replicas[worker], node=node)
+    world.reconcile()
+    world.reconcile()
+    return [remark.reason for remark in world.status.remarks]
+
+
+def with_gpus(gpus, *, ddp=True):
+    world = World(2, 1)
+    world.pods = True
+    container = {"name": "worker", "resources": {"limits": {"nvidia.com/gpu": gpus}}}
+    world.sections = {"worker": {"template": {"spec": {"containers": [container]}}}}
+    if ddp:
+        world.sections |= {"program": {"script": "train.py", "ddp": True}, "training": {}}
+    return world.up()
+
+
+def test_gpu_workers_of_a_ddp_job_are_warned_once_while_they_share_a_node():
+    world = with_gpus(1)
+    assert place_workers(world, "small", "large", "large") == ["GpuWorkersShareNode"]
+    assert place_workers(world, "small", "large", "") == ["GpuWorkersShareNode"]
+    assert place_workers(world, "small", "large", "large") == ["GpuWorkersShareNode"]
+    [event] = world.events("GpuWorkersShareNode")
+    assert mentions(event.message, "2 workers", "node large", "NVLink", "spec.worker.processes")
+    assert place_workers(world, "small", "large", "other") == []
+
+
+@pytest.mark.parametrize(("gpus", "ddp", "node"), [(0, True, "a"), (1, False, "a"), (1, True, "")])
+def test_cpu_workers_parameter_server_jobs_and_local_processes_may_share_a_machine(gpus, ddp, node):
+    assert place_workers(with_gpus(gpus, ddp=ddp), node, node, node) == []
