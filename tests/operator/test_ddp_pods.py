@@ -75,3 +75,10 @@ def test_the_shared_volume_may_come_from_the_template():
 def test_only_a_job_that_cannot_resume_blocks_a_drain():
     assert [budget["spec"]["minAvailable"] for budget in budgets(context_of(with_ddp()))] == [3]
     assert budgets(context_of(with_ddp("ReadWriteMany", resumes=True))) == []
+
+
+def test_karpenter_leaves_the_workers_alone_unless_the_job_allows_it():
+    key, spec = "karpenter.sh/do-not-disrupt", with_ddp("ReadWriteMany", resumes=True)
+    assert render(SECOND, spec)["metadata"]["annotations"] == {key: "true"}
+    assert render(SECOND, spec, {"annotations": {key: "false"}})["metadata"]["annotations"] == {key: "false"}
+    assert "annotations" not in render(SECOND)["metadata"]

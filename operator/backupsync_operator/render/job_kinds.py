@@ -21,6 +21,8 @@ class JobKind:
     """For each role, the role whose node it prefers."""
     extra_services: tuple[Role, ...] = ()
     worker_ports: ClassVar[dict[str, int]] = {"metrics": names.METRICS_PORT}
+    worker_annotations: ClassVar[dict[str, str]] = {}
+    """Defaults, which the chart's values, the job and its template override."""
 
     def __init__(self, job: BackupSyncJob, namespace: str, place: CheckpointLocation) -> None:
         self._job, self._namespace, self._place = job, namespace, place
@@ -58,6 +60,8 @@ class _DdpJob(JobKind):
     script_role = "worker"
     extra_services = ("worker",)  # gives the pods their DNS names
     worker_ports = JobKind.worker_ports | {"rendezvous": names.RENDEZVOUS_PORT}
+    # Moving one worker restarts all of them, and a job that resumes has no budget that would prevent it.
+    worker_annotations: ClassVar[dict[str, str]] = {"karpenter.sh/do-not-disrupt": "true"}
 
     def complete_launch(self, launch: WorkerLaunch) -> WorkerLaunch:
         rendezvous = names.rendezvous(self._namespace, self._job.metadata.name, launch.attempt)

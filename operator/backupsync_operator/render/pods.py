@@ -173,6 +173,7 @@ def _metadata(context: JobContext, replica: ReplicaId, given: dict[str, Any]) ->
     }
     result = context.metadata(names.pod_name(context.name, replica), labels) | unknown_metadata(given)
     annotations = {
+        **(context.kind.worker_annotations if replica.role == "worker" else {}),
         **defaults.annotations,
         **context.inherited_annotations(),
         **(given.get("annotations") or {}),
