@@ -61,7 +61,7 @@ RULES = [
     ({f"{P}.args": [1]}, [f"{P}.args", "mapping"]),
     ({f"{A}.mode": "Sync"}, [A, "mode Sync", "backupWorkers to 0", "2", "BackupSync"]),
     ({f"{A}.mode": "Async"}, [A, "mode Async", "backupWorkers to 0"]),
-    ({f"{A}.skipPolicy": "Throughput"}, ["skipPolicy", "Throughput", "set program.ddp"]),
+    ({f"{A}.skipPolicy": "Throughput"}, ["skipPolicy", "set program.ddp", "Throughput"]),
     ({f"{A}.localState": "Reset"}, [A, "localState", "localSteps above 1"]),
     ({f"{A}.outerOptimizer.lr": 1}, [A, "outerOptimizer", "localSteps"]),
     ({f"{A}.maxStaleness": 3}, [A, "maxStaleness", "Async", "BackupSync"]),

@@ -163,6 +163,15 @@ spec:
             aggregation.choose cannot be changed once the job exists: delete the job and create it again
           fieldPath: .spec.aggregation.choose
         - rule: >-
+            (has(self.spec.aggregation.skipPolicy) ? self.spec.aggregation.skipPolicy : 'Throughput')
+            == (has(oldSelf.spec.aggregation.skipPolicy) ? oldSelf.spec.aggregation.skipPolicy : 'Throughput')
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.skipPolicy cannot be changed once the job exists: delete the job and create it
+            again
+          fieldPath: .spec.aggregation.skipPolicy
+        - rule: >-
             self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
@@ -359,6 +368,14 @@ spec:
                 || has(self.training.epochs)
               message: 'set exactly one of iterations, examples, epochs (given: none)'
               fieldPath: .training
+            - rule: >-
+                !has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)
+              message: >-
+                aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
+                set program.ddp to true, or remove skipPolicy
+              messageExpression: >-
+                'aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
+                set program.ddp to true, or remove skipPolicy (it is %s)'.format([self.aggregation.skipPolicy])
             - rule: >-
                 !has(self.program.chief) || !self.program.chief || self.aggregation.mode != 'Async'
               message: >-
@@ -1226,6 +1243,16 @@ spec:
                       or micro-batch.
                     type: boolean
                     default: true
+                  skipPolicy:
+                    description: >-
+                      With program.ddp, which late workers may skip a backward pass. Throughput skips
+                      only for a slow machine or late data, and only if that lowers the time per trained
+                      example. IterationTime lets any late worker skip, also one with a costly batch,
+                      which shortens iterations at any price. Defaults to Throughput.
+                    type: string
+                    enum:
+                    - Throughput
+                    - IterationTime
                   nonFiniteLimit:
                     description: >-
                       Number of consecutive gradients with NaN or infinity after which the job fails as
