@@ -45,6 +45,8 @@ class _Launch(Struct, frozen=True, kw_only=True):
     """ZeroMQ endpoint of the aggregator, such as tcp://HOST:PORT or ipc://PATH. A worker resolves HOST on
     each connection attempt. In a pod the aggregator listens on tcp://*:PORT, with IPv4 and IPv6."""
     log_format: str = "text"
+    standalone: bool | UnsetType = UNSET
+    """In a local DDP job, whether the script sees one torchrun node instead of one for each worker."""
 
     def key(self) -> bytes:
         """Read the job's key. Raises BackupSyncError."""
@@ -101,6 +103,8 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     """In a local job with a chief, a directory that its processes share and that is removed after the run."""
     gpus: int | UnsetType = UNSET
     """The number of GPUs that the pod was given. If torch cannot use them, the process exits."""
+    machine_gpus: int | UnsetType = UNSET
+    """In a local DDP job, the number of GPUs that all workers have together. A single one may count as 0."""
 
 
 class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
@@ -155,6 +159,14 @@ _VARIABLES: Final = {
     AggregatorLaunch: AGGREGATOR_VARIABLE,
     ShardLaunch: SHARD_VARIABLE,
 }
+
+
+def same_rank_remedy(launch: Launch) -> str:
+    """Return the remedy for ranks of a DDP job that act as one. It names `--standalone` if that can help."""
+    remedy = "take the rank from RANK or torch.distributed.get_rank(), and divide the data by it"
+    if launch.standalone is False:
+        return f"pass --standalone to `backupsync run` if the script is written for one machine, or {remedy}"
+    return remedy
 
 
 def hash_seed(environment: Mapping[str, str] = os.environ) -> str:

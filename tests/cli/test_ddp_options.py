@@ -9,7 +9,7 @@ import yaml
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
-from backupsync.spec import parse_manifest
+from backupsync.spec import SkipPolicy, parse_manifest
 from backupsync_client.cli.job_source import JobOptions
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.formatting import with_option
@@ -83,6 +83,9 @@ def test_a_suggested_option_goes_before_the_module():
     ("line", "words"),
     [
         ("submit --dry-run --script-resumes train.py", "put --ddp"),
+        ("run --skip-policy Throughput train.py", "put --ddp"),
+        ("run --standalone train.py", "put --ddp"),
+        ("submit --dry-run --ddp --standalone train.py", "only to `backupsync run`"),
         ("run --ddp -m train.py", "omit -m"),
         ("run --ddp --workers 2 --shards 2 train.py", "aggregation.shards = 2"),
         ("run --ddp --virtual profile.yaml train.py", "use --inject"),
@@ -95,6 +98,33 @@ def test_what_has_no_meaning_is_refused_with_a_remedy(stopped, line, words):
     result = call(line)
     assert result.exit_code == 2
     assert words in result.stderr
+
+
+@pytest.mark.parametrize("command", ["run", "submit"])
+def test_the_skip_policy_is_in_the_manifest_only_if_it_is_given(command):
+    assert "skipPolicy" not in printed(f"{command} --dry-run --ddp train.py")
+    job = job_of("--ddp --skip-policy iterationtime train.py", command)
+    assert job.spec.aggregation.skip_policy is SkipPolicy.ITERATION_TIME
+
+
+def test_standalone_needs_a_manifest_of_a_ddp_job_and_is_not_part_of_it():
+    Path("chief.yaml").write_text(printed("run --dry-run train.py"))
+    assert "set spec.program.ddp" in call("run chief.yaml --standalone").stderr
+    Path("ddp.yaml").write_text(printed("run --dry-run --ddp train.py"))
+    assert "does not hold --standalone" in call("run ddp.yaml --standalone --dry-run").stderr
+
+
+def test_a_resumed_job_can_gain_standalone_and_keeps_it_until_it_is_replaced(stopped):
+    def is_standalone(**options):
+        job = job_of("--ddp --script-resumes --workers 3 train.py")
+        with stopped.lock.held("train"):
+            prepare(job, Path("train.py"), stopped, RunOptions(**options))
+        return stopped.read_facts().standalone
+
+    assert not is_standalone()
+    assert is_standalone(standalone=True)
+    assert is_standalone()
+    assert not is_standalone(replace=True)
 
 
 def test_a_running_job_keeps_its_number_of_workers(stopped):

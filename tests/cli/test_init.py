@@ -35,7 +35,7 @@ def commands_after(line):
 def test_the_suggested_submit_uploads_the_script(template, monkeypatch):
     commands = commands_after(f"init 'My Job' --template {template}")
     assert commands[0] == "cd 'My Job'"
-    assert "backupsync run job.yaml" in commands
+    assert "backupsync run job.yaml" + " --standalone" * (template == "ddp") in commands
     monkeypatch.chdir("My Job")
     assert sorted(path.name for path in Path().iterdir()) == ["job.yaml", "train.py"]
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 import yaml
 from documents import job_document
+from message_facts import mentions
 from tools import ROOT
 
 from backupsync_client.cli import local_backend
@@ -76,6 +77,31 @@ while not stop:
     dist.all_reduce(stop.fill_(os.path.exists("stop")))
 dist.destroy_process_group()
 """
+TAKES_ITS_LOCAL_RANK = """
+import os, pathlib, sys, time, torch, torch.distributed as dist
+
+rank, world = int(os.environ["LOCAL_RANK"]), int(os.environ["WORLD_SIZE"])
+dist.init_process_group("gloo", **({"rank": rank, "world_size": world} if "--init" in sys.argv else {}))
+own = list(torch.utils.data.DistributedSampler(range(60), num_replicas=world, rank=rank))
+torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))(torch.tensor([1.0 * rank])).backward()
+dist.all_reduce(seen := torch.zeros(60).index_fill(0, torch.tensor(own), 1))
+print(f"trained on {seen.count_nonzero()} of 60 examples")
+while not pathlib.Path("may-finish").exists():
+    time.sleep(0.02)
+dist.destroy_process_group()
+"""
+SAVES_ON_CTRL_C = """
+import os, pathlib, signal, sys, time
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+rank = os.environ["LOCAL_RANK"] + os.environ["RANK"]
+try:
+    pathlib.Path(f"ready-{rank}").touch()
+    while True:
+        time.sleep(0.02)
+finally:
+    pathlib.Path(f"saved-{rank}").write_text(sys.exc_info()[0].__name__)
+"""
 
 
 def write(job, source, workers=2, processes=1, backups=0, **program):
@@ -133,6 +159,71 @@ def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job)
         assert seen == expected
     torch.testing.assert_close(torch.load(ours / "model.pt"), torch.load(theirs / "model.pt"), rtol=0, atol=0)
     assert "spec.program.ddp" in job.call("export", job.name, "--csv", "metrics.csv").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("workers", "processes"), [(2, 1), (2, 2)])
+def test_with_standalone_the_script_sees_what_one_torchrun_node_gives_it(job, workers, processes):
+    write(job, DESCRIBES_ITSELF, workers, processes, argv=["--steps", "20"])
+    ranks = workers * processes
+    command = ["/bin/sh", "-c", 'exec "$0" "$@"', sys.executable, "-m", "torch.distributed.run"]
+    command += ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
+    subprocess.run([*command, "train.py", "--steps", "20"], cwd=job.directory, env=os.environ, check=True)
+    ours = job.directory / "out"
+    theirs = ours.rename(job.directory / "torchrun")
+
+    assert job.run("--standalone") == 0, job.explain()
+
+    for rank in range(ranks):
+        seen, expected = description(ours, rank), description(theirs, rank)
+        assert seen.pop("environment") == expected.pop("environment")
+        assert seen | {"seed": 0} == expected | {"seed": 0}
+    torch.testing.assert_close(torch.load(ours / "model.pt"), torch.load(theirs / "model.pt"), rtol=0, atol=0)
+
+
+def same_rank_warning(job):
+    return next((line for line in job.output.splitlines() if "warning: SameRank" in line), "")
+
+
+@pytest.mark.slow
+def test_ranks_that_read_the_same_examples_are_told_about_standalone_while_they_run(job):
+    write(job, TAKES_ITS_LOCAL_RANK).start()
+    job.wait(lambda: same_rank_warning(job) and "trained on 30 of 60" in job.output)
+    assert mentions(same_rank_warning(job), "rank 1", "DistributedSampler", "LOCAL_RANK", "--standalone")
+
+
+@pytest.mark.slow
+def test_ranks_that_hang_because_they_claim_the_same_rank_are_told_about_standalone(job):
+    write(job, TAKES_ITS_LOCAL_RANK, argv=["--init"]).start()
+    job.wait(lambda: same_rank_warning(job))
+    assert mentions(same_rank_warning(job), "rank 1", "init_process_group", "LOCAL_RANK", "--standalone")
+
+
+def test_with_standalone_a_script_that_takes_its_local_rank_trains_on_all_examples(job):
+    (job.directory / "may-finish").touch()
+    write(job, TAKES_ITS_LOCAL_RANK, backups=1, argv=["--init"])
+    assert job.run("--standalone") == 0, job.explain()
+    assert "trained on 60 of 60" in job.output
+    assert "LOCAL_RANK" not in job.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "number", "ranks", "exception"),
+    [
+        (["--standalone"], signal.SIGINT, ["00", "11"], "KeyboardInterrupt"),
+        (["--standalone"], signal.SIGTERM, ["00", "11"], "SystemExit"),
+        ([], signal.SIGINT, ["00", "01"], "SystemExit"),
+    ],
+)
+def test_only_ctrl_c_with_standalone_reaches_the_script_as_sigint(job, options, number, ranks, exception):
+    write(job, SAVES_ON_CTRL_C).start(*options)
+    job.wait(lambda: len(list(job.directory.glob("ready-*"))) == 2)
+    job.kill(job.engine.pid, number)
+    assert job.finish() == 130, job.explain()
+    assert [(job.directory / f"saved-{rank}").read_text() for rank in ranks] == [exception] * 2
+    (hint,) = (line for line in job.output.splitlines() if "resume with" in line)
+    assert ("--standalone" in hint) == bool(options)
 
 
 def test_a_failure_names_the_rank_that_caused_it(job):

@@ -116,7 +116,7 @@ class JobOptions(NamedTuple):
             "--workers",
             metavar="N",
             help="Number of gradients that each step averages, like the world size under DDP. With --ddp "
-            "it is the minimum, and the script runs on N+B nodes. (default: 1 for a script)",
+            "it is the minimum, and the script runs on N+B workers. (default: 1 for a script)",
         ),
     ] = None
     backup_workers: Annotated[
@@ -186,7 +186,8 @@ class JobOptions(NamedTuple):
             )
         if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
             raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-        for option, given in ("--script-resumes", source.enables("resumes")), ("--skip-policy", self.skip_policy):
+        needs_ddp = {"--script-resumes": source.enables("resumes"), "--skip-policy": self.skip_policy}
+        for option, given in needs_ddp.items():
             if given and source.is_script and not source.enables("ddp"):
                 raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
         return source

@@ -237,7 +237,8 @@ class Engine:
             case Start(replica, reason):
                 self._start(replica, reason)
             case Stop(replica, _, grace):
-                self._processes.stop(replica, grace)
+                interrupt = self._facts.standalone and self._signals.by_ctrl_c and replica.role == "worker"
+                self._processes.stop(replica, grace, interrupt=interrupt)
             case SendDesired(desired, _):
                 if self._poller is not None:
                     self._poller.set_desired(desired)

@@ -137,8 +137,8 @@ class _DdpJob(_ScriptJob):
         line = source.count("\n", 0, found.end()) + 1
         return (
             f"warning: {name}, line {line}: each of the {total} workers is a node with its own local rank 0, "
-            "but they share this machine's disk. If that code writes files, test RANK instead, or run the "
-            "script as one node with `torchrun ... -m backupsync.ddp`"
+            "but they share this machine's disk. If that code writes files, test RANK instead, or pass "
+            "--standalone to run the script as one node"
         )
 
     def check_scaling(self, after: JobSpec) -> None:

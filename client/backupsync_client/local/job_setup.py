@@ -50,6 +50,8 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     """Advance a virtual clock by the step times of `injection` instead of waiting for them."""
     processes: int | None = None
     """Number of worker processes in virtual time."""
+    standalone: bool = False
+    """Present the workers of a DDP job to its script as one torchrun node."""
     chief_output: ChiefOutput = "shown"
     command_line: str = ""
     """The manifest and its overrides, as given on the command line."""
@@ -172,6 +174,7 @@ def _create(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
         started=time.time(),
         home=str(directory.path),
         working_directory=_working_directory(job),
+        standalone=options.standalone,
     )
     # Check again, since the directory was not locked during the first check.
     checkpoint_ownership.check(checkpoints, name, replace=options.replace)
@@ -325,6 +328,7 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
         "hash_seed": facts.hash_seed or hash_seed(),
         "home": str(directory.path),
         "working_directory": _working_directory(job),
+        "standalone": options.standalone or facts.standalone,
     }
     if facts.virtual_processes:
         asked = options.processes if options.virtual else facts.virtual_processes

@@ -1,7 +1,8 @@
 """Builds the launch configuration of each local process: endpoint, threads and GPUs.
 
 torch defaults to the first visible GPU, so each worker gets the same GPUs in a different order. None is
-hidden, so a program can still use a second one. A worker of a DDP job is a node, and sees only its own.
+hidden, so a program can still use a second one. A worker of a DDP job is a node, and sees only its own,
+unless the job runs with `--standalone`.
 """
 
 import os
@@ -173,13 +174,13 @@ class LaunchBuilder:
         launch, log, *_ = self.worker(job, replica, starts)
         message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
         message.write_bytes(b"")
-        gpus = self._gpus(job.spec.training.device).only_for_worker(
-            replica.rank, job.spec.worker.process_count
-        )
+        gpus = self._gpus(job.spec.training.device)
+        count, processes = len(gpus.shared + gpus.others), job.spec.worker.process_count
+        visible = {} if self._facts.standalone else gpus.only_for_worker(replica.rank, processes)
         return ProcessConfig(
-            msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}"),
+            msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}", machine_gpus=count),
             log,
-            {**os.environ, **gpus, termination_message.VARIABLE: str(message)},
+            {**os.environ, **visible, termination_message.VARIABLE: str(message)},
             role=DDP_WORKER,
             shown=replica.rank == 0,
             termination_log=message,
@@ -250,6 +251,7 @@ class LaunchBuilder:
             "key_file": str(self._directory.key_file),
             "endpoint": endpoint_of(job.spec, self._facts.endpoint_port, self._runtime),
             "log_format": self._log_format,
+            "standalone": self._facts.standalone if job.spec.is_ddp else msgspec.UNSET,
         }
 
     def _free_start(self, replica: ReplicaId, starts: int) -> int:

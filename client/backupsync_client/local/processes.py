@@ -186,8 +186,11 @@ class ProcessTable:
             return None
         return self._spawn(replica, 0 if entry is None else entry.starts + 1)
 
-    def stop(self, replica: ReplicaId, grace_seconds: float) -> None:
-        """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited."""
+    def stop(self, replica: ReplicaId, grace_seconds: float, *, interrupt: bool = False) -> None:
+        """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited.
+
+        With `interrupt`, SIGINT goes first. It cannot replace SIGTERM, because a starting process ignores it.
+        """
         entry = self._entries.get(replica)
         if entry is None:
             return
@@ -201,6 +204,8 @@ class ProcessTable:
         if not grace_seconds:
             self._kill(entry)
             return
+        if interrupt:
+            self._signal(entry, signal.SIGINT)
         self._signal(entry, signal.SIGTERM)
         # A stopped process would never handle SIGTERM.
         self._signal(entry, signal.SIGCONT)

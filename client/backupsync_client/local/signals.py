@@ -19,6 +19,8 @@ class StopSignals:
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
+        self.by_ctrl_c = False
+        """Whether the stop was requested with SIGINT."""
         self._wake = wake
         self._received = 0
         self._final = False
@@ -51,6 +53,7 @@ class StopSignals:
             signal.signal(number, handler)  # type: ignore[arg-type]
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        self.by_ctrl_c |= number == signal.SIGINT
         self.request()
         if number == signal.SIGINT and self._received > 1 and not self._final:
             raise SecondInterrupt

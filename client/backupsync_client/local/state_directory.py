@@ -62,6 +62,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """Path of the job's state at its last start; empty in state from older versions."""
     working_directory: str | UnsetType = UNSET
     """Where the script of a job with a chief last ran."""
+    standalone: bool = False
+    """Whether the script of a DDP job sees one torchrun node."""
 
 
 def has_checkpoint(directory: str) -> bool:

@@ -1,5 +1,5 @@
-# backupsync run job.yaml       trains as processes on this machine
-# backupsync submit job.yaml    trains as pods on a Kubernetes cluster
+# backupsync run job.yaml --standalone    trains as processes on this machine, which form one torchrun node
+# backupsync submit job.yaml              trains as pods on a Kubernetes cluster
 apiVersion: backupsync.dev/v1alpha1
 kind: BackupSyncJob
 metadata:
@@ -8,7 +8,7 @@ spec:
   program:
     script: train.py
     argv: [--out, out]  # the script's own arguments
-    ddp: true  # runs the script as torchrun would on N + b nodes
+    ddp: true  # runs the script as torchrun would, on N + b workers
     resumes: true  # the script loads its own checkpoint, so a lost worker can be replaced
     # On a cluster, each pod installs these packages when it starts. Pin their versions for a long job.
     requirements: $requirements

@@ -10,6 +10,7 @@ import msgspec
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import BackupSyncJob
+from backupsync_worker.ddp.one_machine import explain_missing_gpu, present_one_node
 from backupsync_worker.ddp.rank_files import RankFiles
 from backupsync_worker.ddp.start import in_job, run_script
 from backupsync_worker.runtime.program_errors import trim_traceback
@@ -17,9 +18,11 @@ from backupsync_worker.runtime.program_errors import trim_traceback
 
 def main(files: RankFiles) -> None:
     """Run the script, and record its failure before this process closes its connections to other ranks."""
-    rank, pid = int(os.environ["RANK"]), os.getpid()
+    rank, world, pid = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), os.getpid()
     faulthandler.enable(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
     launch = msgspec.json.decode(files.launch.read_bytes(), type=WorkerLaunch)
+    if launch.standalone:
+        present_one_node()
     with ExitStack() as stack:
         try:
             stack.enter_context(in_job(launch))
@@ -27,6 +30,7 @@ def main(files: RankFiles) -> None:
         except BaseException as error:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
             if not succeeded and os.getpid() == pid:
+                explain_missing_gpu(error, launch, world)
                 files.record(rank, trim_traceback(error))
             if not isinstance(error, Exception):
                 raise

@@ -57,10 +57,13 @@ class Agent(LocalElasticAgent):
         self._files = files
         self._has_processes = False
         self._stop_time: float | None = None
+        self._stop_signal = signal.SIGTERM
         self._exit_code: int | None = None
 
-    def request_stop(self) -> None:
-        """Have SIGTERM sent to the processes, once."""
+    def request_stop(self, *, interrupt: bool = False) -> None:
+        """Have SIGTERM sent to the processes, once; or SIGINT, if a request before that is an `interrupt`."""
+        if interrupt:
+            self._stop_signal = signal.SIGINT
         self._stop_time = self._stop_time or time.time()
 
     def has_stopped(self) -> bool:
@@ -99,7 +102,7 @@ class Agent(LocalElasticAgent):
                 break
             time.sleep(POLL_SECONDS)
         for pid in pids.values():
-            os.killpg(pid, signal.SIGTERM)
+            os.killpg(pid, self._stop_signal)
             os.killpg(pid, signal.SIGCONT)
         while None in map(_exit_code_of, pids.values()):
             time.sleep(POLL_SECONDS)

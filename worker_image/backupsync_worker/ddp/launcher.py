@@ -42,7 +42,7 @@ def main(launch: WorkerLaunch) -> int:
         return _fail(Exit.BAD_INPUT, missing)
     if launch.gpus and (problem := find_gpu_problem(range(spec.worker.process_count), launch.gpus)):
         return _fail(Exit.NO_GPU, f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}")
-    os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ)
+    os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ, bool(launch.standalone))
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
     with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
@@ -68,9 +68,10 @@ def _missing_program(program: ProgramSpec, directory: Path) -> str:
     )
 
 
-def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str]) -> str:
+def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str], standalone: bool = False) -> str:
     """Return OMP_NUM_THREADS. As under torchrun, a node's only process gets its CPUs, and others get one."""
-    default = cpus if spec.worker.process_count == 1 else 1
+    on_node = spec.worker.process_count * (spec.aggregation.total if standalone else 1)
+    default = cpus if on_node == 1 else 1
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
 
 
@@ -85,8 +86,8 @@ def _supervise(agent: Agent, launch: WorkerLaunch) -> int:
         except Exception as error:
             done.set_exception(error)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: agent.request_stop())
+    signal.signal(signal.SIGINT, lambda *_: agent.request_stop(interrupt=bool(launch.standalone)))
+    signal.signal(signal.SIGTERM, lambda *_: agent.request_stop())
     threading.Thread(target=run, name="elastic-agent", daemon=True).start()
     while not (done.done() or agent.has_stopped()):
         wait([done], POLL_SECONDS)

@@ -27,6 +27,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.wire.ddp_messages import Done
 from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials
+from backupsync_worker.ddp.one_machine import watch_claimed_ranks
 from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
 from backupsync_worker.training.slowness_injection import SlownessInjector
@@ -91,6 +92,7 @@ def in_job(launch: WorkerLaunch) -> Iterator[None]:
         lambda iteration: injector.begin(iteration, iteration * aggregation.total + launch.rank),
         partial(_export, metrics),
     )
+    watch_claimed_ranks(launch, own.connection.warn)
     finished = False
     own.connection.open(
         Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, aggregation.wire)

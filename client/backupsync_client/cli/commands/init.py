@@ -124,7 +124,7 @@ def _next_steps(directory: Path, template: Template) -> str:
         "Train it on this machine": [
             *([] if directory.resolve() == Path.cwd() else [f"cd {place}"]),
             *_install_command(["local", *packages[:1]], "torch", "zmq", "cloudpickle", *packages),
-            f"backupsync run {_MANIFEST}",
+            f"backupsync run {_MANIFEST}" + " --standalone" * (template is Template.DDP),
         ],
         "Or train it on a Kubernetes cluster that has the BackupSync operator": [
             *_install_command(["cluster"], "kubernetes"),

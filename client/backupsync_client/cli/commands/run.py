@@ -113,11 +113,21 @@ _Processes = Annotated[
         "(default: one per core; one per worker if the job uses program.script or aggregation.localSteps).",
     ),
 ]
+_Standalone = Annotated[
+    bool,
+    typer.Option(
+        "--standalone",
+        help="With --ddp, give the script what `torchrun --standalone` does: all workers form one node, so "
+        "LOCAL_RANK equals RANK and all GPUs are visible, and Ctrl-C arrives as SIGINT. Without it, each "
+        "worker is a node, as on a cluster. A resumed job keeps this option.",
+    ),
+]
 
 
 @option_group("job_options", JobOptions)
 def run(
     job_options: JobOptions,
+    standalone: _Standalone = False,
     inject: _Inject = None,
     trace: _Trace = None,
     report: _Report = None,
@@ -142,7 +152,9 @@ def run(
     saves its own checkpoints, and the same command resumes it after Ctrl-C. With other arguments, or after
     the script has ended, it starts a new run.
 
-    With --ddp, Ctrl-C sends SIGTERM to the script, and the job resumes only with --script-resumes.
+    A torchrun script runs unchanged: `backupsync run --ddp --standalone --workers 7 --backup-workers 1
+    train.py`. Ctrl-C sends it SIGINT, or SIGTERM without --standalone, and the job resumes only with
+    --script-resumes.
     """
     if job_options.module or is_script(job_options.file):
         source, processes = job_options.source(processes), None
@@ -150,7 +162,7 @@ def run(
         source = job_options.source()
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
-    job, manifest = _read(source, dry_run), source.manifest
+    job, manifest = _read(source, dry_run, standalone), source.manifest
     require_linux()
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
     _export(parse_variables(source.env))
@@ -167,15 +179,19 @@ def run(
         injection=_profile(inject) if virtual is None else virtual_profile(virtual, job.spec),
         virtual=virtual is not None,
         processes=processes,
+        standalone=standalone,
         chief_output="hidden" if quiet else "shown",
-        command_line=source.command_line,
+        command_line=with_option(source.command_line, "--standalone") if standalone else source.command_line,
     )
     outputs = Outputs(directory, trace, report, traced=job.spec.trace.limit_mebibytes > 0)
     outputs.check()
     with admitted(job, manifest, directory, options, _import_spinner(quiet)) as prepared:
         if replaced:
             print_message(f"job {directory.name}: starting a new run, because the earlier one {replaced}")
-        if warning := kind_of(job.spec).script_warning(program_directory_of(manifest)):
+        if prepared.facts.standalone and not standalone:
+            print_message(f"job {directory.name}: keeps --standalone from its earlier run, until --replace")
+        warning = kind_of(job.spec).script_warning(program_directory_of(manifest))
+        if warning and not prepared.facts.standalone:
             print_message(warning)
         raise typer.Exit(_run(prepared, outputs, options, quiet))
 
@@ -205,17 +221,25 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
         print_message(f"{manifest}: {remark}")
 
 
-def _read(source: JobSource, dry_run: bool) -> BackupSyncJob:
+def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
     """Return the validated job; with `dry_run`, print its manifest and exit."""
     if is_script(source.file) and not source.file.is_file():
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     text = source.text()
     job = read_job(source.manifest, source.changes, text)
+    if standalone and not job.spec.is_ddp:
+        remedy = "put --ddp before it" if source.is_script else "set spec.program.ddp to true"
+        raise BackupSyncError(
+            f"--standalone: applies only to a torchrun script; {remedy}, or omit the option"
+        )
     if dry_run:
         parsed = parse_manifest_file(text, str(source.manifest), source.changes)
         typer.echo(to_yaml(*parsed.others, parsed.document), nl=False)
-        if parse_variables(source.env):
-            print_message("note: a local job's manifest does not hold --env; pass it again when you run it")
+        for option, given in {"--env": parse_variables(source.env), "--standalone": standalone}.items():
+            if given:
+                print_message(
+                    f"note: a local job's manifest does not hold {option}; pass it again when you run it"
+                )
         raise typer.Exit
     return job
 

@@ -39,6 +39,10 @@ _Follow = Annotated[
         "the job running.",
     ),
 ]
+_Standalone = Annotated[
+    bool,
+    typer.Option("--standalone", help="This option is rejected, because each worker on a cluster is a node."),
+]
 
 
 @with_cluster
@@ -54,6 +58,7 @@ def submit(
     follow: _Follow = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TEXT,
+    standalone: _Standalone = False,
 ) -> None:
     """Submit a job and its training code to a Kubernetes cluster.
 
@@ -65,6 +70,11 @@ def submit(
     In a git work tree, or with --project, the whole project is uploaded. Otherwise, only the script, the
     modules and packages beside it that it imports, and the files that its arguments name are uploaded.
     """
+    if standalone:
+        raise BackupSyncError(
+            "--standalone: applies only to `backupsync run`, because each worker on a cluster is a node of "
+            "its own; omit the option, and let the script take its rank from RANK and its GPU from LOCAL_RANK"
+        )
     source = job_options.source(pods.processes)
     selection = uploads.selection(source, dry_run=dry_run)
     read = partial(submission_of, source, pods, namespace=target.namespace)
