@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 import aggregator_cpus
 import aggregator_throughput
 import chief_cost
-import ddp_machines
 import ddp_overhead
 import ddp_time_to_loss
 import gpu_host_work
@@ -27,6 +26,7 @@ import local_steps
 import lost_machines
 import mirrored_shards
 import network_namespaces
+import pattern_times
 import peak_memory
 import planner_throughput
 import plots
@@ -43,6 +43,7 @@ import wire_options
 from measurement import Config, Row, split_budget
 from rich.console import Console
 from rich.table import Table
+from slowness_patterns import DDP_PATTERNS, PATTERNS
 
 from backupsync.markdown import markdown_table
 
@@ -63,13 +64,17 @@ BENCHMARKS: Final = {
     "memory": Benchmark(peak_memory.measure, 6),
     "traffic": Benchmark(aggregator_throughput.measure, 4.5),
     "tail": Benchmark(straggler_speedup.measure, 5.5),
-    "shards": Benchmark(shard_links.measure, 26, root=True),
+    "patterns": Benchmark(pattern_times.measure, 17, root=True),
+    "shards": Benchmark(shard_links.measure, 25, root=True),
     "mirror-cost": Benchmark(mirrored_shards.measure_cost, 4, root=True),
     "mirror-slow-link": Benchmark(mirrored_shards.measure_slow_link, 12, root=True),
     "mirror-memory": Benchmark(mirrored_shards.measure_memory, 2, root=True),
     "mirror-state": Benchmark(mirrored_shards.measure_state, 3),
     "mirror-failures": Benchmark(lost_machines.measure, 28, root=True),
-    **{name: Benchmark(partial(ddp_machines.measure, name), 2, root=True) for name in ddp_machines.SCENARIOS},
+    **{
+        name: Benchmark(partial(pattern_times.measure_patterns, name, [name]), 3, root=True)
+        for name in DDP_PATTERNS
+    },
     "ddp-loss": Benchmark(ddp_time_to_loss.measure, 4, root=True),
     "ddp-cpu": Benchmark(ddp_overhead.measure_cpu, 1.5),
     "ddp-memory": Benchmark(ddp_overhead.measure_memory, 1.5),
@@ -94,6 +99,17 @@ BENCHMARKS: Final = {
 GROUPS: Final = {
     group: [name for name in BENCHMARKS if name.startswith(f"{group}-")] for group in ("ddp", "mirror")
 }
+ROWS: Final = {"patterns": PATTERNS, "shards": shard_links.ROWS}
+ALIASES: Final = {"ddp-healthy": "equal", "ddp-straggler": "one-2.36"}
+"""Former benchmarks, and the rows of `patterns` that have replaced them."""
+
+
+def select(figures: Sequence[str], rows: Sequence[str]) -> tuple[list[str], tuple[str, ...]]:
+    """Return the benchmarks and the rows that `--figures` and `--rows` name. A row selects its benchmark."""
+    rows = (*rows, *(ALIASES[name] for name in figures if name in ALIASES))
+    named = [each for name in figures if name not in ALIASES for each in GROUPS.get(name, [name])]
+    implied = [name for name, own in ROWS.items() if any(row in own for row in rows)]
+    return list(dict.fromkeys([*named, *implied])), rows
 
 
 def run(chosen: Sequence[str], config: Config) -> tuple[list[Row], bool]:
@@ -157,29 +173,39 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("bench/results"))
     parser.add_argument("--full", action="store_true", help="run all benchmarks")
     parser.add_argument(
-        "--figures", nargs="+", choices=[*BENCHMARKS, *GROUPS], help="run only these benchmarks"
+        "--figures",
+        nargs="+",
+        choices=[*BENCHMARKS, *GROUPS, *ALIASES],
+        default=[],
+        help="run only these benchmarks",
     )
-    parser.add_argument("--minutes", type=float, help="total time budget (default: 130, or 230 with --full)")
+    parser.add_argument("--minutes", type=float, help="total time budget (default: 145, or 245 with --full)")
     parser.add_argument("--repeats", type=int, default=Config._field_defaults["repeats"])
     parser.add_argument("--million", type=int, default=25, help="model size in millions of parameters")
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 4, 8])
     parser.add_argument(
-        "--rows", nargs="+", choices=shard_links.ROWS, default=[], help="measure only these rows of `shards`"
+        "--rows",
+        nargs="+",
+        choices=[row for own in ROWS.values() for row in own],
+        default=[],
+        help="measure only these rows of `patterns` or `shards`",
     )
     parser.add_argument(
         "--against", default=Config._field_defaults["against"], help="the baseline of `regression` and `gpu`"
     )
     parser.add_argument(
-        "--congestion", default=Config._field_defaults["congestion"], help="TCP's algorithm in `shards`"
+        "--congestion",
+        default=Config._field_defaults["congestion"],
+        help="TCP's algorithm on the eight machines",
     )
     args = parser.parse_args()
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    minutes = args.minutes or (230.0 if args.full else 130.0)
+    minutes = args.minutes or (245.0 if args.full else 145.0)
     config = Config(out, args.repeats, minutes * 60, args.million, tuple(args.workers))
-    config = config._replace(rows=tuple(args.rows), against=args.against, congestion=args.congestion)
-    chosen = args.figures or (["shards"] if args.rows else default_benchmarks(full=args.full))
-    rows, succeeded = run([each for name in chosen for each in GROUPS.get(name, [name])], config)
+    chosen, chosen_rows = select(args.figures, args.rows)
+    config = config._replace(rows=chosen_rows, against=args.against, congestion=args.congestion)
+    rows, succeeded = run(chosen or default_benchmarks(full=args.full), config)
     show(rows)
     (out / "summary.md").write_text(markdown(rows))
     images = plots.draw(out, out)

@@ -1,4 +1,4 @@
-"""The script of the benchmarks `ddp-*`: an ordinary DDP loop, which both sides run until they are killed.
+"""The script of `ddp-loss`, `ddp-cpu` and `ddp-memory`: an ordinary DDP loop that runs until it is killed.
 
 `ddp_script.py DIRECTORY WORKLOAD` takes a Workload as JSON. Each rank logs its steps in the directory.
 """
@@ -10,14 +10,11 @@ import resource
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import torch
 import torch.distributed as dist
-from local_runs import LEARNING_RATE, MOMENTUM
-from paced_model import Paced, set_step_seconds
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
@@ -28,16 +25,8 @@ ADAMW_LEARNING_RATE: Final = 3e-3
 
 
 class Workload(NamedTuple):
-    """What the script trains: `Paced` if it has `parameters`, and otherwise the transformer."""
+    """How the script trains the transformer."""
 
-    parameters: int = 0
-    step_seconds: float = 0.0
-    bucket_megabytes: float | None = None
-    micro_batches: int = 1
-    slowdown: float = 1.0
-    """The factor by which one rank's pauses are longer."""
-    change_every: int = 0
-    """Steps after which another rank is the slow one; 0 for never."""
     batch: int = 1
     seed: int = 0
     late: bool = False
@@ -45,10 +34,6 @@ class Workload(NamedTuple):
     save_every: int = 0
     cgroups: tuple[str, ...] = ()
     """The cgroup in which each rank trains."""
-
-    def slow_rank(self, step: int, ranks: int) -> int:
-        """Return the rank that is slow in a step."""
-        return (-1 - (step // self.change_every if self.change_every else 0)) % ranks
 
 
 class Step(NamedTuple):
@@ -64,25 +49,9 @@ class Step(NamedTuple):
 
 def language_model() -> Program:
     """Return a transformer of three layers and 0.35 M parameters, with its text."""
-    from charlm import CharacterModel  # noqa: PLC0415 - the examples are not on the path of simulated machines
+    from charlm import CharacterModel  # noqa: PLC0415 - the examples are not always on the path
 
     return CharacterModel(width=96, layers=3)
-
-
-def paced_steps(work: Workload) -> Iterator[nn.Module]:
-    """Yield the model before each step."""
-    paced = Paced(work.parameters, work.step_seconds).model()
-    model = DistributedDataParallel(paced, bucket_cap_mb=work.bucket_megabytes)
-    optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
-    for step in itertools.count():
-        yield paced
-        slow = dist.get_rank() == work.slow_rank(step, dist.get_world_size())
-        set_step_seconds(paced, work.step_seconds * (work.slowdown if slow else 1))
-        for remaining in reversed(range(work.micro_batches)):
-            with model.no_sync() if remaining else nullcontext():
-                model(torch.ones(1)).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
 
 
 def transformer_steps(work: Workload) -> Iterator[nn.Module]:
@@ -121,7 +90,7 @@ def train(directory: Path, work: Workload) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(work.seed)
     dist.init_process_group("gloo")
-    rank, steps = dist.get_rank(), paced_steps(work) if work.parameters else transformer_steps(work)
+    rank, steps = dist.get_rank(), transformer_steps(work)
     next(steps)
     if work.cgroups:
         Path(work.cgroups[rank], "cgroup.procs").write_text(str(os.getpid()))

@@ -12,9 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import ddp_script
 import network_namespaces as network
-import slow_networks
 from ddp_baseline import free_port
 from ddp_script import Workload, read_steps
 from interleaving import Side, Start, Timing, job, process_group
@@ -39,31 +37,14 @@ def torchrun(ranks: int, work: Workload, directory: Path) -> Start:
 
 def local_job(ranks: int, work: Workload, directory: Path) -> Start:
     """Start a DDP job with one backup worker, with `backupsync run`."""
-    return job("", _program(work, directory), _aggregation(ranks))
-
-
-def ddp_on_machines(ranks: int, work: Workload, directory: Path) -> Start:
-    """Start plain DDP with one rank per simulated machine."""
-    shared = {"MASTER_ADDR": network.address(0), "MASTER_PORT": str(slow_networks.PORT)}
-    calls = []
-    for rank in range(ranks):
-        call = network.on_machine(rank, ddp_script.train, (directory, work))
-        variables = {**call.variables, **shared, "RANK": str(rank), "WORLD_SIZE": str(ranks)}
-        calls.append(call._replace(variables=variables))
-    return network.machine_group(calls, _timings)
-
-
-def job_on_machines(ranks: int, work: Workload, directory: Path) -> Start:
-    """Start a DDP job with one backup worker on simulated machines. The aggregator shares the first."""
-    return network.start_job("", _program(work, directory), _aggregation(ranks), aggregator_machine=0)
+    aggregation = {"mode": "BackupSync", "workers": ranks - 1, "backupWorkers": 1}
+    if work.late:  # that rank must skip, although this does not lower the time per trained example
+        aggregation["skipPolicy"] = "IterationTime"
+    return job("", _program(work, directory), aggregation)
 
 
 def _program(work: Workload, directory: Path) -> dict[str, Any]:
     return {"script": str(SCRIPT), "ddp": True, "argv": [str(directory), json.dumps(work)]}
-
-
-def _aggregation(ranks: int) -> dict[str, Any]:
-    return {"mode": "BackupSync", "workers": ranks - 1, "backupWorkers": 1}
 
 
 def _timings(directory: Path) -> list[Timing]:

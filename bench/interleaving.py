@@ -82,7 +82,7 @@ class Side:
         self.pause()
         return started_at, ended
 
-    def wait(self, iterations: int, completed: Callable[[], Sized]) -> None:
+    def wait(self, iterations: int, completed: Callable[[], Sized], poll: float = POLL_SECONDS) -> None:
         """Wait for this many iterations. Raises RuntimeError on a timeout or if a process exits."""
         until = time.monotonic() + TIMEOUT_SECONDS
         while len(completed()) < iterations:
@@ -93,7 +93,7 @@ class Side:
                     for log, each in (ended or self._processes).items()
                 ]
                 raise RuntimeError("\n".join([f"fewer than {iterations} iterations were completed", *text]))
-            time.sleep(POLL_SECONDS)
+            time.sleep(poll)
 
     def pause(self) -> None:
         """Suspend all its processes."""

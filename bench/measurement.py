@@ -10,7 +10,7 @@ import platform
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -50,11 +50,15 @@ class Config(NamedTuple):
     """Model size in millions of parameters."""
     workers: tuple[int, ...] = (2, 4, 8)
     rows: tuple[str, ...] = ()
-    """The rows of the benchmark `shards` to measure; all if empty."""
+    """The rows of the benchmarks `patterns` and `shards` to measure."""
     against: str = "0c96a19"
     """The commit that the benchmark `regression` compares with; by default the last one without shards."""
     congestion: str = "cubic"
-    """TCP congestion control in the benchmark `shards`. Linux's default, which a host may have changed."""
+    """TCP congestion control on the eight machines. Linux's default, which a host may have changed."""
+
+    def chosen_rows(self, names: Collection[str]) -> list[str]:
+        """Return those of a benchmark's rows that `rows` names, or all if it names none of them."""
+        return [name for name in names if name in self.rows] or list(names)
 
 
 def row(name: str, values: Sequence[float], peer: str, goal: str = "", unit: str = "ratio") -> Row:

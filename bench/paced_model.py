@@ -21,14 +21,15 @@ SLOWDOWN_VARIABLE: Final = "BENCH_SLOWDOWN"
 
 class _Pause(torch.autograd.Function):
     @staticmethod
-    def forward(context: Any, inputs: Tensor, weight: Tensor, seconds: float) -> Tensor:
-        context.size, context.seconds = weight.shape, seconds
-        time.sleep(seconds / 3)
+    def forward(context: Any, inputs: Tensor, weight: Tensor, layer: "_Layer") -> Tensor:
+        context.size, context.layer = weight.shape, layer
+        time.sleep(layer.seconds / 3)
         return inputs.clone()
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor, None]:
-        time.sleep(context.seconds * 2 / 3)
+        time.sleep(context.layer.seconds * 2 / 3)
+        context.layer.backward_passes += 1
         return gradient, torch.ones(context.size), None
 
 
@@ -36,9 +37,10 @@ class _Layer(nn.Module):
     def __init__(self, parameters: int, seconds: float) -> None:
         super().__init__()
         self.weight, self.seconds = nn.Parameter(torch.zeros(parameters)), seconds
+        self.backward_passes = 0
 
     def forward(self, inputs: Tensor) -> Tensor:
-        output: Tensor = _Pause.apply(inputs, self.weight, self.seconds)  # type: ignore[no-untyped-call]
+        output: Tensor = _Pause.apply(inputs, self.weight, self)  # type: ignore[no-untyped-call]
         return output
 
 
@@ -46,6 +48,11 @@ def set_step_seconds(model: nn.Module, seconds: float) -> None:
     """Change the step time of a model that `Paced` has built."""
     for layer in model.children():
         layer.seconds = seconds / LAYERS
+
+
+def backward_passes(model: nn.Module) -> int:
+    """Return how many backward passes have gone through all layers of a model that `Paced` has built."""
+    return min(layer.backward_passes for layer in model.children())
 
 
 class Paced(Program):

@@ -69,7 +69,7 @@ class Variant(NamedTuple):
         return Variant(0, "BFloat16" if self.compression == "BFloat16" else "None", self.slow)
 
 
-FAST: Final = Scale(0.4, 896 * 1024, 0.0625, 2, 9)
+FAST: Final = Scale(0.4, 896 * 1024, 0.0625, 2, 8)
 SLOW: Final = Scale(3, 2560 * 1024, 0.125, 2, 1.5)
 # Compression needs more CPU time per byte sent, so it gets slower links.
 COMPRESSED: Final = SLOW._replace(gigabits=0.0625, minutes=6)
@@ -78,7 +78,6 @@ FAST_ONE: Final = FAST._replace(gigabits=0.25, iterations=1, minutes=3)
 SLOW_ONE: Final = SLOW._replace(gigabits=0.5, iterations=1, minutes=1)
 ROWS: Final = {
     "fast": (FAST, Variant(), "<= 1.15"),
-    "fast-straggler": (FAST, Variant(slow=True), "<= 0.55"),
     "slow": (SLOW, Variant(), "<= 1.2"),
     "slow-16": (COMPRESSED, Variant(compression="BFloat16"), "<= 1.1"),
     "slow-8": (COMPRESSED, Variant(compression="Int8"), ""),
@@ -152,7 +151,7 @@ def measure(config: Config) -> list[Row]:
     """Measure the chosen rows; those of one scale take turns. Raises RuntimeError without namespaces."""
     network.require()
     scales = dict[Scale, dict[Variant, str]]()
-    for scale, ours, goal in (ROWS[name] for name in config.rows or ROWS):
+    for scale, ours, goal in (ROWS[name] for name in config.chosen_rows(ROWS)):
         scales.setdefault(scale, {})[ours] = goal
     found, details = list[Row](), list[dict[str, Any]]()
     times = split_budget(config.seconds, [scale.minutes for scale in scales])

@@ -1,0 +1,132 @@
+"""The benchmark `patterns` gives all sides the same costs, and counts only what they have trained."""
+
+import math
+import statistics
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from backupsync.spec import BackupSyncJob
+from backupsync.trace import Gradient, Iteration
+from backupsync_worker.data.batches import Batches
+
+
+@pytest.fixture
+def patterns(bench):
+    return bench("slowness_patterns")
+
+
+@pytest.fixture
+def script(bench):
+    return bench("pattern_script")
+
+
+def slow_machines(patterns, schedule, iteration):
+    machines = range(schedule.setup.machines)
+    return [machine for machine in machines if schedule.at(iteration, machine) != patterns.Slowness()]
+
+
+def test_a_job_goes_through_its_patterns_and_is_measured_once_it_has_adapted(patterns):
+    schedule = patterns.Schedule(["equal", "half-2", "one-5"], trials=2)
+    assert schedule.blocks("half-2") == [range(24, 28), range(28, 32)]
+    assert schedule.iterations == 48
+    slow = [slow_machines(patterns, schedule, iteration) for iteration in (15, 16, 31, 32, 99)]
+    assert slow == [[], [4, 5, 6, 7], [4, 5, 6, 7], [7], [7]]
+
+
+def test_every_trial_has_one_stall_and_each_is_on_another_machine(patterns):
+    schedule = patterns.Schedule(["equal", "stalls"], trials=3)
+    stalled = [
+        [machine for iteration in block for machine in slow_machines(patterns, schedule, iteration)]
+        for block in schedule.blocks("stalls")
+    ]
+    assert stalled == [[5], [4], [3]]
+
+
+def test_another_machine_is_slow_every_ten_steps(patterns):
+    schedule = patterns.Schedule(["ddp-changing"], trials=3)
+    slow = [slow_machines(patterns, schedule, iteration) for iteration in (0, 9, 10, 79, 80)]
+    assert slow == [[7], [7], [6], [0], [7]]
+
+
+def test_a_parameter_server_draws_the_same_uneven_batches_as_ddp(script):
+    dataset = script.Sequences(uneven=True)
+    ranks = [islice(script.rank_batches(dataset, rank, 8), 20) for rank in range(8)]
+    theirs = [inputs for step in zip(*ranks, strict=True) for inputs in step]
+    with Batches(script.in_ddp_order(dataset, 8, seed=5), script.BATCH, 5, script.pad) as tickets:
+        assert all(tickets.get(ticket)[0].data.equal(inputs) for ticket, inputs in enumerate(theirs))
+    logs = [math.log(script.cost(inputs)) for inputs in theirs]
+    assert (statistics.fmean(logs), statistics.stdev(logs)) == pytest.approx((0, 0.25), abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("name", "examples", "steps"),
+    [("one-5", 8, 5), ("one-5", 2, 1.25), ("slow-loader", 8, 2), ("slow-loader", 4, 1)],
+)
+def test_loading_and_computing_grow_with_the_batch(script, bench, monkeypatch, name, examples, steps):
+    pauses = []
+    monkeypatch.setattr(script.time, "sleep", pauses.append)
+    machine = script.Machine(script.Workload(64, 1.0, 64, [name], 1), 7)
+    machine.pace_loading(0)
+    inputs = script.pad([machine.dataset[index] for index in range(examples)])
+    machine.pace_computing(0, inputs)
+    loss, passes = machine.model(inputs).mean(), bench("paced_model").backward_passes
+    assert passes(machine.model) == 0
+    loss.backward()
+    assert (sum(pauses), passes(machine.model)) == pytest.approx((steps, 1))
+
+
+def test_every_side_that_is_a_job_has_a_valid_manifest(bench, script, tmp_path):
+    sides, work = bench("pattern_sides"), script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
+    for variant in (one for one in sides.SIDES.values() if one.aggregation is not None):
+        spec = BackupSyncJob.model_validate(sides.manifest(variant, work, tmp_path)).spec
+        assert (spec.aggregation.workers, spec.aggregation.total, spec.is_ddp) == (7, 8, variant.ddp)
+
+
+def test_a_ddp_iteration_ends_with_its_last_rank(bench, script):
+    first = [script.Batch(0, 1, True, 2.0), script.Batch(0, 1, True, 2.0), script.Batch(1, 1, True, 5.0)]
+    second = [script.Batch(0, 1, False, 3.0), script.Batch(0, 1, True, 3.0)]
+    assert bench("pattern_sides").ddp_history([first, second]) == ([3.0], first + second)
+
+
+def test_a_parameter_server_has_trained_only_the_accepted_batches(bench, script):
+    outcomes = [(0, 0, 0, "accepted"), (0, 1, 1, "dropped"), (1, 0, 1, "accepted"), (1, 1, 2, "dropped")]
+    trace = [
+        Gradient(at=0, iteration=iteration, rank=rank, attempt=1, ticket=ticket, outcome=outcome)
+        for iteration, rank, ticket, outcome in outcomes
+    ]
+    trace.append(Iteration(at=4.0, iteration=0, required=1, accepted=1, live=2, seconds=4.0, examples=8))
+    logs = [[script.Batch(0, 0.5), script.Batch(1, 3.0)], [script.Batch(0, 3.0), script.Batch(2, 2.0)]]
+    ends, batches = bench("pattern_sides").server_history(logs, trace)
+    assert ends == [4.0]
+    # Ticket 1 was requeued, ticket 2 was never loaded, and the last batch is still being computed.
+    expected = [(0, 0.5, True), (1, 1.0, False), (1, 3.0, True), (2, 2.0, False)]
+    assert sorted(batch[:3] for batch in batches) == expected
+
+
+def test_leaving_out_a_costly_batch_is_no_gain(bench, patterns, script):
+    times, history = bench("pattern_times"), bench("pattern_sides").History
+    batches = [script.Batch(iteration, cost, True) for iteration in range(3) for cost in (1, 3)]
+    plain = history([50, 53, 56], batches)
+    ours = history([9, 12, 13], [*batches[:-1], batches[-1]._replace(trained=False)])
+    rows = times.side_rows(patterns.PATTERNS["uneven"], "DDP mode", ours, plain, [range(1, 2), range(2, 3)])
+    assert {what: (row.median, row.low, row.high) for what, row in rows.items()} == {
+        times.PER_EXAMPLE: pytest.approx(((4 / 5) / (6 / 8), 1, 4 / 3)),
+        times.PER_ITERATION: pytest.approx((4 / 6, 1 / 3, 1)),
+        times.LEFT_OUT: (37.5, 0, 75),
+        times.COSTLY_TRAINED: (50, 0, 100),
+    }
+    table = times.markdown({"uneven": {"DDP mode": rows}})
+    assert "| batches of uneven cost | 1.07 (1.00-1.33) | 0.67 (0.33-1.00) | 37.5 % (0-75) |" in table
+    assert "50.0 % (0-100) with DDP mode" in table
+
+
+def test_rows_and_former_names_select_their_benchmarks(bench, patterns, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(Path(patterns.__file__).parent)  # bench/cluster has a bench.py too
+    select, config = bench("bench").select, bench("measurement").Config(tmp_path)
+    assert select(["ddp-straggler", "ddp-cpu"], []) == (["ddp-cpu", "patterns"], ("one-2.36",))
+    chosen, rows = select([], ["slow-16", "stalls", "equal"])
+    assert chosen == ["patterns", "shards"]
+    assert config._replace(rows=rows).chosen_rows(patterns.PATTERNS) == ["equal", "stalls"]
+    assert config._replace(rows=("slow-16",)).chosen_rows(patterns.PATTERNS) == list(patterns.PATTERNS)
