@@ -31,6 +31,13 @@ def _parser() -> argparse.ArgumentParser:
         metavar="P",
         help="ranks that count as one worker (default: those of a node if there are several nodes, else 1)",
     )
+    option(
+        "--skip-policy",
+        default="Throughput",
+        metavar="POLICY",
+        help="Throughput (default) skips only for a slow machine or late data, if that lowers the time per "
+        "trained example; IterationTime lets any late worker skip",
+    )
     option("--port", type=int, default=0, help="the aggregator's port, beside rank 0 (default: a free one)")
     option("--trace", metavar="FILE", help="append the times of every iteration to FILE, as JSON lines")
     option("-m", "--module", action="store_true", help="run a module, as python -m does")
@@ -52,8 +59,8 @@ def main() -> None:
     start = import_module("backupsync_worker.ddp.start")
     if start.launcher_rank() is None:  # ranks that the script starts itself would not be in DDP mode
         parser.error(
-            "RANK is not set; start this with torchrun or srun. If the script starts its own ranks, call "
-            "backupsync.ddp.enable() in it instead"
+            "RANK is not set; start this with torchrun or srun. If the script starts its own ranks, you can "
+            "instead call backupsync.ddp.enable() in code that each of them runs"
         )
     try:
         enable(
@@ -61,6 +68,7 @@ def main() -> None:
             processes_per_worker=options.processes_per_worker,
             port=options.port,
             trace=options.trace,
+            skip_policy=options.skip_policy,
         )
     except BackupSyncError as error:
         parser.error(re.sub(r"^(\w+) =", lambda name: "--" + name[1].replace("_", "-"), str(error)))

@@ -19,6 +19,7 @@ import zmq
 
 from backupsync.ddp.server import RankServer
 from backupsync.ddp.totals import SkipTotals
+from backupsync.spec import SkipPolicy
 from backupsync.trace import Line, Noticed
 from backupsync.trace.files import encode
 from backupsync.wire.frames import Buffer, Rejected
@@ -40,6 +41,7 @@ class Settings(msgspec.Struct, frozen=True):
     backups: int
     processes: int
     trace: str | None
+    skip_policy: SkipPolicy = SkipPolicy.THROUGHPUT
 
 
 class _Aggregator:
@@ -48,7 +50,13 @@ class _Aggregator:
         self._router, self._trace = router, trace
         self._started, self._deadline, self._parent = time.monotonic(), math.inf, os.getppid()
         self._server = RankServer(
-            JOB, settings.key, 1, processes=settings.processes, send=self._send, record=self._record
+            JOB,
+            settings.key,
+            1,
+            processes=settings.processes,
+            send=self._send,
+            record=self._record,
+            skip_policy=settings.skip_policy,
         )
         self._server.set_members(dict.fromkeys(range(settings.workers), 1), settings.backups, 0.0)
 

@@ -313,8 +313,8 @@ SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(
 )
 DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
     "DdpNotUsed",
-    "The script of a DDP job never ran a `DistributedDataParallel` model, so no pass could be skipped. "
-    "Unless it exchanges gradients in another way, its ranks ran as independent copies.",
+    "The script of a DDP job ended, or ran ten backward passes, before it ran a `DistributedDataParallel` "
+    "model. Backup workers have no effect on independent copies, FSDP, DeepSpeed or a manual all-reduce.",
     remedy="Wrap the model in `DistributedDataParallel`, or turn on your framework's DDP strategy.",
 )
 SAME_RANK = groups.PROGRAM_WARNINGS.declare(

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from message_facts import mentions
+
+from backupsync_worker.ddp import own_launcher
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +28,7 @@ class Model(torch.nn.Linear):
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(Model(1, 1))
-backupsync.ddp.enable(backup_workers=1, trace="trace.jsonl")
+backupsync.ddp.enable(backup_workers=1, trace="trace.jsonl", skip_policy="IterationTime")
 gradients = []
 for collective in (False, True):
     goal = gradients.count(1) + 3
@@ -93,6 +96,7 @@ def test_a_script_starts_as_under_python_and_is_told_that_it_never_used_ddp(tmp_
         (["--backup-workers", "2", EXAMPLE], "--backup-workers 2: must be less"),
         (["--backup-workers", "-1", EXAMPLE], "--backup-workers -1"),
         (["--processes-per-worker", "3", EXAMPLE], "--processes-per-worker 3: must divide"),
+        (["--skip-policy", "Fast", EXAMPLE], "--skip-policy 'Fast': must be Throughput or IterationTime"),
         (["missing.py"], "no file missing.py"),
     ],
 )
@@ -103,18 +107,82 @@ def test_bad_options_are_refused_before_the_script_starts(tmp_path, arguments, e
     assert error in result.stderr
 
 
-def test_the_module_needs_a_launcher(tmp_path):
-    result = run(tmp_path, sys.executable, "-m", "backupsync.ddp", EXAMPLE)
-    assert result.returncode == 2
-    assert "RANK is not set" in result.stderr
+@pytest.mark.parametrize(
+    ("variables", "refused"),
+    [
+        ({}, True),
+        ({"SLURM_PROCID": "0"}, True),  # sbatch without srun
+        ({"SLURM_PROCID": "0", "SLURM_NTASKS": "1", "SLURM_STEP_ID": "0"}, False),
+        ({"SLURM_PROCID": "0", "SLURM_NTASKS": "2"}, False),
+    ],
+)
+def test_the_module_needs_a_launcher(tmp_path, variables, refused):
+    (tmp_path / "train.py").touch()
+    result = run(tmp_path, sys.executable, "-m", "backupsync.ddp", "train.py", **variables)
+    assert result.returncode == 2 * refused
+    assert mentions(result.stderr, "RANK is not set", "srun", "enable()") == refused
+
+
+@pytest.mark.parametrize(
+    ("variables", "backups", "processes"),
+    [
+        ({"SLURM_NNODES": "2", "SLURM_TASKS_PER_NODE": "4(x2)"}, 1, 4),
+        ({"SLURM_NNODES": "2", "SLURM_TASKS_PER_NODE": "4(x2)"}, 2, 1),
+        ({"SLURM_NNODES": "2", "SLURM_TASKS_PER_NODE": "5,3"}, 1, 1),
+        ({"SLURM_NNODES": "3"}, 1, 1),
+        ({"SLURM_NNODES": "1"}, 1, 1),
+        ({"LOCAL_WORLD_SIZE": "4"}, 1, 4),  # Ray
+        ({"LOCAL_WORLD_SIZE": "4", "GROUP_WORLD_SIZE": "2", "SLURM_TASKS_PER_NODE": "64,32"}, 1, 4),
+        ({"LOCAL_WORLD_SIZE": "4", "GROUP_WORLD_SIZE": "3"}, 1, 1),
+    ],
+)
+def test_a_worker_is_a_node_if_the_launcher_has_several_equal_ones(
+    monkeypatch, variables, backups, processes
+):
+    monkeypatch.setattr(os, "environ", variables)
+    options = own_launcher.Options(backups, None, 0, None, "Throughput")
+    assert own_launcher._processes_per_worker(8, options) == processes
+
+
+@pytest.mark.parametrize("variables", [{}, {"RANK": "0"}], ids=["by hand", "PyTorchJob"])
+def test_a_script_whose_children_lack_ddp_mode_is_told_so(tmp_path, variables):
+    script = "import backupsync.ddp, subprocess; backupsync.ddp.enable(); subprocess.run(['true'])"
+    result = run(tmp_path, sys.executable, "-c", script, **variables)
+    assert mentions(result.stderr, "no effect", "enable() in each", "torchrun -m backupsync.ddp")
+
+
+def test_a_second_call_names_the_options_that_it_ignores(tmp_path):
+    script = "from backupsync.ddp import enable; enable(1); enable(1); enable(2)"
+    result = run(tmp_path, sys.executable, "-c", script)
+    assert mentions(result.stderr, "ignores backup_workers = 2", "already on with 1", "only once")
+    assert result.stderr.count("ignores") == 1
+
+
+def test_a_job_tells_a_script_without_ddp_and_ignores_its_call(tmp_path):
+    (tmp_path / "train.py").write_text("""
+import backupsync.ddp, torch
+backupsync.ddp.enable(3)
+for _ in range(10):
+    torch.ones(1, requires_grad=True).sum().backward()
+raise SystemExit(1)
+""")
+    backupsync = Path(sys.executable).with_name("backupsync")
+    result = run(tmp_path, backupsync, "run", "--ddp", "--workers=1", "--backup-workers=0", "train.py")
+    output = result.stdout + result.stderr
+    assert mentions(output, "enable() changes nothing", "already")
+    assert mentions(" ".join(output.split()), "first 10 backward passes", "independent copies")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["spawn", "fork"])
-def test_a_script_that_starts_its_own_ranks_gets_one_summary(tmp_path, method):
+@pytest.mark.parametrize(
+    ("method", "guard", "enabled"),
+    [("spawn", "True", True), ("fork", "True", True), ("spawn", "__name__ == '__main__'", False)],
+)
+def test_a_script_that_starts_its_own_ranks_gets_one_summary_or_warning(tmp_path, method, guard, enabled):
     (tmp_path / "train.py").write_text(f"""
 import backupsync.ddp, torch
-backupsync.ddp.enable()
+if {guard}:
+    backupsync.ddp.enable()
 
 def train(rank):
     torch.distributed.init_process_group("gloo", "file://{tmp_path}/store", rank=rank, world_size=2)
@@ -127,7 +195,8 @@ def train(rank):
 if __name__ == "__main__":
     torch.multiprocessing.start_processes(train, nprocs=2, start_method="{method}")
 """)
-    result = run(tmp_path, sys.executable, "train.py", MASTER_ADDR="localhost")
+    result = run(tmp_path, sys.executable, "train.py", MASTER_ADDR="localhost", TMPDIR=str(tmp_path))
     assert result.returncode == 0, result.stderr
-    assert result.stderr.count("2 iterations") == 1
-    assert "independent copies" not in result.stderr
+    assert result.stderr.count("2 iterations") == enabled
+    assert result.stderr.count("no effect") == (not enabled)
+    assert not list(tmp_path.glob("backupsync-*"))

@@ -9,43 +9,77 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from backupsync.ddp import standalone
 from backupsync.errors import BackupSyncError
+from backupsync.spec import SkipPolicy
 from backupsync_worker.ddp.connection import Credentials, say
-from backupsync_worker.ddp.start import Rank
+from backupsync_worker.ddp.start import USE_DDP, Rank, launcher_rank
+
+if TYPE_CHECKING:
+    from backupsync_worker.ddp.hooks import Hooks
+    from backupsync_worker.ddp.reporter import Reporter
 
 _BROADCAST_BYTES: Final = 512
+_MARKER: Final = "BACKUPSYNC_DDP_MARKER"
+"""Names a file that child processes create, to tell their parent that they have used DDP mode."""
 
 
-def enable(backups: int, processes: int | None, port: int, trace: str | os.PathLike[str] | None) -> None:
+class Options(NamedTuple):
+    """The arguments of `backupsync.ddp.enable`."""
+
+    backup_workers: int
+    processes_per_worker: int | None
+    port: int
+    trace: str | None
+    skip_policy: str
+
+
+def enable(options: Options) -> None:
     """See `backupsync.ddp.enable`."""
-    if Rank.enabled:
-        return
+    if isinstance(Rank.current, _OwnRank):
+        for name, new, old in zip(options._fields, options, Rank.current.options, strict=True):
+            if new != old:
+                say(
+                    f"warning: enable() ignores {name} = {new}, because DDP mode is already on with {old}; "
+                    "turn it on only once, or with the same options"
+                )
+    elif Rank.current is not None:
+        say("enable() changes nothing, because the job has already turned on DDP mode with its own options")
+    else:
+        _validate(options)
+        atexit.register(_OwnRank(options).exit)
+
+
+def _validate(options: Options) -> None:
     for name, value, least in (
-        ("backup_workers", backups, 0),
-        ("processes_per_worker", 1 if processes is None else processes, 1),
-        ("port", port, 0),
+        ("backup_workers", options.backup_workers, 0),
+        ("processes_per_worker", 1 if (given := options.processes_per_worker) is None else given, 1),
+        ("port", options.port, 0),
     ):
         if type(value) is not int or not least <= value <= 65535:
             raise BackupSyncError(f"{name} = {value!r}: must be a whole number from {least} to 65535")
+    if options.skip_policy not in list(SkipPolicy):
+        raise BackupSyncError(f"skip_policy = {options.skip_policy!r}: must be {' or '.join(SkipPolicy)}")
     if "TORCHELASTIC_RUN_ID" in os.environ:  # elsewhere, WORLD_SIZE may count nodes
-        _processes_per_worker(int(os.environ["WORLD_SIZE"]), backups, processes)
-    rank = _OwnRank(backups, processes, port, None if trace is None else str(Path(trace).absolute()))
-    atexit.register(rank.close)
+        _processes_per_worker(int(os.environ["WORLD_SIZE"]), options)
 
 
-def _processes_per_worker(world: int, backups: int, given: int | None) -> int:
+def _processes_per_worker(world: int, options: Options) -> int:
     """Raises BackupSyncError if the options do not fit the world size."""
-    local = int(os.environ.get("LOCAL_WORLD_SIZE", world))
-    even = local * int(os.environ.get("GROUP_WORLD_SIZE", "1")) == world
-    processes = given or (local if even and local < world else 1)
+    get, backups = os.environ.get, options.backup_workers
+    slurm_nodes = 1 if "," in get("SLURM_TASKS_PER_NODE", "") else int(get("SLURM_NNODES", "1"))  # "4(x2),3"
+    local = int(get("LOCAL_WORLD_SIZE") or (world if world % slurm_nodes else world // slurm_nodes))
+    nodes = int(get("GROUP_WORLD_SIZE") or world // local)
+    by_node = local * nodes == world and nodes > 1 and (backups < nodes or "GROUP_WORLD_SIZE" in os.environ)
+    processes = options.processes_per_worker or (local if by_node else 1)
     if world % processes:
         raise BackupSyncError(f"processes_per_worker = {processes}: must divide the world size, {world}")
-    if world > 1 and backups >= world // processes:
+    may_have_shrunk = int(get("TORCHELASTIC_MAX_RESTARTS", "0")) > 0
+    if world > 1 and backups >= world // processes and not may_have_shrunk:
         raise BackupSyncError(
             f"backup_workers = {backups}: must be less than the number of workers, "
             f"{world // processes}; lower it, or start more ranks"
@@ -53,40 +87,81 @@ def _processes_per_worker(world: int, backups: int, given: int | None) -> int:
     return processes
 
 
-class _OwnRank:
-    def __init__(self, backups: int, processes: int | None, port: int, trace: str | None) -> None:
-        self._backups, self._processes, self._port, self._trace = backups, processes, port, trace
-        self._rank = Rank(on_all_reduce=self._connect)
+class _OwnRank(Rank):
+    def __init__(self, options: Options) -> None:
+        self.options = options
         self._aggregator: subprocess.Popen[bytes] | None = None
-        self._started = False
+        self._started = self._used = False
         self._pid: int | None = os.getpid()
+        self._parent = None if _MARKER in os.environ else self._pid
+        marker = Path(os.environ.get("TMPDIR", "/tmp"), f"backupsync-{secrets.token_hex(16)}")  # noqa: S108
+        self._marker = Path(os.environ.setdefault(_MARKER, str(marker)))
+        super().__init__()
+
+    def _create_hooks(self, reporter: "Reporter") -> "Hooks":
+        from backupsync_worker.ddp.agreement import AgreeingHooks  # noqa: PLC0415 -- it imports torch
+
+        return AgreeingHooks(reporter, self._connect, self._on_plain_backward, self._note_use)
+
+    def _note_use(self) -> None:
+        if not self._used:
+            self._used, self._pid = True, os.getpid()
+            multiprocessing.util.Finalize(None, self.exit, exitpriority=0)  # its forked children skip atexit
+            if self._parent != self._pid:
+                with suppress(OSError):
+                    self._marker.touch()
+
+    def _warn_unused(self, fact: str, remedy: str) -> None:
+        """Print the warning, because the aggregator starts only with DDP's first all-reduce."""
+        dist = sys.modules.get("torch.distributed")
+        rank = str(dist.get_rank()) if dist and dist.is_initialized() else launcher_rank()
+        if rank in ("0", None):
+            say(f"warning: {fact}; {remedy}")
+        if self._parent != os.getpid():
+            self._note_use()  # the parent need not warn again
+
+    def _check_use(self) -> None:
+        if self._parent == os.getpid() and not self._used and not self._marker.exists():
+            copies = ", as with independent copies" if launcher_rank() else ""
+            self._warn_unused(
+                f"backup workers had no effect{copies}, because neither this process nor one that it started "
+                "trained a DistributedDataParallel model in DDP mode",
+                "if the script or its framework starts the ranks, call backupsync.ddp.enable() in each of "
+                f"them before training, or start it with torchrun -m backupsync.ddp; otherwise {USE_DDP}",
+            )
 
     def _connect(self, ddp: Any) -> None:
-        """Send the address and a new key through the process group, as anybody can read torch's store."""
+        """Send the port and a new key through the process group, as anybody can read torch's store."""
         if self._started:
             return
         import torch  # noqa: PLC0415 -- the script imports it first
 
-        self._pid = os.getpid()
-        multiprocessing.util.Finalize(None, self.close, exitpriority=0)  # its forked children skip atexit
         self._started, rank, world = True, torch.distributed.get_rank(), torch.distributed.get_world_size()
-        processes = _processes_per_worker(world, self._backups, self._processes)
+        processes = _processes_per_worker(world, self.options)
         text = self._start_aggregator(world, processes) if rank == 0 else ""
         shared = torch.tensor(
             list(text.encode().ljust(_BROADCAST_BYTES)), dtype=torch.uint8, device=ddp.device
         )
         torch.distributed.broadcast(shared, 0, group=ddp.process_group)
         if words := bytes(shared.tolist()).decode().split():
-            self._rank.connection.open(Credentials(words[0], standalone.JOB, bytes.fromhex(words[1]), rank))
+            port, key, *host = words  # rank 0's name for its own machine may mean nothing on this one
+            endpoint = f"tcp://{os.environ.get('MASTER_ADDR') or host[0] if host else '127.0.0.1'}:{port}"
+            self.connection.open(Credentials(endpoint, standalone.JOB, bytes.fromhex(key), rank))
 
     def _start_aggregator(self, world: int, processes: int) -> str:
-        """Return its endpoint and key, or "" if it did not start. A thread would compete for the GIL."""
-        host = os.environ.get("MASTER_ADDR") or socket.getfqdn()
-        local = os.environ.get("LOCAL_WORLD_SIZE") == str(world) or host in ("localhost", "127.0.0.1", "::1")
+        """Return its port, its key and, for other machines, a host. A thread would compete for the GIL."""
+        from backupsync_worker.ddp.agreement import all_use_loopback  # noqa: PLC0415
+
+        local = os.environ.get("LOCAL_WORLD_SIZE") == str(world) or all_use_loopback()
         key, workers = secrets.token_bytes(32), world // processes
-        listen = f"tcp://{'127.0.0.1' if local else '*'}:{self._port}"
-        backups = min(self._backups, workers - 1)
-        settings = standalone.Settings(listen, key, workers, backups, processes, self._trace)
+        wanted, _, port, trace, policy = self.options
+        listen = f"tcp://{'127.0.0.1' if local else '*'}:{port}"
+        if (backups := min(wanted, workers - 1)) < wanted:
+            say(
+                f"warning: backup_workers = {wanted} is lowered to {backups}, because it must be less than "
+                f"the number of workers, {workers}; start more ranks to use all of them"
+            )
+        settings = standalone.Settings(listen, key, workers, backups, processes, trace, SkipPolicy(policy))
         command = [sys.executable, "-P", "-m", standalone.__name__]
         try:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)  # noqa: S603
@@ -98,14 +173,16 @@ class _OwnRank:
         except (OSError, ValueError):
             say("the aggregator did not start, so the script trains as plain DDP")
             return ""
-        return f"tcp://{'127.0.0.1' if local else host}:{port} {key.hex()}"
+        return f"{port} {key.hex()} {'' if local else os.environ.get('MASTER_ADDR') or socket.getfqdn()}"
 
-    def close(self) -> None:
+    def exit(self) -> None:
         """Disconnect, and let the aggregator print its summary."""
         if self._pid != os.getpid():
             return
         self._pid = None
-        self._rank.close(finished=not hasattr(sys, "last_value"))
+        self.close(finished=not hasattr(sys, "last_value"))
+        if self._parent == os.getpid():
+            self._marker.unlink(missing_ok=True)
         if self._aggregator is not None:
             self._aggregator.terminate()
             with suppress(subprocess.TimeoutExpired):

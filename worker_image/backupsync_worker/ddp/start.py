@@ -13,7 +13,7 @@ from functools import partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from backupsync_lightning_hook import after_import
 
@@ -34,50 +34,88 @@ from backupsync_worker.training.slowness_injection import SlownessInjector
 
 if TYPE_CHECKING:
     from backupsync_worker.ddp.hooks import Hooks
+    from backupsync_worker.ddp.reporter import Reporter
+
+_PLAIN_PASSES: Final = 10
+"""A script may run fewer backward passes before its DDP model without a warning, as to find a batch size."""
+USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
 
 
 def launcher_rank() -> str | None:
     """Return the rank that torchrun, Slurm or MPI gave this process; None in a child of multiprocessing."""
-    ranks = map(os.environ.get, ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK"))
+    get = os.environ.get
+    # sbatch also sets SLURM_PROCID, for a script that srun has not started.
+    slurm = get("SLURM_PROCID") if get("SLURM_STEP_ID") or get("SLURM_NTASKS", "1") != "1" else None
+    ranks = get("RANK"), slurm, get("OMPI_COMM_WORLD_RANK"), get("PMI_RANK")
     return None if multiprocessing.parent_process() else next(filter(None, ranks), None)
 
 
 class Rank:
-    """DDP mode in this process. The callbacks are those of `Reporter` and `Hooks`."""
+    """DDP mode in this process. The callbacks are those of `Reporter`."""
 
-    enabled: ClassVar[bool] = False
+    current: ClassVar["Rank | None"] = None
 
     def __init__(
         self,
         inject: Callable[[int], InjectedStep | None] = lambda _: None,
         on_done: Callable[[Done], None] = lambda _: None,
-        on_all_reduce: Callable[[Any], None] = lambda _: None,
     ) -> None:
-        Rank.enabled = True
+        Rank.current = self
         self.connection = Connection()
         self._hooks: Hooks | None = None
+        self._plain_passes = 0
+        self._collectives: int | None = None
 
         def install(*_: object) -> None:
-            from backupsync_worker.ddp import hooks, reporter  # noqa: PLC0415 -- they import torch
+            from backupsync_worker.ddp import reporter  # noqa: PLC0415 -- it imports torch
 
-            self._hooks = hooks.Hooks(reporter.Reporter(self.connection, inject, on_done), on_all_reduce)
+            self._hooks = self._create_hooks(reporter.Reporter(self.connection, inject, on_done))
             self._hooks.install()
 
         after_import("torch", install)
 
-    def close(self, *, finished: bool) -> None:
-        """Send the last reports. `finished` says that the script has ended without an error."""
-        rank = launcher_rank()
-        if finished and self._hooks is not None and self._hooks.used:
-            self._hooks.reporter.timer.synchronize()
-        elif finished and rank is not None:
+    def _create_hooks(self, reporter: "Reporter") -> "Hooks":
+        from backupsync_worker.ddp.hooks import Hooks  # noqa: PLC0415
+
+        return Hooks(reporter, on_plain_backward=self._on_plain_backward)
+
+    def _on_plain_backward(self) -> None:
+        from backupsync_worker.ddp.graph import count_collectives  # noqa: PLC0415
+
+        self._plain_passes += 1
+        if self._plain_passes == 1:
+            self._collectives = count_collectives()
+        elif self._plain_passes == _PLAIN_PASSES:
+            alone = self._collectives is not None and self._collectives == count_collectives()
+            self._warn_unused(
+                f"the script ran its first {_PLAIN_PASSES} backward passes without a DistributedDataParallel "
+                "model, and backup workers have no effect on such passes: "
+                + (
+                    "its ranks did not communicate between them, like independent copies"
+                    if alone
+                    else "its ranks communicated in another way, as with FSDP or a manual all-reduce"
+                ),
+                f"unless the script does so later, {USE_DDP}",
+            )
+
+    def _warn_unused(self, fact: str, remedy: str) -> None:
+        self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
+
+    def _check_use(self) -> None:
+        if self._hooks is None or not self._hooks.used:
             fact = (
                 "the script never ran a DistributedDataParallel model, so its ranks ran as independent "
                 "copies, unless it exchanges gradients in another way"
             )
-            remedy = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
-            self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
-        self.connection.close(finished=finished, prints=rank in ("0", None))
+            self._warn_unused(fact, USE_DDP)
+
+    def close(self, *, finished: bool) -> None:
+        """Send the last reports. `finished` says that the script has ended without an error."""
+        if self._hooks is not None:
+            self._hooks.reporter.timer.close()
+        if finished and self._plain_passes < _PLAIN_PASSES:
+            self._check_use()
+        self.connection.close(finished=finished, prints=launcher_rank() in ("0", None))
 
 
 @contextmanager

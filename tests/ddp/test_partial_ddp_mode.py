@@ -1,0 +1,212 @@
+"""`enable()` in only some ranks, without DDP, and under launchers other than one torchrun."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+from message_facts import mentions
+
+pytestmark = pytest.mark.integration
+
+LAUNCHER = """
+import atexit, gc, json, os, sys, torch, torch._dynamo, torch.distributed.fsdp
+import backupsync_worker.ddp.agreement, backupsync_worker.ddp.own_launcher
+
+atexit._clear()
+gc.freeze()
+for line in sys.stdin:
+    directory, ranks = json.loads(line)
+    children = []
+    for rank, variables in enumerate(ranks):
+        if not (child := os.fork()):
+            os.chdir(directory)
+            os.environ.update(variables)
+            for stream in (1, 2):
+                os.dup2(os.open(f"{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
+            with open("train.py") as script:
+                exec(script.read(), {"rank": rank, "world": len(ranks)})
+            atexit._run_exitfuncs()
+            os._exit(0)
+        children.append(child)
+    print(json.dumps([os.waitpid(child, 0)[1] for child in children]), flush=True)
+os._exit(0)
+"""
+"""Forks the ranks of each job, so that torch is imported only once."""
+PRELUDE = """
+import datetime, os, torch, torch.distributed as dist
+from backupsync.ddp import enable
+
+def wrap(**options):
+    return torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), **options)
+
+def train(model, steps):
+    for _ in range(steps):
+        model.zero_grad()
+        model(torch.tensor([[2.0 * rank]])).sum().backward()
+        assert model.module.weight.grad.item() == world - 1
+
+timeout = datetime.timedelta(seconds=60)
+dist.init_process_group("gloo", f"file://{os.getcwd()}/store", timeout, rank=rank, world_size=world)
+"""
+NO_DDP = "without a DistributedDataParallel model"
+
+
+@pytest.fixture(scope="module")
+def launcher():
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-uc", LAUNCHER], env=environment, text=True, **pipes) as process:
+        yield process
+
+
+@pytest.fixture
+def launch(launcher, tmp_path):
+    """Run a script, and return what its ranks printed. `each` has the variables that differ by rank."""
+
+    def run(script, each=({}, {}), **variables):
+        ending = "\ndist.barrier()\ndist.destroy_process_group()\n"
+        (tmp_path / "train.py").write_text(PRELUDE + dedent(script) + ending)
+        ranks = [{"MASTER_ADDR": "127.0.0.1", "RANK": str(r)} | variables | own for r, own in enumerate(each)]
+        print(json.dumps([str(tmp_path), ranks]), file=launcher.stdin, flush=True)
+        codes = json.loads(launcher.stdout.readline())
+        output = "".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
+        assert codes == [0] * len(ranks), output
+        return output
+
+    return run
+
+
+@pytest.mark.parametrize(("steps", "missing"), [((0, None), 1), ((None, 0, 0), 0), ((0, 3), 1), ((3, 2), 0)])
+def test_ranks_that_do_not_all_enable_in_one_step_train_as_plain_ddp(launch, steps, missing):
+    script = f"""
+    model = wrap()
+    for step in range(6):
+        if step == {steps}[rank]:
+            enable()
+        train(model, 1)
+    """
+    output = launch(script, [{}] * len(steps))
+    assert mentions(output, "plain DDP", f"rank {missing} did not", "enable() in every rank")
+    assert output.count("backupsync:") == 1
+
+
+@pytest.mark.parametrize(("first", "static_graph"), [(0, False), (2, False), (0, True)])
+def test_a_rank_that_announces_itself_for_the_next_step_is_not_counted(launch, first, static_graph):
+    output = launch(f"""
+    from backupsync_worker.ddp.agreement import AgreeingHooks
+
+    files = dist.FileStore("order", 2)
+    agree, supports = AgreeingHooks._all_ranks_agree, AgreeingHooks._supports
+    if rank == 0:
+        AgreeingHooks._all_ranks_agree = lambda *given: (files.wait(["announced"]), agree(*given))[1]
+    else:
+        AgreeingHooks._supports = lambda *given: (supports(*given), files.set("announced", "1"))[0]
+    model = wrap(static_graph={static_graph})
+    train(model, {first} + rank)
+    enable()
+    train(model, 3 - rank)
+    """)
+    assert mentions(output, "plain DDP", "rank 1 did not")
+
+
+def test_all_ranks_can_enable_after_training_has_begun(launch):
+    output = launch("model = wrap(); train(model, 2); enable(0); train(model, 3)")
+    assert mentions(output, "3 iterations")
+
+
+def test_ranks_agree_although_they_have_sent_and_computed_different_things(launch):
+    script = """
+    enable(0)
+    model = wrap()
+    if rank == 0:
+        with model.no_sync():
+            model(torch.ones(1, 1))
+    dist.monitored_barrier()
+    train(model, 3)
+    """
+    assert mentions(launch(script, [{}] * 3), "3 iterations")
+
+
+@pytest.mark.parametrize(
+    ("wrapping", "exchange", "kind"),
+    [
+        ("", "", "independent copies"),
+        ("", "dist.all_reduce(model.weight.grad)", "manual all-reduce"),
+        ("torch.distributed.fsdp.fully_shard(model, mesh=dist.init_device_mesh('cpu', (2,)))", "", "FSDP"),
+    ],
+)
+def test_a_script_without_ddp_is_told_once_while_it_runs(launch, wrapping, exchange, kind):
+    output = launch(f"""
+    enable()
+    model = torch.nn.Linear(2, 2)
+    {wrapping}
+    for step in range(25):
+        model(torch.ones(1, 2)).sum().backward()
+        {exchange}
+        print("step", step)
+    """)
+    assert mentions(output.partition("step 10")[0], NO_DDP, "no effect", kind, "wrap the model")
+    assert output.count("backupsync:") == 1
+
+
+def test_a_few_passes_before_ddp_and_many_after_it_cause_no_warning(launch):
+    output = launch("""
+    enable(0)
+    for plain in (9, 20):
+        for _ in range(plain):
+            torch.ones(1, requires_grad=True).sum().backward()
+        train(wrap(), 2)
+    """)
+    assert mentions(output, "4 iterations")
+    assert "warning" not in output
+
+
+def test_enable_after_the_last_step_says_that_it_had_no_effect(launch):
+    output = launch("model = wrap(); train(model, 2); enable(); model(torch.ones(1, 1))")
+    assert mentions(output, "no effect", "enable()", "before training")
+
+
+def test_a_model_that_cannot_be_skipped_gets_only_that_warning(launch):
+    output = launch("enable(); torch._dynamo.config.optimize_ddp = 'python_reducer'; wrap()")
+    assert mentions(output, "standard reducer")
+    assert output.count("backupsync:") == 1
+
+
+SHOWS_SETTINGS = """
+from backupsync.ddp import standalone
+from backupsync_worker.ddp.connection import Connection
+
+def settings(*fields, original=standalone.Settings):
+    given = original(*fields)
+    print(f"{given.listen} {given.workers} workers, b={given.backups}, {given.skip_policy}")
+    return given
+
+def connect(connection, credentials, original=Connection.open):
+    print(f"rank {rank} connects to {credentials.endpoint}")
+    original(connection, credentials)
+
+standalone.Settings, Connection.open = settings, connect
+"""
+
+
+@pytest.mark.parametrize(
+    ("other", "listens"), [("localhost", "tcp://127.0.0.1:0"), ("127.0.0.2", "tcp://*:0")]
+)
+def test_each_rank_reaches_the_aggregator_at_its_own_master_address(launch, other, listens):
+    script = SHOWS_SETTINGS + "enable(skip_policy='IterationTime'); train(wrap(), 2)"
+    output = launch(script, [{"MASTER_ADDR": "localhost"}, {"MASTER_ADDR": other}])
+    assert mentions(output, listens, "IterationTime")
+    assert mentions(output, "rank 1 connects", socket.gethostbyname(other))
+    assert mentions(output, "worker 1 skipped 0 of 2")
+
+
+def test_an_elastic_job_that_has_shrunk_lowers_b(launch):
+    torchrun = {"TORCHELASTIC_RUN_ID": "a", "TORCHELASTIC_MAX_RESTARTS": "3", "WORLD_SIZE": "2"}
+    script = SHOWS_SETTINGS + "enable(2); train(wrap(), 2)"
+    output = launch(script, LOCAL_WORLD_SIZE="1", GROUP_WORLD_SIZE="2", **torchrun)
+    assert mentions(output, "backup_workers = 2", "lowered to 1", "more ranks")
+    assert mentions(output, "2 workers", "b=1", "Throughput")

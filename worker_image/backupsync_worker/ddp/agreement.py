@@ -1,0 +1,99 @@
+"""Finds out whether all ranks have DDP mode, before any of them adds a collective that the others would miss.
+
+Each rank announces itself in torch's store before an all-reduce of DDP, and reads the store after it. That
+all-reduce ends only when all ranks have begun it, so no announcement is still on its way.
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from backupsync_worker.ddp.connection import say
+from backupsync_worker.ddp.hooks import Hooks
+from backupsync_worker.ddp.model import Problem
+from backupsync_worker.ddp.reporter import Reporter
+
+
+class AgreeingHooks(Hooks):
+    """The hooks under the user's own launcher, where other ranks may not have them.
+
+    `on_use` is called when a DDP model has been trained, or a warning says why its passes cannot be skipped.
+    """
+
+    def __init__(
+        self,
+        reporter: Reporter,
+        on_all_reduce: Callable[[Any], None],
+        on_plain_backward: Callable[[], None],
+        on_use: Callable[[], None],
+    ) -> None:
+        super().__init__(reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward)
+        self._on_use = on_use
+        self._announced: set[str] = set()
+        self._verdict: bool | None = None
+
+    def _supports(self, ddp: Any) -> bool:
+        supported = super()._supports(ddp)
+        if supported and self._is_undecided(ddp):
+            with suppress(RuntimeError):  # the verdict reports a store that fails
+                if (key := _step_key(ddp)) not in self._announced:
+                    self._announced.add(key)
+                    if os.environ.get("MASTER_ADDR") not in ("localhost", "127.0.0.1", "::1"):
+                        _store().set("remote", "1")
+                    _store().append(key, f"{dist.get_rank()} ")
+        return supported
+
+    def _report(self, problem: Problem | None) -> None:
+        super()._report(problem)
+        if problem:
+            self._on_use()
+
+    def _is_undecided(self, ddp: Any) -> bool:
+        return self._verdict is None and ddp.process_group.size() == dist.get_world_size()
+
+    def _all_ranks_agree(self, ddp: Any) -> bool:
+        """The first rank to get here decides for all, also for those that turn on DDP mode later."""
+        self._on_use()
+        if self._is_undecided(ddp):
+            if ddp.device.type == "cuda":
+                torch.cuda.synchronize(ddp.device)
+            try:
+                present = max(
+                    (set(_store().get(key).split()) for key in self._announced), key=len, default=()
+                )
+                missing = [rank for rank in range(dist.get_world_size()) if b"%d" % rank not in present]
+                own = str(dist.get_rank()) if missing else "all"
+                verdict = _store().compare_set("verdict", "", own).decode()
+            except RuntimeError as error:
+                say(f"warning: the script trains as plain DDP, because torch's store has failed: {error}")
+                verdict = ""
+            self._verdict = verdict == "all"
+            if verdict == str(dist.get_rank()):
+                say(
+                    f"warning: the script trains as plain DDP, because rank {missing[0]} did not turn on DDP "
+                    f"mode in the same step as rank {verdict}; call backupsync.ddp.enable() in every rank "
+                    "before training, also in ranks that the script starts itself"
+                )
+        return bool(self._verdict)
+
+
+def all_use_loopback() -> bool:
+    """Whether `MASTER_ADDR` is a loopback address in every rank. Valid once all ranks agree."""
+    return not _store().check(["remote"])
+
+
+def _store() -> Any:
+    return dist.PrefixStore("backupsync", dist.distributed_c10d._get_default_store())
+
+
+def _step_key(ddp: Any) -> str:
+    """Name a model's next all-reduce, so that a rank that joins one step later is not counted for it."""
+    times = ddp.reducer.get_backward_stats()
+    trained = any(times) or (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued)
+    # Gloo also counts send and recv, in which ranks can differ, so the first step does without this number.
+    step = ddp.process_group._get_backend(ddp.device)._get_sequence_number_for_group() if trained else "first"
+    return f"{len(times)}/{step}"
