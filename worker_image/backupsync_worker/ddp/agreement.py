@@ -87,7 +87,8 @@ def all_use_loopback() -> bool:
 
 
 def _store() -> Any:
-    return dist.PrefixStore("backupsync", dist.distributed_c10d._get_default_store())
+    c10d: Any = dist.distributed_c10d
+    return c10d.PrefixStore("backupsync", c10d._get_default_store())
 
 
 def _step_key(ddp: Any) -> str:
