@@ -1,0 +1,13 @@
+"""The reference pages are generated."""
+
+import re
+from pathlib import Path
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def test_every_reference_page_names_its_generator():
+    """A written page belongs elsewhere, where `make docs` does not overwrite it."""
+    banner = re.compile(r"^<!-- .*made by `.+; do not edit\. -->$", re.IGNORECASE | re.MULTILINE)
+    pages = (DOCS / "reference").glob("*.md")
+    assert [page.name for page in pages if not banner.search(page.read_text(encoding="utf-8"))] == []
