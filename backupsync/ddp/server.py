@@ -8,7 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from backupsync import reasons
-from backupsync.ddp.decisions import Decider, Update, Work
+from backupsync.ddp.decisions import Decider, Update
+from backupsync.ddp.findings import Findings
+from backupsync.ddp.timeline import Work
+from backupsync.run_warnings import Remark
+from backupsync.spec import SkipPolicy
 from backupsync.trace import Gradient, Iteration, Line, Membership, Noticed
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import Authenticator
@@ -33,6 +37,8 @@ class RankServer:
         send: Callable[[bytes, Sequence[Buffer]], bool],
         record: Callable[[Line], None],
         iteration: int = 0,
+        skip_policy: SkipPolicy | None = None,
+        same_rank_remedy: str = "",
     ) -> None:
         self.iteration, self.examples = iteration, 0
         self.live: dict[int, str] = {}
@@ -40,11 +46,16 @@ class RankServer:
         self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES)
         self._processes, self._send, self._record = processes, send, record
         self._attempts: dict[int, int] = {}
-        self._decider = Decider(0, 0)
+        self._policy = skip_policy or SkipPolicy.THROUGHPUT
+        self._decider, self._findings = Decider(0, 0), Findings(same_rank_remedy)
         self._ranks: dict[bytes, int] = {}
         self._routes: dict[int, bytes] = {}
         self._closed: list[bytes] = []
-        self._noticed: set[str] = set()
+        self._protocols: dict[int, int] = {}
+        self._paces: dict[int, wire.Pace] = {}
+        self._noticed: dict[str, Remark] = {}
+        self._updated: dict[str, Remark] = {}
+        """The warnings whose totals have grown since they were recorded."""
         self._pinged = -math.inf
 
     @property
@@ -66,7 +77,8 @@ class RankServer:
         if attempts != self._attempts:
             for route in list(self._ranks):
                 self._remove(route, "released", now)
-            self._attempts, self._decider = dict(attempts), Decider(len(attempts), 0, self._processes)
+            self._attempts = dict(attempts)
+            self._decider = Decider(len(attempts), 0, self._processes, self._policy)
         self._decider.backups = max(0, min(backups, len(attempts) - 1))
 
     def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
@@ -94,7 +106,7 @@ class RankServer:
             self._closed = [
                 route
                 for rank, route in self._routes.items()
-                if not self._tell(rank, wire.Pace(rank in self._decider.slow))
+                if not self._tell(rank, self._decider.pace(rank))
             ]
 
     def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
@@ -105,6 +117,7 @@ class RankServer:
             raise Rejected(RefusalCode.NOT_A_MEMBER, detail)
         self._ranks.pop(self._routes.get(hello.rank, b""), None)
         self._ranks[route], self._routes[hello.rank] = hello.rank, route
+        self._protocols[hello.rank] = hello.protocol
         self._tell(hello.rank, wire.RankWelcome(mac))
         if worker not in self.live and all(rank in self._routes for rank in self._ranks_of(worker)):
             self.live[worker] = ""
@@ -112,24 +125,42 @@ class RankServer:
 
     def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
         match message:
-            case wire.Ready():
-                if decision := self._decider.on_ready(rank, message, now):
+            case wire.ReadyV1():
+                if decision := self._decider.on_ready(rank, wire.convert(message, wire.Ready), now):
                     self._tell(rank, decision)
-            case wire.Done():
-                before = self._decider.slow
-                if update := self._decider.on_done(rank, message, now):
-                    for changed in before ^ self._decider.slow:
-                        self._tell(changed, wire.Pace(changed not in before))
+            case wire.DoneV1():
+                if update := self._decider.on_done(rank, wire.convert(message, wire.Done), now):
+                    for each in self._routes:
+                        if (pace := self._decider.pace(each)) != self._paces.get(each):
+                            self._tell(each, pace)
                     self._record_update(update, now)
+                    for warning in self._findings.take(update, self._decider):
+                        self._warn(warning, now)
             case wire.RankNotice(name, fact, remedy) if name not in self._noticed:
-                self._noticed.add(name)
-                why = reasons.Reason(name)
-                self._record(Noticed(at=now, iteration=self.iteration, reason=why, fact=fact, remedy=remedy))
+                self._warn(Remark(reasons.Reason(name), fact, remedy), now)
             case wire.Goodbye():
                 self._remove(self._routes[rank], "released", now)
+                while self._updated and not self._routes:
+                    self._record_warning(self._updated.popitem()[1], now)
+
+    def _warn(self, warning: Remark, now: float) -> None:
+        """Record a warning at once, and its final totals when the script has ended."""
+        if (first := self._noticed.get(warning.reason)) is None:
+            self._noticed[warning.reason] = warning
+            self._record_warning(warning, now)
+        elif warning.remedy == first.remedy and warning != first:
+            self._updated[warning.reason] = warning
+
+    def _record_warning(self, warning: Remark, now: float) -> None:
+        reason, fact, remedy = warning.reason, warning.fact, warning.remedy
+        self._record(Noticed(at=now, iteration=self.iteration, reason=reason, fact=fact, remedy=remedy))
 
     def _tell(self, rank: int, message: wire.ToRank) -> bool:
-        return rank in self._routes and self._send(self._routes[rank], encode(message))
+        if rank not in self._routes:
+            return False
+        if isinstance(message, wire.Pace):
+            self._paces[rank] = message
+        return self._send(self._routes[rank], encode(wire.for_protocol(message, self._protocols[rank])))
 
     def _remove(self, route: bytes, event: str, now: float) -> None:
         if (rank := self._ranks.pop(route, None)) is not None:
@@ -146,11 +177,12 @@ class RankServer:
 
     def _record_update(self, update: Update, now: float) -> None:
         self.iteration = max(self.iteration, update.iteration)  # restarted ranks count from 0 again
-        work = {worker: [update.work[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
+        by_rank = update.timeline.work
+        work = {worker: [by_rank[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
         accepted = 0
         for worker in sorted(work, key=lambda worker: max(one.full_seconds for one in work[worker])):
             if worker in self.live:
-                self.live[worker] = work[worker][0].passes[-1].device
+                self.live[worker] = work[worker][0].passes[-1].done.device
             self._record(line := self._gradient(worker, work[worker], accepted, now))
             if line.outcome == Outcome.ACCEPTED:
                 accepted += 1
@@ -164,17 +196,19 @@ class RankServer:
                 live=len(work),
                 seconds=update.seconds,
                 saved_seconds=update.saved_seconds,
+                work_seconds=sum(map(sum, update.costs)),
+                skipped_work_seconds=sum(update.skipped_costs),
                 examples=self.examples,
-                loss=_loss(update.work),
+                loss=_loss(by_rank),
             )
         )
         self.iteration += 1
 
     def _gradient(self, worker: int, work: list[Work], place: int, now: float) -> Gradient:
-        passes = [done for one in work for done in one.passes]
+        passes = [each.done for one in work for each in one.passes]
         computed = [done for done in passes if not done.skipped]
         slowest = max(work, key=lambda one: one.full_seconds)
-        other = sum(done.other for done in slowest.passes)
+        reports = [each.done for each in slowest.passes]
         return Gradient(
             at=now,
             iteration=self.iteration,
@@ -191,19 +225,18 @@ class RankServer:
             loss=_loss(work),
             arrival_seconds=slowest.full_seconds,
             busy_seconds=slowest.full_seconds,
-            compute_seconds=slowest.full_seconds - other,
-            data_seconds=other,
+            compute_seconds=slowest.compute_seconds,
+            data_seconds=slowest.other_seconds,
             push_seconds=0.0,
-            cpu_seconds=sum(done.cpu for done in slowest.passes),
-            run_queue_seconds=sum(done.run_queue for done in slowest.passes),
-            throttled_seconds=sum(done.throttled for done in slowest.passes),
+            cpu_seconds=sum(done.cpu for done in reports),
+            run_queue_seconds=sum(done.run_queue for done in reports),
+            throttled_seconds=sum(done.throttled for done in reports),
             to_the_end=True,
         )
 
 
 def _loss(work: list[Work]) -> float | None:
     """Return the mean over ranks of the sum over micro-batches, which scripts divide by their number."""
-    loss = sum(math.nan if done.loss is None else done.loss for one in work for done in one.passes) / len(
-        work
-    )
+    losses = [each.done.loss for one in work for each in one.passes]
+    loss = sum(math.nan if one is None else one for one in losses) / len(work)
     return loss if math.isfinite(loss) else None

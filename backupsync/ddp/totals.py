@@ -22,9 +22,9 @@ class SkipTotals(RunCounters):
             for rank, its in sorted(self.ranks.items())
         ]
         return [
-            f"{format_count(self.updates, 'iteration')} in {_duration(self.ddp_seconds)}",
+            f"{format_count(self.updates, 'iteration')} in {format_duration(self.ddp_seconds)}",
             *(workers if backups else ()),
-            describe_saving(self.saving(backups), self.ddp_seconds, backups),
+            describe_saving(self.saving(backups), self.ddp_seconds, backups, self.work_left_out(backups)),
         ]
 
     def warnings(self) -> list[Remark]:
@@ -32,13 +32,24 @@ class SkipTotals(RunCounters):
         return list(warnings_for(self, RunContext(ddp=True, over=True)))
 
 
-def describe_saving(saved: float, seconds: float, backups: int) -> str:
-    """Describe the time saved in `seconds` of training; with b = 0, what one backup worker would save."""
+def describe_saving(saved: float, seconds: float, backups: int, left_out: float) -> str:
+    """Describe the time saved in `seconds` of training, and the share of the work that this left out.
+
+    With b = 0, both are what one backup worker would have done.
+    """
     plain = seconds + saved if backups else seconds
     subject = "skipping saved" if backups else "one backup worker would have saved"
     if plain <= 0 or saved < _MIN_SAVING * plain:
-        return f"{subject} less than {_MIN_SAVING:.0%} of plain DDP's training time"
-    return f"{subject} an estimated {_duration(saved)}, {saved / plain:.0%} of plain DDP's training time"
+        text = f"{subject} less than {_MIN_SAVING:.0%} of plain DDP's training time"
+    else:
+        duration = format_duration(saved)
+        text = f"{subject} an estimated {duration}, {saved / plain:.0%} of plain DDP's training time"
+    if plain <= 0 or not 0 < left_out < 1:
+        return text
+    return (
+        f"{text}, and left out {percent(left_out)} of the work; the time per trained example "
+        f"{'was' if backups else 'would have been'} {(1 - saved / plain) / (1 - left_out):.2f} times DDP's"
+    )
 
 
 def percent(ratio: float) -> str:
@@ -47,7 +58,8 @@ def percent(ratio: float) -> str:
     return {"0%": "<1%", "100%": ">99%"}.get(text, text) if 0 < ratio < 1 else text
 
 
-def _duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
+    """Format a time with two digits or more: 0.35 s, 12 s, 2 min 5 s."""
     if seconds < 60:
         return f"{seconds:.2g} s"
     minutes, rest = divmod(int(seconds), 60)

@@ -51,6 +51,26 @@ MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
     remedy="Reshuffle the data across workers in every epoch, as `DistributedSampler.set_epoch()` does, or "
     "replace the slow machine. With `backupWorkers: 0` nothing is skipped.",
 )
+SKIPPING_DOES_NOT_PAY = groups.TRAINING_WARNINGS.declare(
+    "SkippingDoesNotPay",
+    "The ranks of a DDP job wait for late workers that do not skip. Either the workers are late because of "
+    "costly batches, which the model must learn from, or a skip would lose more examples than it saves time.",
+    remedy="Give all ranks batches of similar cost, or replace the slow machine. `aggregation.skipPolicy: "
+    "IterationTime` skips these passes, but changes what the model learns or how long that takes.",
+)
+BUFFER_BROADCAST_WAITS = groups.TRAINING_WARNINGS.declare(
+    "BufferBroadcastWaits",
+    "In a DDP job, all ranks wait for a worker's late data when DDP broadcasts the model's buffers before "
+    "the forward pass. No skip can save that time.",
+    remedy="Pass `broadcast_buffers=False` to `DistributedDataParallel` (`forward_sync_buffers=False` from "
+    "torch 2.13 on), unless the ranks need rank 0's buffers in every step.",
+)
+COLLECTIVE_BEFORE_BACKWARD = groups.TRAINING_WARNINGS.declare(
+    "CollectiveBeforeBackward",
+    "In a DDP job, all ranks wait for a late worker in a collective between forward and backward. A skip can "
+    "then only save the extra time of a slow machine's backward pass. The message names the line.",
+    remedy="If the loss does not need the collective, as with logging, move it after backward.",
+)
 WORKERS_NEVER_ACCEPTED = groups.TRAINING_WARNINGS.declare(
     "WorkersNeverAccepted",
     "Every gradient of these workers arrived too late: they are always slower than the others.",
@@ -64,9 +84,10 @@ SHARE_TAKEN_OVER = groups.TRAINING_WARNINGS.declare(
 )
 SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(
     "SlowBatchesDiffer",
-    "The loss of dropped mini-batches differs significantly from that of the applied ones in the same "
-    "iterations. Slow examples (long texts, long episodes) are underrepresented in training.",
-    remedy="Set `droppedBatches: Requeue` or `backupWorkers: 0`.",
+    "Dropped or skipped mini-batches differ significantly from the applied ones, in their loss or, in a DDP "
+    "job, in their cost. Some examples, usually long texts or episodes, are underrepresented in training.",
+    remedy="Set `droppedBatches: Requeue` or `backupWorkers: 0`. In a DDP job, use the default `skipPolicy`, "
+    "and give the workers batches of similar length.",
 )
 NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
     "NearlyAllClipped",

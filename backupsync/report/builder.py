@@ -170,6 +170,7 @@ def _for_ddp(report: Report, counters: RunCounters) -> Report:
             skipped_ratio=skipped,
             seconds=counters.ddp_seconds,
             saved_seconds=counters.saving(report.final_backups),
+            work_left_out=counters.work_left_out(report.final_backups),
         ),
         workers=[
             structs.replace(worker, passes=ranks[worker.rank].passes, skipped=ranks[worker.rank].skipped)

@@ -67,6 +67,9 @@ class DdpReport(Struct, frozen=True, kw_only=True):
     """Sum of the iteration times."""
     saved_seconds: float
     """Estimated time saved over plain DDP; with b = 0, the time that one backup worker would have saved."""
+    work_left_out: float = 0.0
+    """The share of the forward and backward time that belongs to the skipped mini-batches, on machines of
+    equal speed; with b = 0, the share that one backup worker would have left out."""
 
 
 class Arrival(Struct, frozen=True, kw_only=True):

@@ -108,10 +108,21 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The time that skipping saved."""
     possible_seconds: float = 0.0
     """The time that one backup worker would have saved in the iterations that had none."""
+    work_seconds: float = 0.0
+    """The time of all forward and backward passes on machines that are not slow."""
+    skipped_work_seconds: float = 0.0
+    possible_work_seconds: float = 0.0
+    """The work that one backup worker would have skipped in the iterations that had none."""
 
     def saving(self, backups: int) -> float:
         """Return the estimate that applies to a DDP job that now has this many backup workers."""
         return self.saved_seconds if backups else self.possible_seconds
+
+    def work_left_out(self, backups: int) -> float:
+        """Return the share of the work that `saving` costs. Older traces only count the passes."""
+        if not self.work_seconds:
+            return self.skipped_ratio
+        return (self.skipped_work_seconds if backups else self.possible_work_seconds) / self.work_seconds
 
     @property
     def skipped_ratio(self) -> float:
@@ -141,7 +152,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 self.unsaved += 1
                 self.unsaved_last = line.error
             case Noticed():
-                self.noticed.setdefault(line.reason, (line.fact, line.remedy))
+                if not self.ddp_seconds or self.noticed.get(line.reason, ("", ""))[1] != line.remedy:
+                    self.noticed.setdefault(line.reason, (line.fact, line.remedy))
+                else:  # the same warning with newer totals
+                    self.noticed[line.reason] = line.fact, line.remedy
             case Traffic():
                 self.timing = RecentIterations(line)
             case _:
@@ -190,10 +204,13 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         self.timing.updated(line)
         if line.saved_seconds is not msgspec.UNSET:
             self.ddp_seconds += line.seconds
+            self.work_seconds += line.work_seconds or 0.0
             if line.live > line.required:
                 self.saved_seconds += line.saved_seconds
+                self.skipped_work_seconds += line.skipped_work_seconds or 0.0
             else:
                 self.possible_seconds += line.saved_seconds
+                self.possible_work_seconds += line.skipped_work_seconds or 0.0
         self.shrunk += line.note == "Shrunk"
         self.loss = line.loss if line.loss is not None else self.loss
         if isinstance(line.scale, float) and line.scale < 1.0:

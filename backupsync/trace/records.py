@@ -157,6 +157,11 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     """True if averaged buffers, such as the vectors of `spectral_norm`, were scaled back to length 1."""
     saved_seconds: float | UnsetType = UNSET
     """In a DDP job, the estimated time that skipping saved; with b = 0, that one backup worker would have."""
+    work_seconds: float | UnsetType = UNSET
+    """In a DDP job, the estimated time of all ranks' forward and backward passes on machines that are not
+    slow, including the skipped passes."""
+    skipped_work_seconds: float | UnsetType = UNSET
+    """The part of `work_seconds` that was skipped; with b = 0, that one backup worker would have skipped."""
 
     @property
     def figures(self) -> dict[str, float]:
@@ -178,7 +183,7 @@ class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
 
 
 class Noticed(_Line, tag="noticed", frozen=True, kw_only=True):
-    """A warning, which is recorded once per reason."""
+    """A warning. It is recorded once per reason; a DDP job repeats it at the end if its totals have grown."""
 
     at: float
     iteration: int

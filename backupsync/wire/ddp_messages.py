@@ -4,14 +4,16 @@ An iteration is one all-reduce of gradients. A backward pass is identified by it
 within that iteration, which is above 0 only with gradient accumulation. Every rank counts both from 0.
 """
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import Challenge, Detail, Index, Mac, Message, Nonce, Refused, Short
 
-DDP_PROTOCOL: Final = 1
+DDP_PROTOCOL: Final = 2
+SUPPORTED_DDP_PROTOCOLS: Final = (1, 2)
+M = TypeVar("M", bound=Message)
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
@@ -32,8 +34,8 @@ class RankProof(Message, tag="rank-proof", frozen=True):
     mac: Mac
 
 
-class Ready(Message, tag="ready", frozen=True):
-    """The rank has finished the forward pass that precedes a backward pass."""
+class ReadyV1(Message, tag="ready", frozen=True):
+    """`Ready` in protocol 1."""
 
     iteration: Index
     index: Index
@@ -42,8 +44,17 @@ class Ready(Message, tag="ready", frozen=True):
     """Whether the rank waits for a `Decision` before it continues."""
 
 
-class Done(Message, tag="done", frozen=True, kw_only=True):
-    """The rank has computed or skipped a backward pass. The times are those of its device."""
+class Ready(ReadyV1, tag="ready-2", frozen=True):
+    """The rank has finished the forward pass that precedes a backward pass."""
+
+    other: Seconds = 0.0
+    size: Index = 0
+    data_was_late: bool = False
+    """Whether `other` exceeded `Pace.late_seconds`, in a way that a skip could make up for."""
+
+
+class DoneV1(Message, tag="done", frozen=True, kw_only=True):
+    """`Done` in protocol 1."""
 
     iteration: Index
     last: bool = True
@@ -62,6 +73,22 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     examples: Index = 0
     loss: float | None = None
     device: Short = "cpu"
+
+
+class Done(DoneV1, tag="done-2", frozen=True, kw_only=True):
+    """The rank has computed or skipped a backward pass. The times are those of its device."""
+
+    index: Index | None = None
+    size: Index = 0
+    """The number of elements in the model's input tensors."""
+    all_reduce: Seconds = 0.0
+    """The wait for the all-reduce."""
+    collective_before: bool = False
+    """Whether the script ran a collective during `other`."""
+    buffer: Short = ""
+    """The name of a buffer, if DDP broadcast the buffers before the forward pass."""
+    collective: Short = ""
+    """The script's line, if it ran a collective between forward and backward."""
 
 
 class RankNotice(Message, tag="rank-notice", frozen=True):
@@ -90,13 +117,35 @@ class Decision(Message, tag="decision", frozen=True):
     skip: bool
 
 
-class Pace(Message, tag="pace", frozen=True):
-    """Whether the rank was slow in the last iteration, and so should ask before each backward pass."""
+class PaceV1(Message, tag="pace", frozen=True):
+    """`Pace` in protocol 1."""
 
     slow: bool
 
 
-FromRank = RankHello | RankProof | Ready | Done | RankNotice | Goodbye
-ToRank = Challenge | RankWelcome | Refused | Decision | Pace
+class Pace(PaceV1, tag="pace-2", frozen=True):
+    """When the rank should ask for a decision: before each backward pass if it is `slow`."""
+
+    late_seconds: Seconds | None = None
+    """The time between two passes from which its data counts as late."""
+    asks_if_late: bool = False
+    """False without backup workers, where late data only goes into the prediction."""
+
+
+FromRank = RankHello | RankProof | Ready | ReadyV1 | Done | DoneV1 | RankNotice | Goodbye
+ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1
 FROM_RANK: Final[Decoder[FromRank]] = Decoder(FromRank)
 TO_RANK: Final[Decoder[ToRank]] = Decoder(ToRank)
+_IN_PROTOCOL_1: Final[dict[type[Message], type[Message]]] = {Ready: ReadyV1, Done: DoneV1, Pace: PaceV1}
+
+
+def convert(message: Message, kind: type[M]) -> M:
+    """Return a message as its counterpart in the other protocol, with the fields that both have."""
+    if type(message) is kind:
+        return message
+    return kind(**{name: getattr(message, name) for name in kind.__struct_fields__ if hasattr(message, name)})
+
+
+def for_protocol(message: Message, protocol: int) -> Message:
+    """Return a message as a peer with this protocol version understands it."""
+    return convert(message, _IN_PROTOCOL_1.get(type(message), type(message))) if protocol == 1 else message

@@ -8,14 +8,17 @@ from backupsync.kube import names
 from backupsync.reasons import groups
 
 BUSY_MACHINE: Final = (
+    reasons.BUFFER_BROADCAST_WAITS,
     reasons.CHECKPOINTS_SLOW,
     reasons.CHIEF_BOTTLENECK,
+    reasons.COLLECTIVE_BEFORE_BACKWARD,
     reasons.CPU_OVERSUBSCRIBED,
     reasons.DATA_NEVER_APPLIED,
     reasons.EXCHANGE_BOTTLENECK,
     reasons.MOST_PASSES_SKIPPED,
     reasons.SCRIPT_NOT_AWAITED,
     reasons.SHARD_SLOW,
+    reasons.SKIPPING_DOES_NOT_PAY,
     reasons.SLOW_BATCHES_DIFFER,
     reasons.STRAGGLER_DETECTED,
     reasons.STRAGGLERS_JOB_WIDE,

@@ -19,16 +19,17 @@ SUCCEEDED = JobOutcome("Succeeded", reasons.COMPLETED)
 
 
 class Rank:
-    def __init__(self, context, aggregator, rank, attempt, key):
+    def __init__(self, context, aggregator, rank, attempt, key, protocol):
+        self.protocol = protocol
         self.socket = context.socket(zmq.DEALER)
         self.socket.rcvtimeo = int(DEADLINE * 1000)
         self.socket.connect(aggregator.launch.endpoint)
-        self.send(hello := wire.RankHello(UID, rank, attempt, wire.DDP_PROTOCOL, bytes(32)))
+        self.send(hello := wire.RankHello(UID, rank, attempt, protocol, bytes(32)))
         self.send(wire.RankProof(worker_proof(key, hello, self.expect(Challenge))))
         self.answer = self.expect(wire.RankWelcome | Refused)
 
     def send(self, message):
-        self.socket.send_multipart(encode(message))
+        self.socket.send_multipart(encode(wire.for_protocol(message, self.protocol)))
 
     def expect(self, kind):
         while not isinstance(message := decode(self.socket.recv_multipart(), 0, wire.TO_RANK)[0], kind):
@@ -40,8 +41,8 @@ class Rank:
 def connect():
     context, made = zmq.Context(), []
 
-    def ranks(aggregator, numbers=(0, 1, 2), attempt=1, key=KEY):
-        made.extend(Rank(context, aggregator, rank, attempt, key) for rank in numbers)
+    def ranks(aggregator, numbers=(0, 1, 2), attempt=1, key=KEY, protocol=wire.DDP_PROTOCOL):
+        made.extend(Rank(context, aggregator, rank, attempt, key, protocol) for rank in numbers)
         return made[-len(numbers) :]
 
     yield ranks
@@ -50,8 +51,9 @@ def connect():
 
 @pytest.fixture
 def serve(start):
-    def begin(backups=1, state=None, **launch):
+    def begin(backups=1, state=None, policy=None, **launch):
         manifest = ddp_job(backups).model_dump(by_alias=True, mode="json")
+        manifest["spec"]["aggregation"]["skipPolicy"] = policy
         return start(
             state=state or desired(workers=3 - backups, backups=backups), manifest=manifest, **launch
         )
@@ -106,8 +108,37 @@ def test_the_aggregator_may_be_the_first_to_use_the_volume(serve, tmp_path):
     assert trace.exists()
 
 
-def test_a_late_rank_is_permitted_to_skip_without_asking(serve, connect):
+@pytest.mark.parametrize("protocol", wire.SUPPORTED_DDP_PROTOCOLS)
+def test_a_slow_machine_is_told_to_ask_and_may_skip(serve, connect, protocol):
     aggregator = serve()
+    ranks = connect(aggregator, protocol=protocol)
+    train(aggregator, ranks, 4)
+    while not (pace := ranks[2].expect(wire.PaceV1)).slow:
+        pass
+    assert type(pace) is (wire.PaceV1 if protocol == 1 else wire.Pace)
+    for rank, forward in ((ranks[0], 0.1), (ranks[2], 0.3)):
+        rank.send(wire.Ready(4, 0, forward, waits=True))
+        assert rank.expect(wire.Decision).skip == (rank is ranks[2])
+
+
+def test_a_warning_about_waiting_comes_early_and_has_its_total_at_the_end(serve, connect):
+    aggregator = serve()
+    ranks = connect(aggregator)
+    for iterations, waited in ((range(6), "5 s"), (range(6, 21), "20 s")):
+        for iteration in iterations:
+            for rank in ranks:
+                times = {"other": float(rank is ranks[2]), "forward": 0.1, "backward": 0.2}
+                rank.send(wire.Done(iteration=iteration, buffer="mean", **times))
+        for rank in ranks if iterations.start else ():
+            rank.send(wire.Goodbye())
+        aggregator.until_status(
+            lambda status, waited=waited: any(f"waited {waited} for" in one.fact for one in status.remarks),
+            f"a wait of {waited}",
+        )
+
+
+def test_with_the_policy_iteration_time_a_late_rank_may_skip_without_asking(serve, connect):
+    aggregator = serve(policy="IterationTime")
     ranks = connect(aggregator)
     train(aggregator, ranks, 3)
     for rank in ranks[:2]:

@@ -13,9 +13,9 @@ from waiting import until
 from backupsync.ddp import standalone
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
+from backupsync.wire.auth import aggregator_proof, worker_proof
 from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import Challenge, RefusalCode
+from backupsync.wire.messages import Challenge, RefusalCode, Refused
 from backupsync_worker.ddp.connection import Connection, Credentials
 
 KEY = bytes(range(32))
@@ -60,7 +60,7 @@ def test_a_permission_ends_with_its_aggregator_and_the_next_one_permits_again(st
         fast.send(wire.Done(iteration=iteration, forward=1, backward=2))
         slow.send(wire.Done(iteration=iteration, forward=50, backward=100))
         iteration += 1
-        return slow.slow and slow.ask(wire.Ready(iteration, 0, 50, waits=True))
+        return slow.pace.slow and slow.ask(wire.Ready(iteration, 0, 50, waits=True))
 
     asyncio.run(until(slow_rank_may_skip))
     assert slow.may_skip(iteration, 0)
@@ -94,6 +94,29 @@ def test_only_a_rank_of_this_job_with_its_key_is_admitted(stack):
     assert join(protocol=0).code == RefusalCode.PROTOCOL
     assert join(rank=2).code == join(attempt=2).code == RefusalCode.NOT_A_MEMBER
     assert isinstance(join(), wire.RankWelcome)
+
+
+def test_a_rank_uses_protocol_1_with_an_aggregator_that_refuses_the_current_one(stack):
+    router = open_socket(stack, zmq.ROUTER)
+    endpoint = f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
+    rank, challenge = connect(stack, endpoint, 0, heartbeatSeconds=0.5, timeoutSeconds=1.0), Challenge(KEY, 1)
+    message = None
+    while not isinstance(message, wire.DoneV1):
+        rank.send(wire.Done(iteration=3, forward=1.0, size=8))
+        if not router.poll(50):
+            continue
+        route, *frames = router.recv_multipart()
+        match message := decode(frames, 0, wire.FROM_RANK)[0]:
+            case wire.RankHello():
+                hello, answer = (
+                    message,
+                    challenge if message.protocol == 1 else Refused(RefusalCode.PROTOCOL, ""),
+                )
+                router.send_multipart([route, *encode(answer)])
+            case wire.RankProof():
+                welcome = wire.RankWelcome(aggregator_proof(KEY, hello, challenge))
+                router.send_multipart([route, *encode(welcome)])
+    assert message == wire.DoneV1(iteration=3, forward=1.0)
 
 
 def test_a_rank_takes_no_permission_from_a_server_without_the_key(stack):

@@ -1,112 +1,319 @@
-"""The decisions of DDP mode, with simulated ranks in virtual time."""
+"""Who skips in DDP mode and what the job reports, with given times instead of a clock."""
 
-import heapq
 import random
-from collections import defaultdict
+from collections import Counter
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from message_facts import mentions
 
+from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP, Decider
-from backupsync.wire.ddp_messages import Done, Ready
+from backupsync.spec import SkipPolicy
+from backupsync.wire.ddp_messages import Done
+
+from .simulated_ranks import Job, Times, scaled
+
+ITERATION_TIME = SkipPolicy.ITERATION_TIME
+ADAPTED = 4
+"""The first iteration in which a machine that is always slow skips."""
+NETWORK = {"all_reduce": 1.5, "exposed": 0.5}
 
 
-def simulate(times, *, workers=4, backups=1, processes=1, passes=1, iterations=12, skippable=True):
-    """Return the updates, and the ranks that skipped each pass. `times` returns (forward, backward)."""
-    decider, now = Decider(workers, backups, processes), 0.0
-    permitted, skipped, updates = set(), defaultdict(set), []
-
-    def train(rank, iteration):
-        for index in range(passes):
-            forward, backward = times(rank, iteration)
-            yield forward
-            skips = (rank, iteration, index) in permitted
-            ready = Ready(iteration, index, forward, waits=rank in decider.slow and not skips)
-            answer = decider.on_ready(rank, ready, now)
-            if skips := skippable and (skips or (answer is not None and answer.skip)):
-                skipped[iteration, index].add(rank)
-                backward = 0.0
-            yield backward
-            outcome = {"skipped": skips, "skippable": skippable, "last": index == passes - 1}
-            done = Done(iteration=iteration, forward=forward, backward=backward, **outcome)
-            if update := decider.on_done(rank, done, now):
-                updates.append(update)
-
-    for iteration in range(iterations):
-        events = [(now, rank, train(rank, iteration)) for rank in range(workers * processes)]
-        while events:
-            now, rank, steps = heapq.heappop(events)
-            permitted |= {(late, one.iteration, one.index) for late, one in decider.expire(now)}
-            if (seconds := next(steps, None)) is not None:
-                heapq.heappush(events, (now + seconds, rank, steps))
-    return updates, dict(skipped)
+def slow(factor, ranks=(2,)):
+    return lambda rank, *_: scaled(factor if rank in ranks else 1)
 
 
-def slowed(is_slow, factor=2.36):
-    return lambda rank, iteration: (factor, 2 * factor) if is_slow(rank, iteration) else (1.0, 2.0)
+def stalls(seconds, every=1):
+    return lambda rank, at, index: Times(other=seconds * (rank == 2 and at >= 4 and at % every == index == 0))
 
 
-def test_ranks_that_are_nearly_on_time_compute_every_pass():
-    noise = random.Random(0)
-    updates, skipped = simulate(lambda *_: (noise.gauss(1, 0.03), noise.gauss(2, 0.06)), iterations=200)
-    assert not skipped
-    assert sum(update.saved_seconds for update in updates) == 0
+def drawn(draw, *, visible, machine=1):
+    """Batches whose cost is `draw(generator)`. Rank 2's machine is `machine` times slower."""
+
+    def times(rank, iteration, index):
+        cost = draw(random.Random(f"{rank} {iteration} {index}"))
+        return scaled(cost * (machine if rank == 2 else 1), size=round(100 * (cost if visible else 1)))
+
+    return times
+
+
+def lognormal(generator):
+    return generator.lognormvariate(0, 0.6)
+
+
+def long_in_turn(*, visible):
+    return lambda rank, at, _: scaled(3, size=300 if visible else 100) if rank == at % 3 else Times()
+
+
+UNEVEN = {
+    "lognormal": lognormal,
+    "slightly uneven": lambda generator: generator.lognormvariate(0, 0.25),
+    "one in five is long": lambda generator: 3 if generator.random() < 0.2 else 1,
+    "every second is long": lambda generator: 3 if generator.random() < 0.5 else 1,
+    "uniform": lambda generator: generator.uniform(0.1, 2),
+}
+PATTERNS = {
+    "nobody slow": slow(1),
+    **{f"one {factor} times slower": slow(factor) for factor in (1.15, 1.25, 1.4, 2.36, 5)},
+    "half twice as slow": lambda rank, *_: scaled(1 + rank % 2),
+    "uneven batches": drawn(lognormal, visible=True),
+    "uneven batches and a slow machine": drawn(lognormal, visible=False, machine=2.36),
+    "stalls": stalls(6, every=4),
+    "a slow loader": stalls(3),
+    "a slightly slow loader": stalls(0.4),
+    "all loaders stall": lambda rank, at, _: Times(other=(5 + 0.01 * rank) * (at % 5 == 0)),
+}
+SCRIPTS = {
+    "plain": {},
+    "accumulation": {"passes": 4},
+    "buffers": {"buffer": "mean"},
+    "a collective before backward": {"collective": "train.py, line 9"},
+    "accumulation with a collective per pass": {"passes": 3, "collective_before": True},
+    "a network": NETWORK,
+    "a slow network": {"all_reduce": 9, "exposed": 7.5},
+    "skipping takes long": {"skip_seconds": 1.9},
+}
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize("workers", [3, 8])
+def test_the_time_per_trained_example_is_never_much_above_that_of_ddp(workers, script):
+    ratios = {}
+    for name, times in PATTERNS.items():
+        plain, ours = (Job(times, workers=workers, backups=b, **SCRIPTS[script]) for b in (0, 1))
+        ratios[name] = ours.per_example() / plain.per_example()
+    assert max(ratios.values()) <= 1.03, ratios
 
 
 @pytest.mark.parametrize("passes", [1, 4, 16])
-def test_a_slow_rank_does_not_delay_the_iteration(passes):
-    updates, skipped = simulate(slowed(lambda rank, _: rank == 2), passes=passes)
-    assert set().union(*skipped.values()) == {2}
-    assert min(skipped)[0] == WARM_UP
-    assert updates[-1].seconds <= 1.1 * 3 * passes
-    assert updates[-1].seconds + updates[-1].saved_seconds == pytest.approx(2.36 * 3 * passes)
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_a_slow_machine_does_not_delay_the_iteration(policy, passes):
+    job = Job(slow(2.36), passes=passes, policy=policy, iterations=12)
+    assert job.skipping_ranks == {2}
+    assert min(job.skipped)[0] == (WARM_UP if policy is ITERATION_TIME else ADAPTED)
+    assert job.updates[-1].seconds <= 1.1 * 3 * passes
+    assert job.updates[-1].seconds + job.updates[-1].saved_seconds == pytest.approx(2.36 * 3 * passes)
+    assert not job.warnings
 
 
-def test_a_slow_rank_computes_the_micro_batches_that_it_has_time_for():
-    _, skipped = simulate(slowed(lambda rank, _: rank == 2, 1.5), passes=8)
-    assert sum(iteration == 11 for iteration, _ in skipped) == 4
+def test_a_slightly_slow_machine_skips_only_where_its_batch_is_a_small_share():
+    three = Job(slow(1.25), workers=3)
+    assert not three.skipped
+    assert mentions(three.warnings[reasons.SKIPPING_DOES_NOT_PAY], "worker 2", "1.25 times slower", "Replace")
+    assert three.first_warned[reasons.SKIPPING_DOES_NOT_PAY] < 10
+    assert Job(slow(1.25), workers=8).skipping_ranks == {2}
+    assert Job(slow(1.25), workers=3, policy=ITERATION_TIME).skipping_ranks == {2}
 
 
-def test_the_permission_follows_the_slow_rank_at_once():
-    _, skipped = simulate(slowed(lambda rank, iteration: rank == iteration // 3))
-    assert skipped == {(iteration, 0): {iteration // 3} for iteration in range(WARM_UP, 12)}
+@pytest.mark.parametrize("visible", [True, False], ids=["padded", "packed"])
+@pytest.mark.parametrize("workers", [2, 3, 8])
+@pytest.mark.parametrize("costs", UNEVEN)
+def test_equal_machines_compute_their_costly_batches(costs, workers, visible):
+    times = drawn(UNEVEN[costs], visible=visible)
+    job = Job(times, workers=workers, iterations=200)
+    costly = [(at, rank) for at in range(200) for rank in range(workers) if times(rank, at, 0).forward > 1.2]
+    assert sum(rank in job.skipped.get((at, 0), ()) for at, rank in costly) <= 0.02 * len(costly)
+    assert reasons.SLOW_BATCHES_DIFFER not in job.warnings
 
 
-def test_a_rank_that_was_slow_only_in_backward_skips_until_it_has_recovered():
-    _, skipped = simulate(lambda rank, at: (1.0, 6.0 if rank == 1 and at < 10 else 2.0), iterations=40)
-    assert skipped[5, 0] == {1}
-    assert max(skipped)[0] < 25
+def test_a_job_says_that_it_waits_for_costly_batches():
+    warning = Job(long_in_turn(visible=True), workers=3).warnings[reasons.SKIPPING_DOES_NOT_PAY]
+    assert mentions(warning, "costly batches", "by length")
 
 
-def test_nothing_is_skipped_if_the_iteration_would_wait_for_another_rank_anyway():
-    assert not simulate(slowed(lambda rank, _: rank < 2))[1]
+def test_a_rank_that_always_has_the_larger_batch_computes_it():
+    assert not Job(lambda rank, *_: scaled(4, size=200) if rank == 2 else Times()).skipped
 
 
-def test_only_the_slow_ranks_of_a_worker_skip():
-    _, skipped = simulate(slowed(lambda rank, _: rank in (3, 5)), processes=3)
-    assert skipped[5, 0] == {3, 5}
+def test_the_only_rank_that_still_has_data_computes_it():
+    def times(rank, iteration, _):
+        epoch, step = divmod(iteration, 10)
+        return scaled(30, size=30) if step < 6 or (rank + epoch) % 3 == 0 else scaled(1, size=1)
+
+    assert not Job(times, workers=3, iterations=60).skipped
 
 
-@pytest.mark.parametrize("factor", [1.05, 2.36, 5])
-def test_without_backup_workers_the_estimate_is_what_one_saves(factor):
-    times = slowed(lambda rank, _: rank == 0, factor)
-    (*_, without), skipped = simulate(times, backups=0)
-    (*_, with_one), _ = simulate(times)
-    assert not skipped
-    assert without.saved_seconds == pytest.approx(without.seconds - with_one.seconds)
-    assert simulate(times, backups=0, skippable=False)[0][-1].saved_seconds == 0
+@pytest.mark.parametrize("visible", [True, False], ids=["padded", "packed"])
+def test_a_slow_machine_skips_long_and_short_batches_alike(visible):
+    times = drawn(lambda generator: generator.lognormvariate(0, 0.3), visible=visible, machine=2.36)
+    job = Job(times, workers=8, iterations=200)
+    own = {at: times(2, at, 0).forward for at in range(200)}
+    skipped = [seconds for at, seconds in own.items() if 2 in job.skipped.get((at, 0), ())]
+    assert len(skipped) > 160
+    assert sum(skipped) / len(skipped) == pytest.approx(sum(own.values()) / len(own), rel=0.05)
+    assert reasons.SLOW_BATCHES_DIFFER not in job.warnings
 
 
-@given(st.integers(1, 4), st.integers(0, 3), st.integers(1, 2), st.integers(1, 3), st.integers())
-def test_at_most_b_workers_skip_a_pass(needed, backups, processes, passes, seed):
+def test_a_batch_that_is_slow_to_load_because_it_is_large_is_computed():
+    def times(rank, iteration, _):
+        return scaled(3, size=300, other=6) if rank == iteration % 4 else Times()
+
+    assert not Job(times).skipped
+
+
+def test_a_machine_that_has_recovered_computes_at_once_and_the_next_slow_one_skips():
+    job = Job(lambda rank, at, _: scaled(2.36 if rank == at // 10 else 1))
+    assert job.skipped == {(at, 0): {at // 10} for at in range(ADAPTED, 40) if at % 10 >= 3}
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_a_rank_that_was_slow_only_in_backward_skips_until_it_has_recovered(policy):
+    job = Job(lambda rank, at, _: Times(1, 6 if rank == 1 and at < 10 else 2), policy=policy)
+    assert job.skipped[5, 0] == {1}
+    assert max(job.skipped)[0] < 26
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_slow_machines_skip_only_if_there_are_backups_for_all(policy):
+    assert not Job(slow(2.36, (0, 1)), workers=8, policy=policy).skipped
+    assert Job(slow(2.36, (0, 1)), workers=8, backups=2, policy=policy).skipped[9, 0] == {0, 1}
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_only_the_slow_ranks_of_a_worker_skip(policy):
+    assert Job(slow(2.36, (3, 5)), processes=3, policy=policy).skipped[5, 0] == {3, 5}
+
+
+@pytest.mark.parametrize("passes", [1, 4])
+def test_a_rank_makes_up_for_late_data_from_its_first_stall_on(passes):
+    job = Job(stalls(4, every=4), workers=8, passes=passes)
+    assert Counter(at for at, _ in job.skipped) == dict.fromkeys(range(4, 40, 4), min(2, passes))
+
+
+@pytest.mark.parametrize(
+    ("script", "reason", "facts"),
+    [
+        ({"buffer": "norm.mean"}, reasons.BUFFER_BROADCAST_WAITS, ("norm.mean", "broadcast_buffers=False")),
+        (
+            {"collective": "a.py, line 9"},
+            reasons.COLLECTIVE_BEFORE_BACKWARD,
+            ("a.py, line 9", "after backward"),
+        ),
+    ],
+)
+@pytest.mark.parametrize("backups", [0, 1])
+def test_late_data_that_all_ranks_have_waited_for_is_computed_and_explained(backups, script, reason, facts):
+    job = Job(stalls(2), workers=3, backups=backups, iterations=24, **script)
+    assert (job.skipped, job.saved, list(job.warnings)) == ({}, 0, [reason])
+    assert mentions(job.warnings[reason], "waited 40 s for worker 2", *facts)
+    assert job.first_warned[reason] < 10
+
+
+def test_a_collective_before_backward_limits_what_a_slow_machine_saves():
+    job = Job(slow(2.36), workers=3, collective="train.py, line 9")
+    assert job.updates[-1].saved_seconds == pytest.approx(2 * 1.36)
+    assert list(job.warnings) == [reasons.COLLECTIVE_BEFORE_BACKWARD]
+
+
+@pytest.mark.parametrize("script", ["plain", "accumulation", "buffers", "a collective before backward"])
+@pytest.mark.parametrize("policy", SkipPolicy)
+@pytest.mark.parametrize(
+    "times",
+    [slow(1.25), slow(2.36), slow(5), stalls(2), long_in_turn(visible=True), long_in_turn(visible=False)],
+    ids=["1.25", "2.36", "5", "stalls", "padded", "packed"],
+)
+def test_the_reported_and_the_predicted_saving_are_the_measured_one(times, policy, script):
+    plain, ours = (Job(times, workers=3, backups=b, policy=policy, **SCRIPTS[script]) for b in (0, 1))
+    assert not plain.skipped
+    assert ours.saved == pytest.approx(plain.now - ours.now, abs=0.02 * plain.now)
+    assert plain.saved == pytest.approx(plain.now - ours.now, abs=0.05 * plain.now)
+
+
+@pytest.mark.parametrize("script", ["a network", "a slow network", "skipping takes long"])
+@pytest.mark.parametrize("times", [slow(5), stalls(3)], ids=["machine", "loader"])
+def test_the_reported_saving_counts_what_a_skip_costs(times, script):
+    plain, ours = (Job(times, workers=8, backups=b, **SCRIPTS[script]) for b in (0, 1))
+    assert ours.saved == pytest.approx(plain.now - ours.now, abs=0.02 * plain.now)
+
+
+def test_nothing_is_predicted_for_passes_that_cannot_be_skipped():
+    job = Job(slow(2.36), backups=0, skippable=False)
+    assert (job.saved, job.work_left_out, job.warnings) == (0, 0, {})
+
+
+def test_the_work_of_a_slow_machine_counts_as_much_as_that_of_the_others():
+    assert Job(slow(2.36), workers=3, iterations=200).work_left_out == pytest.approx(1 / 3, abs=0.01)
+
+
+@pytest.mark.parametrize("visible", [True, False], ids=["padded", "packed"])
+def test_iteration_time_skips_costly_batches_and_says_so_while_the_job_runs(visible):
+    job = Job(long_in_turn(visible=visible), workers=3, policy=ITERATION_TIME, iterations=100)
+    assert job.skipped == {(at, 0): {at % 3} for at in range(WARM_UP, 100)}
+    assert job.work_left_out == pytest.approx(0.6, abs=0.02)
+    assert mentions(job.warnings[reasons.SLOW_BATCHES_DIFFER], "times as much", "long examples")
+    assert job.first_warned[reasons.SLOW_BATCHES_DIFFER] < 20
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_ranks_that_are_nearly_on_time_compute_every_pass(policy):
+    noise = random.Random(0)
+    job = Job(lambda *_: Times(noise.gauss(1, 0.03), noise.gauss(2, 0.06)), iterations=200, policy=policy)
+    assert (job.skipped, job.saved, job.warnings) == ({}, 0, {})
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_a_slow_rank_computes_the_micro_batches_that_it_has_time_for(policy):
+    job = Job(slow(1.5), passes=8, policy=policy, iterations=12)
+    assert sum(iteration == 11 for iteration, _ in job.skipped) == 4
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+@pytest.mark.parametrize("passes", [2, 3, 8])
+@pytest.mark.parametrize(
+    "times",
+    [slow(1.5), stalls(2), lambda rank, _, index: Times(other=2 * (rank == 2 and index == 1))],
+    ids=["machine", "late first pass", "late second pass"],
+)
+def test_every_position_of_an_accumulated_step_keeps_its_weight(times, passes, policy):
+    job, weights = Job(times, workers=3, passes=passes, policy=policy, iterations=200), Counter()
+    computed = Counter(iteration for iteration, *_ in job.computed)
+    for iteration, index, *_ in job.computed:
+        weights[index] += passes / computed[iteration] / 200
+    assert job.skipped or times(2, 9, 1).other
+    # In the whole run, a position loses at most about the weight of one skipped pass.
+    assert list(weights.values()) == pytest.approx([1] * passes, abs=max(2, passes) / 3 / 200)
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_skipping_ends_once_ranks_have_had_unequal_numbers_of_passes(policy):
+    job = Job(slow(2.36), passes=lambda rank, at: 4 if (rank, at) == (0, 10) else 1, policy=policy)
+    assert max(job.skipped)[0] in (9, 10)
+    assert mentions(job.warnings[reasons.SKIPPING_UNSAFE], "different numbers", "micro-batches")
+
+
+def test_a_rank_that_connects_in_the_middle_of_an_iteration_does_not_end_skipping():
+    decider = Decider(2, 1)
+    for rank, index in ((0, 0), (0, 1), (1, 1)):
+        update = decider.on_done(rank, Done(iteration=0, index=index, last=index == 1), 0.0)
+    assert update is not None
+    assert not decider.unequal_passes
+
+
+def test_ranks_with_the_same_losses_are_told_that_they_read_the_same_data():
+    warning = Job(lambda _, at, __: Times(loss=1 / (1 + at))).warnings[reasons.SAME_RANK]
+    assert mentions(warning, "same loss", "get_rank()")
+    assert not Job(lambda rank, at, _: Times(loss=1 / (1 + at + rank))).warnings
+    assert not Job(lambda _, at, __: Times(loss=1 / (1 + at)), collective="train.py, line 9").warnings
+
+
+@given(
+    st.integers(1, 4), st.integers(0, 3), st.integers(1, 2), st.integers(1, 3), st.integers(),
+    st.sampled_from(SkipPolicy), st.booleans(),
+)  # fmt: skip
+def test_at_most_b_workers_skip_a_pass(needed, backups, processes, passes, seed, policy, varying):
     noise = random.Random(seed)
-    updates, skipped = simulate(
-        lambda *_: (noise.lognormvariate(0, 1), noise.lognormvariate(0, 1)),
+    speeds = [noise.choice([0, 1, 1, 5]) for _ in range((needed + backups) * processes)]
+    job = Job(
+        lambda rank, *_: Times(*(speeds[rank] * noise.lognormvariate(0, 1) for _ in range(3))),
         workers=needed + backups,
         backups=backups,
         processes=processes,
-        passes=passes,
+        passes=(lambda _, at: 1 + at % passes) if varying else passes,
+        policy=policy,
+        iterations=12,
     )
-    assert [update.iteration for update in updates] == list(range(12))
-    assert all(len({rank // processes for rank in ranks}) <= backups for ranks in skipped.values())
+    assert [update.iteration for update in job.updates] == list(range(12))
+    assert all(len({rank // processes for rank in ranks}) <= backups for ranks in job.skipped.values())
+    assert all(update.saved_seconds >= -1e-9 for update in job.updates)

@@ -2,6 +2,7 @@
 
 import ddp_cases
 import pytest
+import rank_cases
 
 pytestmark = pytest.mark.integration
 
@@ -23,3 +24,13 @@ def test_every_permitted_pass_after_the_first_two_iterations_is_skipped(results)
 
 def test_skipping_ends_when_a_collective_appears_in_backward(results):
     assert [step for step, _, _ in results["CollectiveBeginsLater"][0]["skipped"]] == [2, 3]
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory):
+    return rank_cases.run(tmp_path_factory.mktemp("ranks"), "gloo", rank_cases.ON_CPUS)
+
+
+@pytest.mark.parametrize("name", rank_cases.ON_CPUS)
+def test_both_ranks_find_the_right_value(found, name):
+    assert found[name] == [rank_cases.EXPECTED[name]] * 2

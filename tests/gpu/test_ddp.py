@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import ddp_cases
+import rank_cases
 
 CASES = [
     "Plain",
@@ -85,3 +86,15 @@ def test_a_rank_whose_host_is_on_time_but_whose_gpu_is_slow_skips(mock_cuda, two
 
 def test_a_rank_that_is_on_time_never_waits_for_its_gpu(tmp_path):
     assert "8 iterations" in torchrun(tmp_path, 1, NO_WAIT)
+
+
+def test_the_ranks_keep_their_gradients_and_numbers_the_same_over_nccl(two_gpus, tmp_path, subtests):
+    for name, ranks in rank_cases.run(tmp_path, "nccl", rank_cases.ON_GPUS).items():
+        with subtests.test(name):
+            assert ranks == [rank_cases.EXPECTED[name]] * 2
+
+
+def test_what_only_a_gpu_needs(mock_cuda, two_gpus, tmp_path, subtests):
+    for name, ranks in rank_cases.run(tmp_path, "nccl", rank_cases.ON_THE_MOCK).items():
+        with subtests.test(name):
+            assert ranks == [rank_cases.EXPECTED[name]] * 2

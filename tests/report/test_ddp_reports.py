@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from ddp_traces import ddp_iteration, ddp_job, ddp_trace
+from msgspec import structs
 from rich.console import Console
 
 from backupsync import reasons
@@ -15,7 +16,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.report.comparison import Result
-from backupsync.trace import Resized
+from backupsync.trace import Iteration, Resized
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_client.local.events import Snapshot
 from backupsync_client.local.progress.reporters import progress_line
@@ -50,7 +51,20 @@ def test_without_backup_workers_the_saving_is_a_part_of_the_time_taken():
 
 def test_small_values_are_not_overstated():
     assert [percent(ratio) for ratio in (0, 0.001, 0.999, 1)] == ["0%", "<1%", ">99%", "100%"]
-    assert all("less than 1%" in describe_saving(*times, 1) for times in ((0, 0), (0.1, 100)))
+    assert all("less than 1%" in describe_saving(*times, 1, 0) for times in ((0, 0), (0.1, 100)))
+
+
+def test_the_summary_gives_the_work_that_was_left_out_and_the_time_per_trained_example():
+    lines = [
+        structs.replace(line, work_seconds=3.0, skipped_work_seconds=1.0)
+        if isinstance(line, Iteration)
+        else line
+        for line in ddp_trace()
+    ]
+    ddp = from_trace(lines).ddp
+    text = describe_saving(ddp.saved_seconds, ddp.seconds, 1, ddp.work_left_out)
+    assert all(fact in text for fact in ("15 s, 20%", "left out 33% of the work", "was 1.20 times DDP's"))
+    assert from_trace(ddp_trace()).ddp.work_left_out == 0.25  # an older trace has only the passes
 
 
 @pytest.mark.parametrize(("skipped", "iterations", "warns"), [(4, 60, 1), (3, 60, 1), (2, 60, 0), (4, 5, 0)])

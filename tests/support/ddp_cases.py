@@ -7,7 +7,7 @@ import gc
 import os
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -259,7 +259,7 @@ class CollectiveBeginsLater(Plain):
 
 
 class CollectiveInBackward(Plain):
-    skips, warning = False, "communicates"
+    skips, warning = False, "communicates with other ranks, in IdentityBackward (ddp_cases.py, line"
 
     def block(self, hidden):
         return super().block(Identity.apply(hidden, self.communicate))
@@ -387,7 +387,7 @@ class HiddenParameterOutsideDdp(ParameterOutsideDdp):
 
 
 class TwoModelsInOneLoss(Plain):
-    skips, warning = False, "several DDP models"
+    skips, warning = False, "several DDP models, which wrap Linear and Linear"
 
     def wrap(self):
         self.first, self.middle = DistributedDataParallel(self.first), DistributedDataParallel(self.middle)
@@ -412,7 +412,7 @@ class TwoModelsInTurn(Plain):
 
 
 class InputGradient(Plain):
-    skips, warning = False, "outside the DDP model"
+    skips, warning = False, "of shape (5, 3, 4) outside the DDP model"
 
     def loss(self, model, x):
         self.input = x.requires_grad_()
@@ -464,7 +464,7 @@ class TwoBackwardPasses(Plain):
 
 
 class SparseGradients(Plain):
-    skips, warning = False, "sparse"
+    skips, warning = False, "module middle has sparse gradients"
 
     def __init__(self):
         super().__init__()
@@ -492,7 +492,7 @@ class Subgroup(Plain):
 
 
 class OptimizerInBackward(Plain):
-    skips, warning = False, "inside the backward pass"
+    skips, warning = False, "first.bias inside the backward pass"
 
     def wrap(self):
         optimizer = torch.optim.SGD([self.first.bias], 0.05)
@@ -519,7 +519,9 @@ class ScriptedAggregator(Connection):
         return self.permitted
 
     def warn(self, warning):
-        self.warnings.add(warning.fact)
+        cause = warning.fact.partition(" (ddp_cases.py")[0]
+        if not any(known.startswith(cause) for known in self.warnings):  # it may show at several lines
+            self.warnings.add(warning.fact)
 
     def on_done(self, done):
         self.skipped = done.skipped
@@ -600,21 +602,21 @@ def main(directory, backend, rank, size, *names):
     os._exit(int(last.item()))
 
 
+def run_ranks(commands):
+    """Run Python with each of these argument lists, and end all once one has failed."""
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    ranks = [subprocess.Popen([sys.executable, *command], env=environment) for command in commands]
+    with ThreadPoolExecutor(len(ranks)) as pool:
+        try:
+            assert all(ended.result() == 0 for ended in as_completed(pool.submit(one.wait) for one in ranks))
+        finally:
+            for rank in ranks:
+                rank.kill()
+
+
 def run(directory, backend, size, names):
     """Return what each rank found, by case."""
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, __file__, directory, backend, str(rank), str(size), *names], env=environment
-        )
-        for rank in range(size)
-    ]
-    try:
-        assert [rank.wait() for rank in ranks] == [0] * size
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+    run_ranks([[__file__, directory, backend, str(rank), str(size), *names] for rank in range(size)])
     found = [torch.load(directory / f"{rank}.pt") for rank in range(size)]
     return {name: [one[name] for one in found] for name in names}
 

@@ -25,12 +25,15 @@ DDP_MESSAGES = (
     ddp.RankHello("uid", 3, 2, 1, NONCE),
     ddp.RankProof(KEY),
     ddp.RankWelcome(KEY),
-    ddp.Ready(7, 1, 0.25, waits=True),
-    ddp.Done(iteration=7, skipped=True, forward=0.25, examples=32, loss=1.5),
+    ddp.ReadyV1(7, 1, 0.25, waits=True),
+    ddp.DoneV1(iteration=7, skipped=True, forward=0.25, examples=32, loss=1.5),
     ddp.RankNotice("SkippingUnsafe", "fact", "remedy"),
     ddp.Goodbye(),
     ddp.Decision(7, 1, skip=True),
-    ddp.Pace(slow=True),
+    ddp.PaceV1(slow=True),
+    ddp.Ready(7, 1, 0.25, waits=True, other=0.5, size=64, data_was_late=True),
+    ddp.Done(iteration=7, index=1, size=64, all_reduce=0.125, buffer="mean", collective="train.py, line 9"),
+    ddp.Pace(slow=False, late_seconds=0.25, asks_if_late=True),
 )
 
 

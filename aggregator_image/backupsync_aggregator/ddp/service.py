@@ -13,7 +13,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.ddp.server import RankServer
-from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.launch_config import AggregatorLaunch, control_token, same_rank_remedy
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import require_open_files
 from backupsync.runtime.signals import StopSignal, Waker
@@ -82,9 +82,15 @@ class DdpService:
             served_project(launch),
         )
         opened.callback(self._http.close)
-        processes = spec.worker.process_count
         self._server = RankServer(
-            launch.uid, key, launch.epoch, processes=processes, send=self._send, record=self._record
+            launch.uid,
+            key,
+            launch.epoch,
+            processes=spec.worker.process_count,
+            send=self._send,
+            record=self._record,
+            skip_policy=spec.aggregation.skip_policy,
+            same_rank_remedy=same_rank_remedy(launch),
         )
         traced = earlier.iteration, earlier.examples
         self._server.iteration, self._server.examples = max(traced, self._desired.continues_from)

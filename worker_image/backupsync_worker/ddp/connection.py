@@ -13,11 +13,13 @@ from backupsync.errors import Refused
 from backupsync.run_warnings import Remark
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
+from backupsync.wire.messages import RefusalCode
 from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5
 """How long a slow rank waits for a decision before it computes the pass."""
+_NEVER_ASKS: Final = wire.Pace(slow=False)
 
 
 class Credentials(NamedTuple):
@@ -40,8 +42,9 @@ class Connection:
     """Connects in the background, and again after a loss. No method raises, and all are thread-safe."""
 
     def __init__(self) -> None:
-        self.slow = False
-        """Whether the rank should `ask` before each backward pass."""
+        self.pace = _NEVER_ASKS
+        """When the rank should `ask`."""
+        self._protocol = wire.DDP_PROTOCOL
         self._lock = threading.RLock()
         self._link: Link[wire.ToRank] | None = None
         self._decisions: dict[tuple[int, int], bool] = {}
@@ -58,7 +61,7 @@ class Connection:
     def send(self, message: wire.FromRank) -> None:
         """Send a message if there is a connection."""
         with self._lock:
-            if self._link is not None and not self._link.try_send(message):
+            if self._link is not None and not self._link.try_send(wire.for_protocol(message, self._protocol)):
                 self._disconnect()
 
     def warn(self, warning: Remark) -> None:
@@ -83,7 +86,7 @@ class Connection:
             self.send(ready)
             while self._link is not None and key not in self._decisions:
                 if time.monotonic() > deadline:
-                    self.slow = False  # do not wait for a frozen aggregator in every pass
+                    self.pace = _NEVER_ASKS  # do not wait for a frozen aggregator in every pass
                     break
                 self._link.wait(SLICE)
                 self._receive()
@@ -108,8 +111,8 @@ class Connection:
                 match received[0]:
                     case wire.Decision(iteration, index, skip):
                         self._decisions[iteration, index] = skip
-                    case wire.Pace(slow):
-                        self.slow = slow
+                    case wire.PaceV1() as pace:
+                        self.pace = wire.convert(pace, wire.Pace)
                     case _:
                         self._disconnect()
         except ConnectionLost:
@@ -119,7 +122,7 @@ class Connection:
         """Close the link. Its permissions end with it, because the next aggregator does not know them."""
         if self._link is not None:
             self._link.close(linger)
-        self._link, self.slow, self._decisions = None, False, {}
+        self._link, self.pace, self._decisions = None, _NEVER_ASKS, {}
 
     def _run(self, credentials: Credentials) -> None:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -147,10 +150,16 @@ class Connection:
         context.term()
 
     def _connect(self, connector: Connector[wire.ToRank], own: Credentials) -> None:
-        hello = wire.RankHello(own.job, own.rank, own.attempt, wire.DDP_PROTOCOL, secrets.token_bytes(32))
-        link, _ = connector.connect(hello, wire.RankProof, wire.RankWelcome, 0, self._check_open)
+        for protocol in reversed(wire.SUPPORTED_DDP_PROTOCOLS):
+            hello = wire.RankHello(own.job, own.rank, own.attempt, protocol, secrets.token_bytes(32))
+            try:
+                link, _ = connector.connect(hello, wire.RankProof, wire.RankWelcome, 0, self._check_open)
+                break
+            except Refused as error:
+                if error.code != RefusalCode.PROTOCOL or protocol == wire.SUPPORTED_DDP_PROTOCOLS[0]:
+                    raise
         with self._lock:
-            self._link = link
+            self._link, self._protocol = link, protocol
             for notice in self._notices.values():
                 self.send(notice)
         self._connected.set()

@@ -1,9 +1,11 @@
 """Inspects the autograd graph of a loss, and releases it without computing its gradients."""
 
 import sys
-from collections.abc import Hashable, Iterator, Sequence
+import traceback
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import torch
@@ -12,10 +14,20 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import _CheckpointFrame
 
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
+from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
+_COLLECTIVES: Final = (
+    "allreduce",
+    "allgather",
+    "_allgather_base",
+    "all_gather_single",
+    "broadcast",
+    "barrier",
+    "reduce",
+)
 
 
 class Graph:
@@ -117,6 +129,27 @@ def count_collectives() -> int | None:
         return sum(int(group._get_sequence_number_for_group()) for group in groups)
     except RuntimeError:
         return None
+
+
+def script_line() -> str:
+    """Name the innermost line of the user's own code on the stack, as in `train.py, line 12`."""
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        if (path := Path(frame.f_code.co_filename)).is_absolute() and is_user_file(path):
+            return f"{path.name[:200]}, line {line}"
+    return "an installed package"
+
+
+def watch_collectives(found: Callable[[str], None]) -> ExitStack:
+    """Pass the script's line to `found` for each common collective, until the result is closed."""
+
+    def watched(original: Function, /, *args: Any, **kwargs: Any) -> Any:
+        found(script_line())
+        return original(*args, **kwargs)
+
+    patches = ExitStack()
+    for name in filter(vars(dist.ProcessGroup).__contains__, _COLLECTIVES):
+        patches.push(Patch.DDP_OBSERVATION.wrap(dist.ProcessGroup, name, around(watched)))
+    return patches
 
 
 class CommunicationCounter:

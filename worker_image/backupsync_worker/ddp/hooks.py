@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -18,37 +18,74 @@ from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
 from backupsync.run_warnings import Remark
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of
-from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model
+from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of, script_line
+from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
+
+_REINSPECT: Final = 20
+"""Iterations after which a graph that could not be skipped is inspected again."""
+_OTHER_REDUCER: Final = Problem(
+    "the model does not use DDP's standard reducer",
+    'use neither optimize_ddp="python_reducer" nor delay_all_reduce_named_params for all parameters',
+)
 
 
 class Hooks:
-    """The hooks of this process. All ranks call `on_all_reduce` after DDP's, so it may use collectives."""
+    """The hooks of this process.
 
-    def __init__(self, reporter: Reporter, on_all_reduce: Callable[[Any], None] = lambda _: None) -> None:
+    `agree` is called once per DDP model, after its first all-reduce, and says whether all ranks have these
+    hooks. Only then do they add collectives. All ranks call `on_all_reduce` after DDP's, so it may use them
+    too. `on_plain_backward` follows each backward pass until the script runs a DDP model.
+    """
+
+    def __init__(
+        self,
+        reporter: Reporter,
+        on_all_reduce: Callable[[Any], None] = lambda _: None,
+        agree: Callable[[Any], bool] = lambda _: True,
+        on_plain_backward: Callable[[], None] = lambda: None,
+    ) -> None:
         self.reporter, self._on_all_reduce = reporter, on_all_reduce
+        self._agree, self._on_plain_backward = agree, on_plain_backward
         self.used = False
         """Whether the script has run a DDP model."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self._thread: int | None = None
         """The thread of the last DDP forward pass with gradients."""
-        self._in_backward = self._observing = self._reads_activations = False
+        self._in_backward = self._observing = False
+        self._reads_activations = ""
+        """The line that has asked for the gradient of an activation since the last backward pass."""
         self._nested: list[Tensor] | None = None
         self._activation_hooks: dict[Hashable, str] = {}
         """Those registered since the last backward pass, which its graph does not show."""
-        self._skippable = True
         self._unscaled: Tensor | None = None
-        self._gradient_watch = ExitStack()
+        self._gradient_watch, self._patches = ExitStack(), ExitStack()
 
     def install(self) -> None:
         """Patch torch."""
-        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "_pre_forward", _uncompiled(self._pre_forward))
-        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "_post_forward", _uncompiled(self._post_forward))
-        Patch.DDP_SKIPPING.wrap(torch.autograd, "backward", _uncompiled(self._backward))
-        Patch.DDP_OBSERVATION.wrap(torch.amp.grad_scaler.GradScaler, "scale", _uncompiled(self._scale_loss))
-        Patch.DDP_OBSERVATION.wrap(Tensor, "register_hook", _uncompiled(self._register_hook))
-        Patch.DDP_OBSERVATION.wrap(Tensor, "retain_grad", _uncompiled(self._retain_grad))
+        for patch, owner, name, hook in (
+            (Patch.DDP_SKIPPING, DistributedDataParallel, "_pre_forward", self._pre_forward),
+            (Patch.DDP_SKIPPING, DistributedDataParallel, "_post_forward", self._post_forward),
+            (Patch.DDP_SKIPPING, torch.autograd, "backward", self._backward),
+            (Patch.DDP_OBSERVATION, torch.amp.grad_scaler.GradScaler, "scale", self._scale_loss),
+            (Patch.DDP_OBSERVATION, Tensor, "register_hook", self._register_hook),
+            (Patch.DDP_OBSERVATION, Tensor, "retain_grad", self._retain_grad),
+        ):
+            self._patches.push(patch.wrap(owner, name, _uncompiled(hook)))
+        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "__init__", around(self._create))
+        if getattr(sys.modules.get("torch._dynamo.config"), "optimize_ddp", "") == "python_reducer":
+            self._uninstall()
+
+    def _create(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(ddp, *args, **kwargs)
+        if ddp._use_python_reducer:
+            self._uninstall()
+
+    def _uninstall(self) -> None:
+        """With the Python reducer, torch.compile traces DDP itself, and the hooks would break its graph."""
+        self.used = True
+        self._patches.close()
+        self._report(_OTHER_REDUCER)
 
     def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
@@ -56,23 +93,22 @@ class Hooks:
         if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
         self._thread = threading.get_native_id()
-        self.reporter.before_forward(ddp.device)
+        buffers = ddp.named_module_buffers if ddp.will_sync_module_buffers() else ()
+        self.reporter.before_forward(ddp.device, next(iter(buffers), "")[:200])
         result = original(ddp, *args, **kwargs)
-        inputs = _tensors((args, kwargs))
         if (model := self._models.get(ddp)) is None:
-            model = self._models[ddp] = Model(ddp)
-        if problem := model.on_forward():
-            self._report(problem)
-        self.reporter.begin_forward(next((one.size(0) for one in inputs if one.dim()), 0))
+            model = self._models[ddp] = Model(ddp, self._agree)
+        self._report(model.on_forward())
+        self.reporter.begin_forward(_tensors((args, kwargs)))
         return result
 
     def _supports(self, ddp: Any) -> bool:
         if ddp._use_python_reducer or ddp._delay_all_reduce_all_params:
-            self._warn("the model does not use DDP's standard reducer")
+            self._report(_OTHER_REDUCER)
         elif ddp.device.type not in ("cpu", "cuda"):
-            self._warn(f"the model is on {ddp.device.type}, and only cpu and cuda are supported")
+            self._report(Problem(f"the model is on {ddp.device.type}", "train on cpu or cuda"))
         elif ddp.device.type == "cuda" and torch.cuda.is_current_stream_capturing():
-            self._warn("the training step is captured in a CUDA graph")
+            self._report(Problem("the training step is captured in a CUDA graph", "capture only the module"))
         else:
             return True
         return False
@@ -89,12 +125,14 @@ class Hooks:
 
     def _register_hook(self, original: Function, tensor: Tensor, hook: Function) -> Any:
         if not tensor.is_leaf:
-            self._reads_activations |= _reads_argument(hook)
+            if not self._reads_activations and _reads_argument(hook):
+                self._reads_activations = script_line()
             self._activation_hooks[kind_of(hook)] = "a hook"
         return original(tensor, hook)
 
     def _retain_grad(self, original: Function, tensor: Tensor) -> None:
-        self._reads_activations |= not tensor.is_leaf
+        if not (tensor.is_leaf or self._reads_activations):
+            self._reads_activations = script_line()
         original(tensor)
 
     def _backward(self, original: Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
@@ -107,6 +145,8 @@ class Hooks:
         pending = {ddp: model for ddp, model in self._models.items() if model.pending} if ours else {}
         if not (models := list(pending.values())):
             compute()
+            if not self.used and torch._C._current_graph_task_id() == -1:
+                self._on_plain_backward()
             return
         self._gradient_watch.close()
         options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
@@ -116,7 +156,7 @@ class Hooks:
             skipped = self._compute_or_skip(models, roots, compute, original if plain else None)
             self._finish(models, roots[0] if self._unscaled is None else self._unscaled, skipped)
         finally:
-            self._in_backward = self._observing = self._reads_activations = False
+            self._in_backward, self._observing, self._reads_activations = False, False, ""
             self._unscaled = self._nested = None
             self._activation_hooks.clear()
 
@@ -125,33 +165,51 @@ class Hooks:
     ) -> Model | None:
         """Return the model whose pass was skipped. `backward` is None if the script has set its options."""
         for model in models:
-            self._warn(model.before_backward())
+            if problem := model.before_backward():
+                self._mark([model], problem)
         permitted = self.reporter.may_skip()
-        early = any(model.inspections[model.synchronizes] < WARM_UP for model in models)
-        if not (permitted or early):
+        due = self.reporter.iteration % _REINSPECT == 0
+        if not permitted and not any(
+            model.inspections[model.synchronizes] < WARM_UP or (due and model.unsafe) for model in models
+        ):
             self._run(roots, compute)
             return None
         graph = Graph(roots)
         graph.custom |= self._activation_hooks
         for model in models:
             model.inspections[model.synchronizes] += 1
-        reached = next((model for model in models if model.is_in(graph)), None)
-        if reached is None or not self._is_safe(reached, graph, plain=backward is not None):
+        reached = [model for model in models if model.is_in(graph)]
+        if not reached or not self._is_safe(reached, graph, plain=backward is not None):
             self._run(roots, compute)
-        elif permitted and backward and reached.warmed_up and not reached.unobserved(graph):
-            reached.skip(graph, lambda loss: self._run([loss], partial(backward, loss), skipped=True))
-            return reached
+        elif not (permitted and backward and (model := reached[0]).warmed_up and not model.unobserved(graph)):
+            self._observe(reached[0], graph, partial(self._run, roots, compute))
+        elif not all(
+            root.isfinite().all() for root in roots
+        ):  # scripts rely on DDP to spread it to all ranks
+            self._run(roots, compute)
         else:
-            self._observe(reached, graph, partial(self._run, roots, compute))
+            model.skip(graph, lambda loss: self._run([loss], partial(backward, loss), skipped=True))
+            return model
         return None
 
-    def _is_safe(self, model: Model, graph: Graph, *, plain: bool) -> bool:
+    def _is_safe(self, models: list[Model], graph: Graph, *, plain: bool) -> bool:
+        problem: Problem | None
         if not plain:
-            problem = "the script calls backward with retain_graph, create_graph or inputs"
+            problem = Problem(
+                "the script calls backward with retain_graph, create_graph or inputs",
+                "add up the losses, and call backward once without these options",
+            )
+        elif self._reads_activations:
+            problem = READS_ACTIVATIONS._replace(line=self._reads_activations)
+        elif len(models) > 1:
+            names = " and ".join(type(model.ddp.module).__name__ for model in models)
+            problem = Problem(
+                f"the loss depends on several DDP models, which wrap {names}",
+                "put these modules into one, and wrap that in DistributedDataParallel",
+            )
         else:
-            problem = READS_ACTIVATIONS if self._reads_activations else model.problem(graph)
-        self._skippable = True
-        self._warn(problem)
+            problem = models[0].problem(graph)
+        self._mark(models, problem)
         return not problem
 
     def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
@@ -161,7 +219,7 @@ class Hooks:
         with counter.counting(model.parameters):
             compute()
         problem = model.observe(graph, self._nested, communicated=counter.count > 0)
-        self._warn(problem)
+        self._mark([model], problem)
         if new and not problem:
             fact = f"a late rank computed its backward pass, because {new[0]} was new in its graph"
             remedy = "no action is needed, unless the script defines or compiles a function in every step"
@@ -179,12 +237,18 @@ class Hooks:
                 handle.remove()
 
     def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None) -> None:
-        reduced = [model for model in models if model.after_backward(skipped=model is skipped)]
+        iteration = self.reporter.iteration
+        reduced = [model for model in models if model.after_backward(iteration, skipped=model is skipped)]
+        common = None
         for model in reduced:
-            if model.spans_all_ranks:
+            if model.iteration is not None:
+                common = model.iteration
                 self._on_all_reduce(model.ddp)
-        if not all(model.pending for model in models):
-            self.reporter.end_pass(loss, last=bool(reduced), skipped=bool(skipped), skippable=self._skippable)
+        if counted := [model for model in models if not model.pending]:
+            safe = not any(model.synchronizes in model.unsafe for model in counted)
+            self.reporter.end_pass(
+                loss, last=bool(reduced), skipped=bool(skipped), skippable=safe, iteration=common
+            )
             if not reduced:
                 self._watch_gradients()
 
@@ -201,15 +265,18 @@ class Hooks:
         watched = property(read, grad.__set__, grad.__delete__)
         self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
-    def _warn(self, problem: str) -> None:
-        if problem:
-            self._skippable = False
-            self._report(problem)
+    def _mark(self, models: list[Model], problem: Problem | None) -> None:
+        """Remember whether such a pass of these models can be skipped, and say why not."""
+        for model in models:
+            (model.unsafe.add if problem else model.unsafe.discard)(model.synchronizes)
+        self._report(problem)
 
-    def _report(self, problem: str) -> None:
-        fact = f"backward passes are computed even by a late rank, because {problem}"
-        remedy = "training is correct, but these passes wait for slow workers, as in plain DDP"
-        self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
+    def _report(self, problem: Problem | None) -> None:
+        if problem:
+            line = problem.line or script_line()
+            fact = f"backward passes are computed even by a late rank, because {problem.cause} ({line})"
+            remedy = f"training is correct, but waits for slow workers; to allow skipping, {problem.remedy}"
+            self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
 
 
 def _uncompiled(hook: Function) -> Callable[[Function], Function]:

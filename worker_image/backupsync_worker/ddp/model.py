@@ -1,15 +1,16 @@
 """One DDP model: whether its backward pass can be skipped, how, and the mean over the computed passes.
 
-DDP divides the sum of all gradients by the world size. After each of its all-reduces, the ranks also sum how
-many passes they had and how many they computed, and scale the gradient by the ratio. The result therefore
-never depends on a message from the aggregator.
+DDP divides the sum of all gradients by the world size. After each of its all-reduces, the ranks also exchange
+which share of their passes they skipped, and scale the gradient to make up for it. The result therefore never
+depends on a message from the aggregator.
 """
 
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import ExitStack
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,22 +18,49 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from backupsync.ddp.decisions import WARM_UP
-from backupsync_worker.ddp.graph import Graph, NoContribution
+from backupsync_worker.ddp.graph import Graph, NoContribution, count_collectives
 
 _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints warnings in some versions
     ("torch.distributed.algorithms.ddp_comm_hooks.default_hooks", name)
     for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
 }
-_OUTSIDE: Final = "the loss depends on a trainable tensor outside the DDP model, or on several DDP models"
-_USES_LOCAL: Final = "the script changes or uses gradients that were computed under no_sync()"
-_UNMATCHED: Final = "they follow another backward pass, or run in another thread than their forward pass"
-READS_ACTIVATIONS: Final = "the script reads the gradients of activations, with a hook or retain_grad()"
+
+
+class Problem(NamedTuple):
+    """Why a backward pass cannot be skipped, and what would change that."""
+
+    cause: str
+    remedy: str
+    line: str = ""
+    """The script's line that causes it, if that is not the current one."""
+
+
+_USES_LOCAL: Final = Problem(
+    "the script changes or uses gradients that were computed under no_sync()",
+    "leave the gradients alone between the micro-batches of a step",
+)
+_UNMATCHED: Final = Problem(
+    "they follow another backward pass, or run in another thread than their forward pass",
+    "call backward once after each forward pass, in the same thread",
+)
+READS_ACTIVATIONS: Final = Problem(
+    "the script reads the gradients of activations, with a hook or retain_grad()",
+    "remove that call, or name the hook's argument _ if it does not use the gradient",
+)
+
+
+def _outside(tensor: Tensor | None) -> Problem:
+    shape = "" if tensor is None else f" of shape {tuple(tensor.shape)}"
+    return Problem(
+        f"the loss depends on a trainable tensor{shape} outside the DDP model",
+        "make that tensor a parameter of the module that DDP wraps, or detach it",
+    )
 
 
 class Model:
-    """The state of one `DistributedDataParallel` model in this rank."""
+    """The state of one `DistributedDataParallel` model in this rank. `Hooks` explains `agree`."""
 
-    def __init__(self, ddp: DistributedDataParallel) -> None:
+    def __init__(self, ddp: DistributedDataParallel, agree: Callable[[Any], bool]) -> None:
         self.ddp: Any = weakref.proxy(ddp)
         self.parameters: list[Tensor] = []
         self.pending = False
@@ -41,19 +69,27 @@ class Model:
         """Whether that forward pass ran outside `no_sync()`."""
         self.inspections: Counter[bool] = Counter()
         """How many graphs were inspected, by `synchronizes`."""
+        self.unsafe: set[bool] = set()
+        """The values of `synchronizes` for which the last inspection found a problem."""
+        self.iteration: Tensor | None = None
+        """The highest number that any rank gave the last all-reduce, if the ranks have exchanged it."""
+        self._agree = agree
+        self._agreed: bool | None = None
         self._observed: dict[bool, set[Hashable]] = {}
         """The custom nodes of the observed passes, by `synchronizes`."""
-        self._observed_problem = ""
+        self._observed_problem: Problem | None = None
         self._reentrant = False
         self._passes = self._computed = 0
         """The passes since the last all-reduce."""
         self._regular = 0
         """Consecutive all-reduces before which the script left the accumulating gradients alone."""
-        self._versions: list[tuple[int, int]] = []
+        self._versions = self._current_versions()
+        self._collectives: int | None = None
         self._leftover: list[Tensor] = []
         """The norms of the gradients that were there before the first pass under `no_sync()`."""
         self._reductions: list[int] = self.ddp.reducer.get_backward_stats()
-        """The reducer's timestamps, which change exactly if it runs."""
+        """The reducer's durations. A change proves that it has run, but two runs can take equally long, so
+        they only ever prevent a skip."""
         self._nodes = range(0)
         """The sequence numbers of the autograd nodes that the last forward pass created."""
 
@@ -65,16 +101,16 @@ class Model:
     @property
     def warmed_up(self) -> bool:
         """Whether enough iterations have shown how the script uses the model."""
-        return self._regular >= WARM_UP and self.synchronizes in self._observed
+        return bool(self._agreed) and self._regular >= WARM_UP and self.synchronizes in self._observed
 
-    def on_forward(self) -> str:
+    def on_forward(self) -> Problem | None:
         """Note a forward pass with gradients. Returns why an earlier all-reduce went unseen, if one did."""
         if not self.pending:
             self.pending, self.synchronizes = True, False
         self._nodes = range(torch._C._autograd._get_sequence_nr(), 0)
         known, self._reductions = self._reductions, self.ddp.reducer.get_backward_stats()
         if known == self._reductions:
-            return ""
+            return None
         if self._passes:  # that all-reduce included them, and was not scaled
             self._passes = self._computed = self._regular = 0
         return _UNMATCHED
@@ -84,14 +120,15 @@ class Model:
         self.synchronizes |= self.ddp.require_backward_grad_sync
         self._nodes = range(self._nodes.start, torch._C._autograd._get_sequence_nr())
 
-    def before_backward(self) -> str:
+    def before_backward(self) -> Problem | None:
         """Note the state of the gradients. Returns why passes cannot be skipped, if that shows here."""
         if not self._nodes.stop:  # backward is called inside forward
             self.after_forward()
         self._reductions, problem = self.ddp.reducer.get_backward_stats(), self._observed_problem
         if len(self.parameters) != len(self._reductions):
             self.parameters = [one for one in self.ddp._module_parameters if one.requires_grad]
-        if self._passes and self._gradient_versions() != self._versions:
+        versions, self._collectives = self._current_versions(), count_collectives()
+        if self._passes and versions[0] != self._versions[0]:
             if self._regular < WARM_UP:
                 problem = _USES_LOCAL
             self._regular = 0
@@ -99,8 +136,7 @@ class Model:
                 self._passes = self._computed = 0
         if not self._passes:
             self._leftover = [] if self.synchronizes else _norms(self.parameters)
-        if self._passes or not self.synchronizes:
-            self._versions = self._gradient_versions()
+        self._versions = versions
         return problem
 
     def on_gradient_read(self, parameter: Tensor) -> None:
@@ -120,60 +156,84 @@ class Model:
         known = self._observed.get(self.synchronizes, set())
         return [name for kind, name in graph.custom.items() if kind not in known]
 
-    def observe(self, graph: Graph, nested: list[Tensor] | None, *, communicated: bool) -> str:
+    def observe(self, graph: Graph, nested: list[Tensor] | None, *, communicated: bool) -> Problem | None:
         """Learn from a computed pass, and return why no pass can be skipped, if it shows that.
 
         `nested` are the parameters that backward passes inside it reached; None if there was no such pass.
         """
-        if self._delays_all_reduce:
-            return ""
+        if self.ddp.static_graph and self.synchronizes and not self._regular and not any(self._reductions):
+            return None  # DDP all-reduces the first pass of a static graph in another way
         self._observed.setdefault(self.synchronizes, set()).update(graph.custom)
         self._reentrant |= nested is not None
         if communicated:
-            self._observed_problem = "the backward pass communicates with other ranks, as SyncBatchNorm does"
-        elif not set(self.parameters).issuperset(nested or ()):
-            self._observed_problem = _OUTSIDE
-        elif self.synchronizes and self.ddp.reducer.get_backward_stats() == self._reductions:
-            self._observed_problem = "DDP did not all-reduce the gradients of a pass outside no_sync()"
+            self._observed_problem = self._communication(graph)
+        elif outside := set(nested or ()) - set(self.parameters):
+            self._observed_problem = _outside(outside.pop())
+        elif self.synchronizes and not self._has_reduced(self._current_versions() != self._versions):
+            self._observed_problem = Problem(
+                "DDP did not all-reduce the gradients of a pass outside no_sync()", _UNMATCHED.remedy
+            )
         elif self._reentrant and (self.ddp.static_graph or self.ddp.find_unused_parameters):
-            self._observed_problem = "reentrant checkpointing hides which parameters are used"
+            self._observed_problem = Problem(
+                "reentrant checkpointing hides which parameters are used", "pass use_reentrant=False"
+            )
         return self._observed_problem
 
-    def problem(self, graph: Graph) -> str:
-        """Return why skipping this graph is unsafe, or ""."""
+    def problem(self, graph: Graph) -> Problem | None:
+        """Return why skipping this graph is unsafe, if it is."""
         if problem := self._observed_problem or self._setup_problem():
             return problem
         own, reached = set(self.parameters), set(graph.leaves)
-        if self._observed and not self._reentrant and own.isdisjoint(reached):
-            return _OUTSIDE
         # A leaf that nothing holds is only an activation, as with `enable_input_require_grads()`.
-        if any(isinstance(x, nn.Parameter) or graph.is_held(x) or x._backward_hooks for x in reached - own):
-            return _OUTSIDE
+        held = [
+            x for x in reached - own if isinstance(x, nn.Parameter) or graph.is_held(x) or x._backward_hooks
+        ]
+        if held or (self._observed and not self._reentrant and own.isdisjoint(reached)):
+            return _outside(max(held, key=Tensor.numel, default=None))
         if "BackwardHookFunctionBackward" in graph.custom.values():
             return READS_ACTIVATIONS
         if any(self._leftover):
-            return "gradients are accumulated both with and without no_sync()"
-        if not self._passes and not self._reentrant and any(_norms(own - reached)):
-            return "a parameter that the loss does not use still has a gradient from an earlier pass"
-        return ""
+            cause = "gradients are accumulated both with and without no_sync()"
+        elif not self._passes and not self._reentrant and any(_norms(own - reached)):
+            cause = "a parameter that the loss does not use still has a gradient from an earlier pass"
+        else:
+            return None
+        return Problem(cause, "call zero_grad() after each all-reduce")
 
-    def _setup_problem(self) -> str:
+    def _communication(self, graph: Graph) -> Problem:
+        if name := self._find_module(lambda one: "SyncBatchNorm" in type(one).__name__):
+            cause = f"the backward pass of SyncBatchNorm, in module {name}, communicates with other ranks"
+            return Problem(cause, "use BatchNorm or GroupNorm instead")
+        suspects = " or ".join(sorted(set(graph.custom.values()))[:3]) or "one of its operations"
+        cause = f"the backward pass communicates with other ranks, in {suspects}"
+        return Problem(cause, "use a collective without a gradient, such as torch.distributed.all_gather")
+
+    def _setup_problem(self) -> Problem | None:
         ddp = self.ddp
         if not self.spans_all_ranks:
-            return "the model uses join(), or a process group without all ranks"
+            cause = "the model uses join(), or a process group without all ranks"
+            return Problem(cause, "use the default group, and give all ranks the same number of steps")
         if len(self.parameters) != len(self._reductions):
-            return "parameters were frozen or unfrozen after DDP had wrapped the model"
-        if any(
-            p._post_accumulate_grad_hooks or hasattr(p, "_in_backward_optimizers") for p in self.parameters
-        ):
-            return "an optimizer or a hook uses the gradients inside the backward pass"
+            cause = "parameters were frozen or unfrozen after DDP had wrapped the model"
+            return Problem(cause, "wrap the model anew after such a change")
+        for name, one in ddp.module.named_parameters():
+            if one._post_accumulate_grad_hooks or hasattr(one, "_in_backward_optimizers"):
+                cause = f"an optimizer or a hook uses the gradient of {name} inside the backward pass"
+                return Problem(cause, "use the gradients only after backward")
         for hook, group in ddp._comm_hooks:
             averages = (hook.__module__, hook.__name__) in _AVERAGING_HOOKS
             if not averages or (group is not None and group.size() != dist.get_world_size()):
-                return f"the communication hook {hook.__name__} may not be a plain average"
-        if any(isinstance(one, nn.Embedding | nn.EmbeddingBag) and one.sparse for one in ddp.modules()):
-            return "the model has sparse gradients"
-        return ""
+                cause = f"the communication hook {hook.__name__} may not be a plain average"
+                return Problem(cause, "remove it, or use fp16_compress_hook or bf16_compress_hook")
+        if name := self._find_module(
+            lambda one: isinstance(one, nn.Embedding | nn.EmbeddingBag) and one.sparse
+        ):
+            return Problem(f"module {name} has sparse gradients", "create it with sparse=False")
+        return None
+
+    def _find_module(self, matches: Callable[[nn.Module], bool]) -> str:
+        modules = self.ddp.module.named_modules()
+        return next((name or type(one).__name__ for name, one in modules if matches(one)), "")
 
     def skip(self, graph: Graph, backward: Callable[[Tensor], None]) -> None:
         """Run DDP's hooks and all-reduces for this graph, and contribute nothing."""
@@ -191,50 +251,61 @@ class Model:
                 if one._backward_hooks:  # they could add to the zeros, or divide by their norm
                     hooks.enter_context(one.register_hook(torch.zeros_like))  # type: ignore[no-untyped-call]
             backward(NoContribution.apply(undefined, *used))  # type: ignore[no-untyped-call]
+        trees, device = sys.modules.get("torch._inductor.cudagraph_trees"), self.ddp.device
+        if trees and (manager := trees.get_manager(device.index or 0, create_if_none_exists=False)):
+            manager.set_to_running_backward()  # else it would record a new CUDA graph for each forward pass
 
-    def after_backward(self, *, skipped: bool) -> bool:
+    def after_backward(self, iteration: int, *, skipped: bool) -> bool:
         """Count the pass if it reached this model. Returns whether DDP has all-reduced the gradients."""
-        reductions = self.ddp.reducer.get_backward_stats()
-        reduced = reductions != self._reductions or self._delays_all_reduce
-        self._reductions = reductions
-        if not reduced:
-            before, self._versions = self._versions, self._gradient_versions()
-            if self.synchronizes or (before == self._versions and not skipped):
+        before, self._versions, self.iteration = self._versions, self._current_versions(), None
+        known, self._reductions = self._reductions, self.ddp.reducer.get_backward_stats()
+        reached = skipped or before != self._versions
+        if not (reduced := self._has_reduced(reached)):
+            if known != self._reductions:
+                self._observed_problem = self._observed_problem or _UNMATCHED
+            if self.synchronizes or not reached:
                 return False
         self.pending = False
         self._passes += 1
         self._computed += not skipped
         if reduced:
-            if self.spans_all_ranks:
-                self._scale()
+            if self.spans_all_ranks and self._agreed is None:
+                self._agreed = self._agree(self.ddp)
+            if self.spans_all_ranks and self._agreed:
+                self._scale(iteration)
             self._passes = self._computed = 0
             self._regular += 1
-        return bool(reduced)
+        return reduced
 
-    @property
-    def _delays_all_reduce(self) -> bool:
-        """Whether this is the first pass of a static graph, which DDP all-reduces in another way."""
-        return self.ddp.static_graph and self.synchronizes and not self._regular and not any(self._reductions)
+    def _has_reduced(self, reached: bool) -> bool:
+        """All ranks must give the same answer, as it decides whether they join our all-reduce."""
+        communicated = self._collectives is None or count_collectives() != self._collectives
+        return self.synchronizes and reached and bool(communicated or self.ddp._comm_hooks)
 
-    def _scale(self) -> None:
+    def _scale(self, iteration: int) -> None:
         """Turn DDP's mean over all passes into the mean over the computed ones, without waiting for a GPU."""
-        counts = torch.full((2,), self._passes, dtype=torch.float64, device=self.ddp.device)
+        group, ranks = self.ddp.process_group, self.ddp.process_group.size()
+        values = torch.zeros(ranks + 1, dtype=torch.float64, device=self.ddp.device)
+        values[ranks:].fill_(iteration)
         if self._computed != self._passes:
-            counts[1:].fill_(self._computed)
-        self.ddp.process_group.allreduce([counts]).wait()
-        if counts.is_cpu:
-            passes, computed = counts.tolist()
-            if computed != passes and (gradients := _gradients(self.parameters)):
-                torch._foreach_mul_([one.detach() for one in gradients], passes / computed)
+            values[group.rank()].fill_(1 - self._computed / self._passes)
+        group.allreduce([values], dist.ReduceOp.MAX).wait()
+        self.iteration, computed = values[ranks], ranks - values[:ranks].sum()
+        if values.is_cpu:
+            if computed != ranks and (gradients := _gradients(self.parameters)):
+                torch._foreach_mul_([one.detach() for one in gradients], ranks / computed.item())
             return
         groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for one in _gradients(self.parameters):
             groups.setdefault((one.device, one.dtype), []).append(one.data if one.requires_grad else one)
+        factor = torch.full_like(computed, ranks) / computed  # `ranks / computed` is not exactly 1 for all
         for (device, dtype), gradients in groups.items():
-            torch._foreach_mul_(gradients, (counts[0] / counts[1]).to(device, dtype))
+            torch._foreach_mul_(gradients, factor.to(device, dtype))
 
-    def _gradient_versions(self) -> list[tuple[int, int]]:
-        return [(id(one), one._version) for one in _gradients(self.parameters)]
+    def _current_versions(self) -> tuple[list[tuple[int, int]], int]:
+        """Return the versions of the gradients, and of the parameters for an optimizer inside backward."""
+        gradients = [(id(grad), grad._version) for one in self.parameters if (grad := one.grad) is not None]
+        return gradients, sum(one._version for one in self.parameters)
 
 
 def _gradients(parameters: Iterable[Tensor]) -> list[Tensor]:

@@ -1,7 +1,9 @@
 """Tells the aggregator how far this rank is, and learns from it whether a pass may be skipped."""
 
+import multiprocessing
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
@@ -12,13 +14,15 @@ from torch import Tensor
 from backupsync.inject import InjectedStep
 from backupsync.wire.ddp_messages import Done, Ready
 from backupsync_worker.ddp.connection import Connection
-from backupsync_worker.ddp.graph import count_collectives
+from backupsync_worker.ddp.graph import count_collectives, script_line, watch_collectives
 from backupsync_worker.ddp.timing import Phase, PhaseTimer
 from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
 
 _USAGE_SECONDS: Final = 0.2
 """The least time between two readings of the kernel's counters. Straggler detection only uses their sums."""
+_BETWEEN_STALLS: Final = 16
+"""If a loader that prefetches stalls more often than once in this many iterations, it cannot keep up."""
 
 
 class Reporter:
@@ -31,55 +35,75 @@ class Reporter:
         on_done: Callable[[Done], None] = lambda _: None,
     ) -> None:
         self.connection, self._inject, self._on_done = connection, inject, on_done
-        self.iteration = self.index = 0
+        self.index = self._counted = self._offset = 0
         self.timer, self._device = PhaseTimer(torch.device("cpu")), "cpu"
         self._usage, self._usage_at = Usage.now(), 0.0
-        self._examples, self._passes = 0, 1
+        self._examples, self._size, self._passes, self._buffer = 0, 0, 1, ""
         self._step: InjectedStep | None = None
-        self._began = self._in_forward = False
+        self._began = self._in_forward = self._waited_for_gpu = False
+        self._other: Callable[[], float] = float
+        self._stalled = self._asks_until = -_BETWEEN_STALLS - 1
+        """The last iterations with late data, and with a stall that a skip could make up for."""
         self._collectives: int | None = None
-        self._communicates = False
-        """Whether the script had a collective between its last forward and backward passes. All ranks leave
-        that together, so lateness only shows before it."""
+        self._collective_before = self._communicates = False
+        """Whether the script had a collective before its last forward pass, and between that and backward.
+        All ranks leave the latter together, so lateness only shows before it."""
+        self._collective_line, self._watch = "", ExitStack()
 
-    def before_forward(self, device: torch.device) -> None:
-        """Call before DDP broadcasts the buffers."""
+    @property
+    def iteration(self) -> int:
+        """The number of the current iteration, which is the same in all ranks."""
+        return self._counted + self._offset
+
+    def before_forward(self, device: torch.device, buffer: str) -> None:
+        """Call before DDP broadcasts the buffers; `buffer` names one of them if it will."""
+        self._watch.close()
         if device.type == "cuda" and self.timer.device.type != "cuda":
             self.timer, self._device = PhaseTimer(device), f"{device} ({torch.cuda.get_device_name(device)})"
-        self.timer.end("other")
-
-    def begin_forward(self, examples: int) -> None:
-        """Call when the module's own forward pass begins."""
-        self.timer.end("waiting")
-        self._examples, self._in_forward = examples, True
         if not self._began:
             self._began, self._step = True, self._inject(self.iteration)
-            if self._step is not None and self._step.extra_seconds:
+            if self._step is not None:
                 pause(self._step.extra_seconds, hog=self._step.hog)
-                self.timer.end("other")
+        # Our own wait empties the GPU's queue. The idle time that follows says nothing about this rank.
+        other = self.timer.end("waiting" if self._waited_for_gpu else "other")
+        if self._other is float:  # the first forward pass of this backward pass
+            self._other, self._buffer = other, buffer
+            self._collective_before = count_collectives() != self._collectives
+        self._waited_for_gpu = False
+
+    def begin_forward(self, inputs: list[Tensor]) -> None:
+        """Call when the module's own forward pass begins."""
+        self.timer.end("waiting")
+        self._examples, self._in_forward = next((one.size(0) for one in inputs if one.dim()), 0), True
+        self._size += sum(one.numel() for one in inputs)
 
     def end_forward(self) -> None:
         """Call when the forward pass ends."""
         if self._in_forward:
             self._in_forward, self._collectives = False, count_collectives()
-            self._end("forward", self._ready() if self._communicates else None)
+            self._end("forward", self._sender(self._ready()) if self._communicates else None)
+            if self._communicates and not self._collective_line:
+                self._watch = watch_collectives(self._on_collective)
 
     def may_skip(self) -> bool:
-        """Call when the backward pass begins. Only a rank that is known to be slow waits here."""
+        """Call when the backward pass begins. Only a rank that is slow or had late data waits here."""
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
-        self._communicates = count_collectives() != self._collectives
+        self._watch.close()
+        watched, self._communicates = self._communicates, count_collectives() != self._collectives
         if self._communicates:
             self.timer.end("waiting")
+            if watched and not self._collective_line:
+                self._on_collective(f"before {script_line()}")
         else:
             self._end("forward")  # the loss function
         permitted = self.connection.may_skip(self.iteration, self.index)
-        if permitted or not self.connection.slow:
-            self.timer.end("waiting", self._ready())
+        ready, pace = self._ready(), self.connection.pace
+        if permitted or not (pace.slow or (pace.asks_if_late and self._asks_until == self._counted)):
+            self.timer.end("waiting", self._sender(ready))
             return permitted
         self.timer.synchronize()
-        permitted = self.connection.ask(
-            Ready(self.iteration, self.index, self.timer.seconds["forward"], True)
-        )
+        permitted = self.connection.ask(structs.replace(self._timed(ready), waits=True))
+        self._waited_for_gpu = self.timer.device.type == "cuda" and not permitted
         self.timer.end("waiting")
         return permitted
 
@@ -90,39 +114,71 @@ class Reporter:
         else:
             self._end("backward")
 
-    def end_pass(self, loss: Tensor, *, last: bool, skipped: bool, skippable: bool) -> None:
-        """Report the pass, and go on to the next."""
+    def end_pass(
+        self, loss: Tensor, *, last: bool, skipped: bool, skippable: bool, iteration: Tensor | None = None
+    ) -> None:
+        """Report the pass, and go on to the next. `iteration` is the highest number in any rank."""
         done = Done(
             iteration=self.iteration,
+            index=self.index,
             last=last,
             skipped=skipped,
             skippable=skippable,
             examples=self._examples,
+            size=self._size,
             device=self._device,
+            buffer=self._buffer,
+            collective_before=self._collective_before,
+            collective=(self._collective_line or "its line is not known yet") if self._communicates else "",
         )
         plain = type(loss) is Tensor and loss.numel() == 1 and loss.is_floating_point()
         known = plain and (loss.is_cpu or loss.device == self.timer.device)
         copy = loss.detach().to("cpu", non_blocking=True) if known else None
-        self.timer.end("waiting", partial(self._send_done, done, copy))
-        self.index += 1
+        common = None if iteration is None else iteration.to("cpu", non_blocking=True)
+        self.timer.end("all_reduce", partial(self._send_done, done, copy, common, self._counted))
+        self.index, self._size, self._other, self._collectives = self.index + 1, 0, float, count_collectives()
         if last:
-            self.iteration, self.index, self._passes, self._began = self.iteration + 1, 0, self.index, False
+            self._counted, self.index, self._passes, self._began = self._counted + 1, 0, self.index, False
 
     def _end(self, phase: Phase, then: Callable[[], None] | None = None) -> None:
         if self._step is not None:
             self.timer.stretch(phase, self._step, self._passes)
         self.timer.end(phase, then)
 
-    def _ready(self) -> Callable[[], None]:
-        iteration, index = self.iteration, self.index
-        return lambda: self.connection.send(Ready(iteration, index, self.timer.seconds["forward"]))
+    def _on_collective(self, line: str) -> None:
+        self._collective_line = self._collective_line or line
 
-    def _send_done(self, done: Done, loss: Tensor | None) -> None:
+    def _ready(self) -> Ready:
+        """Return the message without its times, which the device may not have yet."""
+        limit = self.connection.pace.late_seconds
+        if late := limit is not None and self._other() > limit:
+            # Data that loads while the rank computes comes no sooner after a skip. A skip then only helps if
+            # the loader catches up, which shows in long gaps between its stalls.
+            prefetches = self.timer.device.type == "cuda" or multiprocessing.active_children()
+            if not prefetches or self._counted - self._stalled > _BETWEEN_STALLS:
+                self._asks_until = self._counted
+            self._stalled = self._counted
+        late = late and self._asks_until == self._counted
+        return Ready(self.iteration, self.index, 0.0, size=self._size, data_was_late=late)
+
+    def _timed(self, ready: Ready) -> Ready:
+        return structs.replace(
+            ready, other=self.timer.seconds["other"], forward=self.timer.seconds["forward"]
+        )
+
+    def _sender(self, ready: Ready) -> Callable[[], None]:
+        return lambda: self.connection.send(self._timed(ready))
+
+    def _send_done(self, done: Done, loss: Tensor | None, common: Tensor | None, counted: int) -> None:
+        if common is not None:  # under join(), or in a subgroup, this rank may have had fewer iterations
+            self._offset = max(self._offset, int(common.item()) - counted)
         seconds, before = self.timer.seconds, self._usage
         if (now := time.monotonic()) - self._usage_at >= _USAGE_SECONDS:
             self._usage, self._usage_at = Usage.now(), now
         done = structs.replace(
             done,
+            iteration=counted + self._offset,
+            all_reduce=seconds["all_reduce"],
             other=seconds["other"],
             forward=seconds["forward"],
             backward=seconds["backward"],

@@ -13,9 +13,11 @@ import torch
 from backupsync.inject import InjectedStep
 from backupsync_worker.training.slowness_injection import pause
 
-Phase = Literal["other", "forward", "backward", "waiting"]
+Phase = Literal["other", "forward", "backward", "all_reduce", "waiting"]
 _SHARES: Final = {"forward": 1 / 3, "backward": 2 / 3}
 """How an injected step time is divided."""
+_CLOSE_SECONDS: Final = 10.0
+"""How long an exiting rank waits for its GPU, which may be stuck in a collective."""
 
 
 class PhaseTimer:
@@ -30,26 +32,39 @@ class PhaseTimer:
         self.seconds: defaultdict[Phase, float] = defaultdict(float)
         """Valid in a callback of `end`, and after `synchronize`."""
         self._began: Any = None
-        self._events: queue.Queue[tuple[Any, Phase, Callable[[], None] | None]] = queue.Queue()
+        self._recorded: Any = None
+        self._events: queue.Queue[tuple[Any, Phase, Callable[[], None] | None] | None] = queue.Queue()
+        self._thread = threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True)
         if device.type == "cuda":
-            threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True).start()
+            self._thread.start()
 
-    def end(self, phase: Phase, then: Callable[[], None] | None = None) -> None:
-        """Count the time since the previous call as `phase`, and call `then` once the device is here."""
-        if self.device.type == "cuda":
+    def end(self, phase: Phase, then: Callable[[], None] | None = None) -> Callable[[], float]:
+        """Count the time since the previous call as `phase`, and call `then` once the device is here.
+
+        Returns a function that gives this time without waiting, or 0 if the device is not here yet.
+        """
+        if self._thread.is_alive():
             event: Any = torch.cuda.Event(enable_timing=True, blocking=True)  # type: ignore[no-untyped-call]
             event.record(torch.cuda.current_stream(self.device))
             self._events.put((event, phase, then))
-            return
+            before, self._recorded = self._recorded or event, event
+            return lambda: before.elapsed_time(event) / 1000 if event.query() and before.query() else 0.0
         now = time.monotonic()
-        self.seconds[phase] += now - (self._began or now)
-        self._began = now
+        seconds, self._began = now - (self._began or now), now
+        self.seconds[phase] += seconds
         if then is not None:
             then()
+        return lambda: seconds
 
     def synchronize(self) -> None:
         """Wait until the device has reached the last call of `end`."""
         self._events.join()
+
+    def close(self) -> None:
+        """Make the last calls, and end the thread, which would abort a Python that is shutting down."""
+        if self._thread.is_alive():
+            self._events.put(None)
+            self._thread.join(_CLOSE_SECONDS)
 
     def stretch(self, phase: Phase, step: InjectedStep, passes: int) -> None:
         """End a forward or backward phase, at the time that `step` gives each of an iteration's `passes`."""
@@ -65,14 +80,15 @@ class PhaseTimer:
 
     def _follow_device(self) -> None:
         torch.cuda.set_device(self.device)
-        while True:
-            event, phase, then = self._events.get()
-            with suppress(
-                Exception
-            ):  # a CUDA error also reaches the script, which must not hang on this queue
+        while (item := self._events.get()) is not None:
+            event, phase, then = item
+            # A CUDA error also reaches the script, which must not hang on this queue.
+            with suppress(Exception):
                 event.synchronize()
                 began, self._began = self._began or event, event
                 self.seconds[phase] += max(0.0, began.elapsed_time(event) / 1000)
                 if then is not None:
                     then()
             self._events.task_done()
+        self._began = None
+        self._events.task_done()

@@ -51,7 +51,8 @@ def render_summary(ending: RunSummary) -> RenderableType:
         parts += [_metrics(ending.report), _workers(ending.report)]
         parts += _idle_workers(ending.report, ending.job.spec.aggregation.total)
         if ddp := ending.report.ddp:
-            parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, ending.report.final_backups)))
+            backups = ending.report.final_backups
+            parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     parts += device_line(ending.status.progress.members if ending.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(ending)]
     spec = ending.job.spec

@@ -1,0 +1,194 @@
+"""What recent iterations show about the ranks of a DDP job: their speeds, and what a skip costs. Pure."""
+
+import math
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import islice
+from statistics import median
+from typing import Final
+
+from backupsync.ddp.timeline import MIN_SECONDS, Pass, Skips, Timeline
+from backupsync.wire.ddp_messages import Done
+
+WINDOW: Final = 8
+"""The iterations over which a skip must pay."""
+_LATE: Final = 1.1
+"""The factor by which a rank must take longer than others with as much input."""
+_EVIDENCE: Final = 6.5
+"""The log-likelihood ratio at which lateness is put down to the machine. It takes three late iterations in a
+row, and up to eleven if the other ranks are often late too."""
+_MAX_EVIDENCE: Final = _EVIDENCE + 2.7
+"""One iteration on time refutes this much, unless the times vary a lot."""
+_RECHECK: Final = 20
+"""Skipped passes after which a rank that was only slow in backward computes one, as it may have recovered."""
+_FORGET: Final = 200
+"""Iterations without a skip after which its cost is measured anew."""
+
+
+def _latest(count: int) -> deque[float]:
+    return deque([0.0] * count, maxlen=count)
+
+
+@dataclass
+class RankHistory:
+    """A rank's recent times."""
+
+    last: Done | None = None
+    ratios: deque[float] = field(default_factory=lambda: deque(maxlen=3))
+    """Backward time over forward time, in passes that it computed."""
+    skip_seconds: deque[float] = field(default_factory=lambda: _latest(3))
+    skipped_in_a_row: int = 0
+    late: deque[bool] = field(default_factory=lambda: deque(maxlen=32))
+    """Whether it was late in recent iterations without counting as a slow machine."""
+    factors: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    """Its time over that of other ranks, since it has begun to be late."""
+    evidence: float = 0.0
+
+    @property
+    def ratio(self) -> float:
+        """The usual backward time over forward time."""
+        return median(self.ratios or [0.0])
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it counts as a slow machine."""
+        return self.evidence >= _EVIDENCE
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which its machine is slower than the others; 1 if in doubt."""
+        return max(1.0, median(self.factors)) if self.is_slow else 1.0
+
+    def judge(self, factor: float, chance: float) -> None:
+        """Update a CUSUM test of "a slow machine" against "late by chance, as often as the other ranks"."""
+        late = factor > _LATE
+        self.late.append(late and not self.is_slow)
+        step = math.log(0.95 / chance if late else 0.05 / (1 - chance))
+        self.evidence = min(max(0.0, self.evidence + step), _MAX_EVIDENCE)
+        self.factors.append(factor)
+        if not self.evidence:
+            self.factors.clear()
+
+
+class History:
+    """Learns from the reports of all ranks, of which `processes` consecutive ones share a machine."""
+
+    def __init__(self, ranks: int, processes: int) -> None:
+        self.ranks, self.processes = [RankHistory() for _ in range(ranks)], processes
+        self.timelines: deque[Timeline] = deque(maxlen=2 * WINDOW)
+        """The latest first."""
+        self.seconds: deque[float] = deque(maxlen=WINDOW)
+        """How long recent iterations took."""
+        self.plain_seconds: deque[float] = deque(maxlen=WINDOW)
+        """How long they would have taken without skips."""
+        self._costs: deque[list[tuple[int, float]]] = deque(maxlen=2 * WINDOW)
+        self._all_reduce: deque[float] = deque(maxlen=3)
+        self._lost_overlap, self._since_skip = _latest(3), 0
+        self._longest = (0.0, 1)
+        """The longest backward pass that was computed, and the size of its input."""
+        self._deficits: defaultdict[tuple[int, int], float] = defaultdict(float)
+        """The weight that each position has lost so far, by the number of passes and the index."""
+
+    @property
+    def lost_overlap(self) -> float:
+        """How much longer the all-reduce takes after a skipped pass, because it does not overlap it."""
+        return median(self._lost_overlap)
+
+    def backward_ratio(self, rank: int) -> float:
+        """Return the ratio on which to decide. After many skips, it assumes that backward has recovered."""
+        own = self.ranks[rank]
+        doubted = own.skipped_in_a_row >= _RECHECK
+        return min(own.ratio, median(one.ratio for one in self.ranks)) if doubted else own.ratio
+
+    def add_pass(self, rank: int, done: Done) -> Pass:
+        """Note a report, and estimate what the rank did not do."""
+        own, backward = self.ranks[rank], done.backward
+        if done.skipped:
+            own.skip_seconds.append(done.backward)
+            # A long forward pass may have had a pause, so its backward pass needs a precedent.
+            precedent = max(
+                own.ratio * own.last.forward if own.last else 0.0,
+                self._longest[0] * own.slowdown * max(1.0, done.size / self._longest[1]),
+            )
+            backward = max(backward, min(own.ratio * done.forward, precedent or math.inf))
+        elif own.last is not None and done.forward:  # a first pass includes one-off setup
+            if own.skipped_in_a_row >= _RECHECK:
+                own.ratios.clear()
+            own.ratios.append(done.backward / done.forward)
+            self._longest = max(self._longest, (done.backward, done.size or 1))
+        own.last, own.skipped_in_a_row = done, own.skipped_in_a_row + 1 if done.skipped else 0
+        remaining = done.backward if done.skipped else median(own.skip_seconds)
+        return Pass(done, backward, max(0.0, backward - remaining) if done.skippable or done.skipped else 0.0)
+
+    def add_iteration(self, timeline: Timeline, skips: Skips, seconds: float) -> float:
+        """Note an iteration that took `seconds`, and return the time that its skips saved."""
+        saved = max(0.0, timeline.saved(skips) - self._longer_all_reduce(timeline))
+        self.seconds.append(seconds)
+        self.plain_seconds.append(max(seconds + saved, timeline.seconds))
+        if self.timelines:  # the first iteration includes one-off setup
+            self._judge_speeds(timeline)
+        self.timelines.appendleft(timeline)
+        self._since_skip = 0 if skips else self._since_skip + 1
+        if self._since_skip == _FORGET:
+            self._lost_overlap = _latest(3)
+            for one in self.ranks:
+                one.skip_seconds = _latest(3)
+        return saved
+
+    def add_weights(self, passes: int, skips: Skips) -> None:
+        """Note how the skips of an iteration have shifted the weight between its positions."""
+        computed = [len(self.ranks) - sum(at in own for own in skips.values()) for at in range(passes)]
+        for index, count in enumerate(computed):
+            self._deficits[passes, index] += 1 - count * passes / max(1, sum(computed))
+
+    def positions(self, count: int, candidates: Iterable[int], limit: float) -> list[int]:
+        """Choose up to `count` passes to skip, so that no position loses more weight than `limit` in total.
+
+        Passes may have different losses. Skipping them in turn keeps their weights the same on average.
+        """
+        passes = self.timelines[0].passes
+        ranked = sorted((self._deficits[passes, index], -index) for index in candidates)
+        return [-index for deficit, index in ranked[:count] if deficit <= limit or count >= passes]
+
+    def _longer_all_reduce(self, timeline: Timeline) -> float:
+        """Return by how much the skips have lengthened the part of the all-reduce that all ranks wait for."""
+        last = [one.passes[-1].done for one in timeline.work]
+        exposed, skipped = (
+            min(one.all_reduce for one in last),
+            [one.all_reduce for one in last if one.skipped],
+        )
+        if not skipped:
+            self._all_reduce.append(exposed)
+            return 0.0
+        usual = median(self._all_reduce or [exposed])
+        delayed = exposed - usual > max(MIN_SECONDS, 0.02 * timeline.seconds)
+        bound = max(0.0, min(skipped) - usual)  # reached if the others had to wait for a rank that skipped
+        self._lost_overlap.append(bound if delayed else min(bound, self.lost_overlap))
+        return exposed - usual if delayed else 0.0
+
+    def _judge_speeds(self, timeline: Timeline) -> None:
+        """Compare each rank with other machines on inputs that are as large as its own, or just larger."""
+        self._costs.appendleft([self._cost(rank, work.passes) for rank, work in enumerate(timeline.work)])
+        pool = sorted(
+            (size, age, rank // self.processes, seconds)
+            for age, costs in enumerate(self._costs)
+            for rank, (size, seconds) in enumerate(costs)
+        )
+        late, votes = sum(sum(one.late) for one in self.ranks), sum(len(one.late) for one in self.ranks)
+        for rank, (own, (size, seconds)) in enumerate(zip(self.ranks, self._costs[0], strict=True)):
+            for least in (size, 0.95 * size):
+                larger = (pool[at] for at in range(bisect_left(pool, (least,)), len(pool)))
+                others = (taken for _, _, worker, taken in larger if worker != rank // self.processes)
+                if peers := list(islice(others, min(15, len(self.ranks) - self.processes))):
+                    chance = (late - sum(own.late)) / max(1, votes - len(own.late))
+                    own.judge(seconds / max(median(peers), 1e-9), min(max(chance, 0.1), 0.5))
+                    break
+
+    def _cost(self, rank: int, passes: list[Pass]) -> tuple[int, float]:
+        ratio = self.backward_ratio(rank)
+        times = (
+            done.forward + (ratio * done.forward if done.skipped else done.backward) for done, *_ in passes
+        )
+        return sum(one.done.size for one in passes), sum(times)

@@ -1,0 +1,238 @@
+"""The two answers to `aggregation.skipPolicy`: which backward passes a rank should skip. Pure."""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from statistics import fmean, median
+from typing import ClassVar, Final, NamedTuple
+
+from backupsync.ddp.history import WINDOW, History
+from backupsync.ddp.timeline import MIN_SECONDS, Skips, Timeline, Work, pays
+from backupsync.wire.ddp_messages import Ready
+
+TOLERANCE: Final = 0.1
+"""The share of an iteration by which a rank may finish late under IterationTime."""
+_COSTLY: Final = 1.25
+"""A batch whose forward pass takes this much longer than usual is computed even if its data was late."""
+
+
+class Arrival(NamedTuple):
+    """A rank's `Ready`, and when it came."""
+
+    ready: Ready
+    at: float
+
+
+class Policy(ABC):
+    """Decides for `workers` workers. `backups` is at least 1: a job without any asks what one would do."""
+
+    pushes: ClassVar[bool] = False
+    """Whether any rank that is late may skip, without asking."""
+
+    def __init__(self, history: History, workers: int) -> None:
+        self.history, self.workers, self.backups = history, workers, 1
+        self.asking: set[int] = set()
+        """The ranks that should ask before each backward pass."""
+        self.latest = [Arrival(Ready(-1, 0, 0.0), 0.0)] * len(history.ranks)
+        """By rank."""
+
+    @abstractmethod
+    def plan(self) -> None:
+        """Update `asking` after an iteration."""
+
+    @abstractmethod
+    def skips(self, rank: int, own: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
+        """Whether a rank should skip a pass, given the ranks that have reached it."""
+
+    @abstractmethod
+    def predict(self, timeline: Timeline) -> Skips:
+        """Return what one backup worker would have skipped in the iteration that has just ended."""
+
+    def share(self, share: float) -> float:
+        """Return a share of an iteration; of the shortest recent one, as others may include an evaluation."""
+        return max(MIN_SECONDS, share * min(self.history.seconds, default=0.0))
+
+    def positions(self, count: int, candidates: range | list[int]) -> list[int]:
+        """Choose up to `count` of these passes, as far as the weights of the positions allow it."""
+        return self.history.positions(count, candidates, self.backups / self.workers)
+
+    def _worker(self, rank: int) -> int:
+        return rank // self.history.processes
+
+
+class Throughput(Policy):
+    """Skips for a slow machine or for late data, and only if that lowers the time per trained example.
+
+    A slow machine's skips are planned from earlier iterations, so they do not depend on its current batch.
+    """
+
+    def __init__(self, history: History, workers: int) -> None:
+        super().__init__(history, workers)
+        self._counts: dict[int, int] = {}
+        """How many passes of an iteration each slow rank skips."""
+        self._chosen: dict[int, tuple[int, set[int]]] = {}
+        """Each rank's latest iteration, and the passes that it skips in it."""
+
+    def plan(self) -> None:
+        """Choose the skips that would have given the lowest time per example in the last iterations."""
+        history, best, self._counts = self.history, math.inf, {}
+        slow = sorted(
+            (r for r, one in enumerate(history.ranks) if one.is_slow),
+            key=lambda r: -history.ranks[r].slowdown,
+        )
+        length = len(history.ranks[slow[0]].factors) if slow else 0
+        window, seconds = (
+            list(islice(history.timelines, length)),
+            median(list(history.plain_seconds)[-length:]),
+        )
+        for counts in self._options(slow, window):
+            turns = [
+                (one, {r: {(turn + n) % one.passes for n in range(count)} for r, count in counts.items()})
+                for turn, one in enumerate(window)
+            ]
+            saved = fmean(one.saved(skips, history.lost_overlap) for one, skips in turns)
+            share = fmean(one.share(skips) for one, skips in turns)
+            if pays(saved, seconds, share) and (per_example := (seconds - saved) / (1 - share)) < best:
+                best, self._counts = per_example, counts
+        self.asking = set(self._counts)
+
+    def skips(self, rank: int, own: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
+        """Whether the plan has this pass, or a skip makes up for late data."""
+        ready = own.ready
+        if self._chosen.get(rank, (-1,))[0] != ready.iteration:
+            self._chosen[rank] = ready.iteration, set(self._planned(rank, ready))
+        chosen = self._chosen[rank][1]
+        if ready.data_was_late and rank not in self._counts:
+            chosen.update(self._for_late_data(rank, own, arrivals, chosen))
+        return ready.index in chosen
+
+    def predict(self, timeline: Timeline) -> Skips:
+        """Return what `skips` has chosen."""
+        iteration = timeline.work[0].passes[-1].done.iteration
+        return {rank: chosen for rank, (at, chosen) in self._chosen.items() if at == iteration and chosen}
+
+    def _options(self, slow: list[int], window: list[Timeline]) -> Iterator[dict[int, int]]:
+        """Let the slowest rank skip each number of passes, and other slow ranks as many as they then need."""
+        passes = max((one.passes for one in window), default=0)
+        times = {rank: fmean(one.work[rank].full_seconds for one in window) for rank in slow}
+        avoidable = {
+            rank: fmean(p.avoidable for one in window for p in one.work[rank].passes) for rank in slow
+        }
+        slow = [rank for rank in slow if avoidable[rank]]
+        workers = list(dict.fromkeys(map(self._worker, slow)))[: self.backups]
+        for number in range(1, len(workers) + 1):
+            ranks = [rank for rank in slow if self._worker(rank) in workers[:number]]
+            for count in range(1, passes + 1):
+                goal = times[slow[0]] - count * avoidable[slow[0]]
+                needed = {rank: math.ceil((times[rank] - goal) / avoidable[rank] - 0.25) for rank in ranks}
+                yield {rank: min(passes, n) for rank, n in needed.items() if n > 0}
+
+    def _planned(self, rank: int, ready: Ready) -> list[int]:
+        if rank not in self._counts:
+            return []
+        own, count = self.history.ranks[rank], self._counts[rank]
+        recovered = ready.forward * math.sqrt(own.slowdown) < min(self._forward_times(rank, ready.index))
+        passes = max(count, self.history.timelines[0].passes)
+        return [] if recovered else self.positions(count, range(passes))
+
+    def _for_late_data(
+        self, rank: int, own: Arrival, arrivals: Mapping[int, Arrival], chosen: set[int]
+    ) -> list[int]:
+        history, ready, worker = self.history, own.ready, self._worker(rank)
+        timeline, skipping = history.timelines[0], {worker, *map(self._worker, self._counts)}
+        others = [r for r in range(len(history.ranks)) if self._worker(r) not in skipping]
+        if len(skipping) > self.backups or ready.index >= timeline.passes or not arrivals.keys() >= {*others}:
+            return []
+        if self._is_costly(rank, ready):
+            return []
+        backward = history.ranks[rank].ratio * ready.forward
+        avoidable = backward - median(history.ranks[rank].skip_seconds)
+        others_end = max(arrivals[r].at + history.ranks[r].ratio * arrivals[r].ready.forward for r in others)
+        behind = own.at + backward - others_end
+        delay = min(behind, ready.other - median(arrivals[r].ready.other for r in others))
+        # Once a collective has made the other ranks wait, no skip gives that time back.
+        stage = timeline.forward_stage[ready.index]
+        free = [i for i in range(ready.index, timeline.passes) if timeline.backward_stage[i] == stage]
+        free, each = [i for i in free if i not in chosen], history.processes * timeline.share({rank: [0]})
+        picked: list[int] = []
+        saved, seconds = 0.0, median(history.plain_seconds)
+        needed = math.ceil(delay / avoidable) if min(delay, avoidable) > 0 else 0
+        for index in self.positions(min(len(free), needed), free):
+            lost = history.lost_overlap if timeline.passes - 1 in (*picked, index) else 0.0
+            total = min(delay, (len(picked) + 1) * avoidable - lost)
+            if pays(total - saved, seconds, each):
+                picked, saved = [*picked, index], total
+        return picked
+
+    def _is_costly(self, rank: int, ready: Ready) -> bool:
+        recent = islice(self.history.timelines, WINDOW)
+        size = median(one.done.size for line in recent for work in line.work for one in work.passes)
+        forward = median(self._forward_times(rank, ready.index))
+        return ready.size > 1.1 * size or ready.forward > _COSTLY * forward + MIN_SECONDS
+
+    def _forward_times(self, rank: int, index: int) -> list[float]:
+        """Return a rank's recent times at this position; for a slow machine, those since it has been slow."""
+        own = self.history.ranks[rank]
+        recent = islice(self.history.timelines, len(own.factors) if own.is_slow else WINDOW)
+        return [(passes := one.work[rank].passes)[min(index, len(passes) - 1)].done.forward for one in recent]
+
+
+class IterationTime(Policy):
+    """Skips whenever that shortens the iteration.
+
+    A rank that was slow in the last iteration asks, and skips if it would finish well after N other workers.
+    This covers a slow rank that is on time only because it skipped the earlier micro-batches.
+    """
+
+    pushes = True
+
+    def plan(self) -> None:
+        """Find the ranks that were slow in the last iteration."""
+        full = [one.full_seconds for one in self.history.timelines[0].work]
+        limit = sorted(self._by_worker(full))[self.workers - self.backups - 1] + self.share(TOLERANCE)
+        self.asking = {rank for rank, seconds in enumerate(full) if seconds > limit}
+
+    def skips(self, rank: int, own: Arrival, arrivals: Mapping[int, Arrival]) -> bool:  # noqa: ARG002
+        """Whether this is one of the passes that the rank must skip to finish with the others."""
+        (ready, now), before, last = own, self.history.timelines[0], self.history.ranks[rank].last
+        forward = min(ready.forward, last.forward if last else math.inf)  # it may have had a pause
+        if not ready.waits or not (backward := self.history.backward_ratio(rank) * forward):
+            return False
+        remaining = range(ready.index, max(before.passes, ready.index + 1))
+        earliest = now + (len(remaining) - 1) * (forward + before.work[rank].passes[-1].done.other)
+        others = self._by_worker(
+            [
+                _expected_finish(one, work, ready.iteration, now)
+                for one, work in zip(self.latest, before.work, strict=True)
+            ]
+        )
+        del others[self._worker(rank)]
+        spare = sorted(others)[self.workers - self.backups - 1] + self.share(TOLERANCE) - earliest
+        count = max(0, len(remaining) - max(0, math.floor(spare / backward)))
+        return ready.index in self.positions(count, remaining)
+
+    def predict(self, timeline: Timeline) -> Skips:
+        """Return the passes that the slowest worker needs to skip to finish with the second slowest."""
+        limit = sorted(self._by_worker([w.full_seconds for w in timeline.work]))[-2] * (1 + TOLERANCE)
+        found: dict[int, list[int]] = {}
+        for rank, work in enumerate(timeline.work):
+            excess = work.full_seconds - limit
+            for index, one in enumerate(work.passes):
+                if excess > 0:
+                    found.setdefault(rank, []).append(index)
+                    excess -= one.avoidable
+        return found
+
+    def _by_worker(self, by_rank: list[float]) -> list[float]:
+        step = self.history.processes
+        return [max(by_rank[at : at + step]) for at in range(0, len(by_rank), step)]
+
+
+def _expected_finish(latest: Arrival, before: Work, iteration: int, now: float) -> float:
+    """Return when a rank will have computed all passes of the iteration, if they take as long as `before`."""
+    index, at = (latest.ready.index, latest.at) if latest.ready.iteration == iteration else (0, now)
+    count = len(before.passes)
+    forward = sum(one.done.forward for one in before.passes) / count
+    backward = sum(one.backward for one in before.passes) / count
+    return at + backward + max(0, count - 1 - index) * (before.passes[-1].done.other + forward + backward)

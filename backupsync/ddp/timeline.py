@@ -1,0 +1,132 @@
+"""How long an iteration of a DDP job takes, depending on which backward passes are skipped. Pure.
+
+The decision to skip, the reported saving and the prediction without backup workers all use this one model.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from backupsync.wire.ddp_messages import Done
+
+MIN_SECONDS: Final = 0.005
+"""A smaller delay is scheduling noise."""
+_MARGIN: Final = 1.05
+
+Skips = Mapping[int, Collection[int]]
+"""The indexes of the skipped passes, by rank."""
+
+
+def pays(saved: float, seconds: float, share: float) -> bool:
+    """Whether leaving out this share of an iteration's examples lowers the time per trained example."""
+    return saved > max(MIN_SECONDS, _MARGIN * share * seconds)
+
+
+class Pass(NamedTuple):
+    """A reported pass, with estimates for what the rank did not do."""
+
+    done: Done
+    backward: float = 0.0
+    """The time of the backward pass if it is computed."""
+    avoidable: float = 0.0
+    """The part of `backward` that a skip saves."""
+
+
+@dataclass
+class Work:
+    """What one rank did in one iteration."""
+
+    passes: list[Pass] = field(default_factory=list)
+
+    @property
+    def other_seconds(self) -> float:
+        """Its time outside forward and backward."""
+        return sum(one.done.other for one in self.passes)
+
+    @property
+    def compute_seconds(self) -> float:
+        """Its time in forward and backward, if it had skipped nothing."""
+        return sum(one.done.forward + one.backward for one in self.passes)
+
+    @property
+    def full_seconds(self) -> float:
+        """Its time without the waits for other ranks, if it had skipped nothing."""
+        return self.other_seconds + self.compute_seconds
+
+    @property
+    def is_whole(self) -> bool:
+        """False if reports are missing, as when the rank connected in the middle of the iteration."""
+        return self.passes[-1].done.index in (None, len(self.passes) - 1)
+
+
+class Stage(NamedTuple):
+    """The part of an iteration up to a collective, in which all ranks wait for the last one."""
+
+    seconds: list[float]
+    """By rank."""
+    ends_with: Done | None
+    """A pass that names the collective; None for DDP's all-reduce, and for a collective between passes."""
+    before_forward: bool = False
+
+
+class Timeline:
+    """One iteration of all ranks, without the time of DDP's all-reduce."""
+
+    def __init__(self, work: list[Work]) -> None:
+        self.work, self.stages = work, list[Stage]()
+        self.forward_stage: list[int] = []
+        """For each pass, the index of the stage that has its forward pass."""
+        self.backward_stage: list[int] = []
+        self._open = [0.0] * len(work)
+        for index, row in enumerate(
+            zip_longest(*(w.passes for w in work), fillvalue=Pass(Done(iteration=0)))
+        ):
+            other = [one.done.other for one in row]
+            if index and all(one.done.collective_before for one in row):
+                self._close(None)
+                other = [min(other)] * len(work)  # the other times include the wait
+            self._add(other)
+            if all(one.done.buffer for one in row):
+                self._close(row[0].done, before_forward=True)
+            self.forward_stage.append(len(self.stages))
+            self._add([one.done.forward for one in row])
+            if all(one.done.collective for one in row):
+                self._close(row[0].done)
+            self.backward_stage.append(len(self.stages))
+            self._add([one.backward for one in row])
+        self._close(None)
+        self._slowest_first = [sorted(enumerate(one.seconds), key=lambda x: -x[1]) for one in self.stages]
+        self.passes = len(self.forward_stage)
+        self.seconds = sum(ranked[0][1] for ranked in self._slowest_first)
+        """If nothing is skipped."""
+
+    def saved(self, skips: Skips, lost_overlap: float = 0.0) -> float:
+        """Return the time that these skips save.
+
+        The all-reduce overlaps the last backward pass. A rank that skips it cannot begin the all-reduce any
+        earlier than it finishes, which adds `lost_overlap` to its time.
+        """
+        own = {rank: [stage.seconds[rank] for stage in self.stages] for rank in skips}
+        for rank, indexes in skips.items():
+            for index, one in enumerate(self.work[rank].passes):
+                if index in indexes and one.avoidable:
+                    extra = lost_overlap if one.done.last else 0.0
+                    own[rank][self.backward_stage[index]] -= one.avoidable - extra
+        return self.seconds - sum(
+            max([next((t for rank, t in ranked if rank not in own), 0.0), *(t[at] for t in own.values())])
+            for at, ranked in enumerate(self._slowest_first)
+        )
+
+    def share(self, skips: Skips) -> float:
+        """Return the share of the iteration's examples that these skips leave out."""
+        examples = [[one.done.examples or 1 for one in work.passes] for work in self.work]
+        left_out = sum(n for rank in skips for index, n in enumerate(examples[rank]) if index in skips[rank])
+        return left_out / sum(map(sum, examples))
+
+    def _add(self, seconds: list[float]) -> None:
+        self._open = [before + more for before, more in zip(self._open, seconds, strict=True)]
+
+    def _close(self, ends_with: Done | None, *, before_forward: bool = False) -> None:
+        self.stages.append(Stage(self._open, ends_with, before_forward))
+        self._open = [0.0] * len(self.work)
