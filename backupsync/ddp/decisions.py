@@ -108,7 +108,7 @@ class Decider:
             del self._deadlines[key]
             if not self._deciding or not self.policy.positions(1, [key[1]]):
                 continue
-            one, accumulates = self._passes[key], self.history.timelines[0].passes > 1
+            one, accumulates = self._passes[key], self.history.passes > 1
             for rank in range(len(self.history.ranks)):
                 chooses = accumulates and rank in self.policy.asking  # among all its passes, when it asks
                 if rank not in one.arrivals and not chooses and self._permit(one, rank // self.processes):

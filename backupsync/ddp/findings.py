@@ -1,5 +1,6 @@
 """Says why skipping saves nothing in a DDP job, or what it does to the data. Pure."""
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from statistics import fmean, median
@@ -7,10 +8,11 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.ddp.decisions import Decider, Update
+from backupsync.ddp.history import RankHistory
 from backupsync.ddp.totals import format_duration
 from backupsync.run_warnings import Remark
 from backupsync.run_warnings.counters import RunningStats
-from backupsync.wire.ddp_messages import Done
+from backupsync.wire.ddp_messages import Done, Wait
 
 _ENOUGH: Final = 5
 """Iterations that show a pattern."""
@@ -35,7 +37,8 @@ class Findings:
         self._waits: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """For each cause, the milliseconds that were spent waiting for each worker."""
         self._counts: Counter[str] = Counter()
-        self._skipped, self._computed = RunningStats(), RunningStats()
+        self._factors = RunningStats()
+        """The logarithm of the skipped passes' cost over that of the computed ones, in each iteration."""
         self._same_losses: set[float] | None = set()
 
     def take(self, update: Update, decider: Decider) -> Iterator[Remark]:
@@ -53,7 +56,8 @@ class Findings:
     def _same_loss(self, passes: list[Done]) -> Iterator[Remark]:
         loss = passes[0].loss
         # A collective before backward may have averaged the losses.
-        if len(passes) < 2 or loss is None or any(one.loss != loss or one.collective for one in passes):
+        averaged = any(one.place == "forward" for one in passes[0].waits)
+        if len(passes) < 2 or loss is None or averaged or any(one.loss != loss for one in passes):
             self._same_losses = None
         elif self._same_losses is not None and len(self._same_losses) < _ENOUGH:
             self._same_losses.add(loss)
@@ -62,86 +66,97 @@ class Findings:
                 yield Remark(reasons.SAME_RANK, fact, self._same_rank_remedy)
 
     def _bias(self, update: Update) -> Iterator[Remark]:
-        if costs := update.skipped_costs:
-            self._skipped.add(fmean(costs))  # a slow machine's first passes must not look like a pattern
-        for rank, costs in enumerate(update.costs):
-            for index, cost in enumerate(costs):
-                if index not in update.skips.get(rank, ()):
-                    self._computed.add(cost)
-        skipped, computed = self._skipped, self._computed
-        if skipped.count >= _ENOUGH and computed.mean and update.skips:
-            factor, difference = skipped.mean / computed.mean, abs(skipped.mean - computed.mean)
-            if not 1 / 1.3 < factor < 1.3 and difference > max(
-                _MIN_WAIT, 4 * (skipped.error + computed.error)
-            ):
-                yield Remark(
-                    reasons.SLOW_BATCHES_DIFFER,
-                    f"the skipped mini-batches cost {factor:.2g} times as much as the computed ones, so "
-                    f"{'long' if factor > 1 else 'short'} examples are underrepresented in training",
-                    "give the workers batches of similar length, or run without backup workers; skipPolicy "
-                    "IterationTime in particular skips costly batches",
+        skipped, computed = list[float](), list[float]()
+        for rank, indexes in update.skips.items():
+            for index in indexes:  # the positions of a step may differ in cost, so each has its own reference
+                skipped.append(update.costs[rank][index])
+                others = (
+                    costs for r, costs in enumerate(update.costs) if index not in update.skips.get(r, ())
                 )
+                computed.append(
+                    fmean([costs[index] for costs in others if index < len(costs)] or skipped[-1:])
+                )
+        if not (sum(skipped) > _MIN_WAIT and sum(computed)):
+            return
+        (factors := self._factors).add(math.log(sum(skipped) / sum(computed)))
+        if factors.count >= _ENOUGH and abs(factors.mean) > max(math.log(1.3), 4 * factors.error):
+            yield Remark(
+                reasons.SLOW_BATCHES_DIFFER,
+                f"the skipped mini-batches cost {math.exp(factors.mean):.2g} times as much as the computed "
+                f"ones, so {'long' if factors.mean > 0 else 'short'} examples are underrepresented in "
+                "training",
+                "give the workers batches of similar length, or run without backup workers; skipPolicy "
+                "IterationTime in particular skips costly batches",
+            )
 
     def _waiting(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        timeline = update.timeline
-        other = [one.other_seconds for one in timeline.work]
-        found: dict[str, Remark] = {}
-        for seconds, done, before_forward in timeline.stages:
-            rank = seconds.index(max(seconds))
-            worker, own = rank // decider.processes, decider.history.ranks[rank]
-            wait = seconds[rank] - median(t for r, t in enumerate(seconds) if r != rank) if seconds[1:] else 0
-            late_data = other[rank] - min(other) > wait / 2
-            if wait < max(_MIN_WAIT, 0.1 * timeline.seconds):
-                continue
-            if done is not None and before_forward:
-                cause, remark = "buffers", _buffers(done)
-            elif done is not None and (late_data or own.is_slow):
-                cause, remark = "collective", _collective(done)
-            elif rank in update.skips or rank in decider.policy.asking or late_data or decider.policy.pushes:
-                continue
-            elif not any(one.avoidable for one in timeline.work[rank].passes):
-                continue  # the rank has said why it cannot skip
-            else:
-                cause, remark = ("machine", _slow(own.slowdown)) if own.is_slow else ("batches", _COSTLY)
-            self._waits[cause][worker] += round(1000 * wait)
-            found[cause] = remark
-        for cause, known in found.items():
-            self._counts[cause] += 1
-            waits, needed = self._waits[cause], _ENOUGH * (3 if cause == "batches" else 1)
-            if self._counts[cause] >= needed and waits.total() / 1000 >= _MIN_SHARE * self._seconds:
+        found: dict[str, Remark] = {}  # by remedy
+        for stage in update.timeline.stages if decider.workers > 1 else ():
+            rank = stage.seconds.index(max(stage.seconds))
+            wait = stage.seconds[rank] - median(t for r, t in enumerate(stage.seconds) if r != rank)
+            if stage.ends_with is not None:
+                wait -= stage.avoidable[rank]
+            if wait >= max(_MIN_WAIT, 0.1 * update.timeline.seconds) and (
+                cause := _cause(update, decider, rank, wait, stage.ends_with)
+            ):
+                self._waits[cause.remedy][rank // decider.processes] += round(1000 * wait)
+                found[cause.remedy] = cause
+        for remedy, cause in found.items():
+            self._counts[remedy] += 1
+            waits = self._waits[remedy]
+            needed = _ENOUGH * (3 if cause is _COSTLY else 1)  # a slow machine looks like this at first
+            if self._counts[remedy] >= needed and waits.total() / 1000 >= _MIN_SHARE * self._seconds:
                 ((worker, most),) = waits.most_common(1)
                 who = f"worker {worker}" if most > 0.8 * waits.total() else "one worker or another"
-                fact = f"the ranks have waited {format_duration(waits.total() / 1000)} for {who}{known.fact}"
-                yield Remark(known.reason, fact, known.remedy)
+                fact = f"the ranks have waited {format_duration(waits.total() / 1000)} for {who}{cause.fact}"
+                yield Remark(cause.reason, fact, remedy)
 
 
-def _buffers(done: Done) -> Remark:
-    return Remark(
-        reasons.BUFFER_BROADCAST_WAITS,
-        f" to load its data, in DDP's broadcast of buffers such as {done.buffer}, and no skip can save "
-        "that time",
-        "pass broadcast_buffers=False to DistributedDataParallel (forward_sync_buffers=False from torch 2.13 "
-        "on), unless the ranks need rank 0's buffers in every step",
-    )
+def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: Wait | None) -> Remark | None:
+    """Explain why all ranks have waited for this one. The fact continues "the ranks have waited for it"."""
+    work, own = update.timeline.work, decider.history.ranks[rank]
+    late_data = work[rank].other_seconds - min(one.other_seconds for one in work) > wait / 2
+    if ends_with is not None and (late_data or own.is_slow):
+        return _in_collective(ends_with)
+    # A rank that cannot skip has said why.
+    can_skip = any(one.avoidable for one in work[rank].passes)
+    if rank in update.skips or rank in decider.policy.asking or decider.policy.pushes or not can_skip:
+        return None
+    return _slow(own) if own.is_slow else _LATE_DATA if late_data else _COSTLY
 
 
-def _collective(done: Done) -> Remark:
-    return Remark(
-        reasons.COLLECTIVE_BEFORE_BACKWARD,
-        f" in a collective between forward and backward ({done.collective}), and no skip can save that time",
-        "if the loss does not need that collective, as with logging, move it after backward",
-    )
+def _in_collective(wait: Wait) -> Remark:
+    if wait.place == "buffers":
+        return Remark(
+            reasons.BUFFER_BROADCAST_WAITS,
+            f" to load its data, in DDP's broadcast of buffers such as {wait.name}, and no skip can save "
+            "that time",
+            "speed up its data loading; to let it skip, pass broadcast_buffers=False to DDP "
+            "(forward_sync_buffers=False from torch 2.13 on), unless the ranks need rank 0's buffers",
+        )
+    place, remedy = "between two passes", _LATE_DATA.remedy
+    if wait.place == "forward":
+        place, remedy = "before backward", "if the loss does not need that collective, move it after backward"
+    fact = f" in a collective {place} ({wait.name}), and no skip can save that time"
+    return Remark(reasons.COLLECTIVE_BEFORE_BACKWARD, fact, remedy)
 
 
-def _slow(slowdown: float) -> Remark:
+def _slow(own: RankHistory) -> Remark:
+    loader = " and whose data loader cannot keep up" if own.loader_wait > _MIN_WAIT else ""
     return Remark(
         reasons.SKIPPING_DOES_NOT_PAY,
-        f", whose machine is {slowdown:.2f} times slower, because skipping would raise the time per "
+        f", whose machine is {own.slowdown:.2f} times slower{loader}; skipping would raise the time per "
         "trained example",
         "replace that machine; if several are slow, more backup workers may help",
     )
 
 
+_LATE_DATA: Final = Remark(
+    reasons.SKIPPING_DOES_NOT_PAY,
+    " to load its data or do other work between passes; skipping would not lower the time per trained "
+    "example",
+    "speed up that worker's data loading, for example with more loader processes, or its logging and saving",
+)
 _COSTLY: Final = Remark(
     reasons.SKIPPING_DOES_NOT_PAY,
     " to compute costly batches, which are not skipped, because the model would not learn from them",

@@ -6,8 +6,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice
-from statistics import median
-from typing import Final
+from statistics import fmean, median, median_low
+from typing import Final, NamedTuple
 
 from backupsync.ddp.timeline import MIN_SECONDS, Pass, Skips, Timeline
 from backupsync.wire.ddp_messages import Done
@@ -16,13 +16,18 @@ WINDOW: Final = 8
 """The iterations over which a skip must pay."""
 _LATE: Final = 1.1
 """The factor by which a rank must take longer than others with as much input."""
+_SIMILAR: Final = 0.95
+_SEARCHED: Final = 256
+"""How many inputs of the next sizes are searched for comparable ones."""
 _EVIDENCE: Final = 6.5
 """The log-likelihood ratio at which lateness is put down to the machine. It takes three late iterations in a
 row, and up to eleven if the other ranks are often late too."""
 _MAX_EVIDENCE: Final = _EVIDENCE + 2.7
 """One iteration on time refutes this much, unless the times vary a lot."""
-_RECHECK: Final = 20
-"""Skipped passes after which a rank that was only slow in backward computes one, as it may have recovered."""
+_FIRST_RECHECK: Final = 2
+"""Skipped passes after which a rank that was only slow in backward computes one, as it may have recovered.
+The number doubles each time."""
+_LAST_RECHECK: Final = 32
 _FORGET: Final = 200
 """Iterations without a skip after which its cost is measured anew."""
 
@@ -40,6 +45,11 @@ class RankHistory:
     """Backward time over forward time, in passes that it computed."""
     skip_seconds: deque[float] = field(default_factory=lambda: _latest(3))
     skipped_in_a_row: int = 0
+    recheck: int = _FIRST_RECHECK
+    usual_other: deque[float] = field(default_factory=lambda: _latest(3))
+    """By how much its time between passes has exceeded that of the other ranks, while it did not skip."""
+    extra_other: deque[float] = field(default_factory=lambda: deque(maxlen=2 * WINDOW))
+    """What its skips have added to that, in each iteration."""
     late: deque[bool] = field(default_factory=lambda: deque(maxlen=32))
     """Whether it was late in recent iterations without counting as a slow machine."""
     factors: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
@@ -61,6 +71,11 @@ class RankHistory:
         """The factor by which its machine is slower than the others; 1 if in doubt."""
         return max(1.0, median(self.factors)) if self.is_slow else 1.0
 
+    @property
+    def loader_wait(self) -> float:
+        """The part of an iteration's saving that it then spends waiting for a loader that cannot keep up."""
+        return fmean(sorted(self.extra_other)[:-1] or [0.0])  # the longest may have been a checkpoint
+
     def judge(self, factor: float, chance: float) -> None:
         """Update a CUSUM test of "a slow machine" against "late by chance, as often as the other ranks"."""
         late = factor > _LATE
@@ -70,6 +85,22 @@ class RankHistory:
         self.factors.append(factor)
         if not self.evidence:
             self.factors.clear()
+            self.recheck = _FIRST_RECHECK
+
+
+class _Cost(NamedTuple):
+    """One rank's input and time in one iteration. They sort by size, and then the latest first."""
+
+    size: int
+    minus_iteration: int
+    rank: int
+    examples: int
+    seconds: float
+
+    def covers(self, other: "_Cost") -> bool:
+        """Whether this input has about as many examples as the other or more, and no shorter ones."""
+        as_long = self.size * other.examples >= _SIMILAR * other.size * self.examples
+        return as_long and self.examples >= _SIMILAR * other.examples
 
 
 class History:
@@ -83,13 +114,19 @@ class History:
         """How long recent iterations took."""
         self.plain_seconds: deque[float] = deque(maxlen=WINDOW)
         """How long they would have taken without skips."""
-        self._costs: deque[list[tuple[int, float]]] = deque(maxlen=2 * WINDOW)
+        self._costs: deque[list[_Cost]] = deque(maxlen=2 * WINDOW)
         self._all_reduce: deque[float] = deque(maxlen=3)
         self._lost_overlap, self._since_skip = _latest(3), 0
         self._longest = (0.0, 1)
         """The longest backward pass that was computed, and the size of its input."""
-        self._deficits: defaultdict[tuple[int, int], float] = defaultdict(float)
-        """The weight that each position has lost so far, by the number of passes and the index."""
+        self._deficits: defaultdict[int, float] = defaultdict(float)
+        """The weight that each position has lost so far."""
+        self._iterations, self._skipped = 0, set[int]()
+
+    @property
+    def passes(self) -> int:
+        """The most passes that a recent iteration had."""
+        return max(one.passes for one in self.timelines)
 
     @property
     def lost_overlap(self) -> float:
@@ -97,9 +134,9 @@ class History:
         return median(self._lost_overlap)
 
     def backward_ratio(self, rank: int) -> float:
-        """Return the ratio on which to decide. After many skips, it assumes that backward has recovered."""
+        """Return the ratio on which to decide. After some skips, it assumes that backward has recovered."""
         own = self.ranks[rank]
-        doubted = own.skipped_in_a_row >= _RECHECK
+        doubted = own.skipped_in_a_row >= own.recheck
         return min(own.ratio, median(one.ratio for one in self.ranks)) if doubted else own.ratio
 
     def add_pass(self, rank: int, done: Done) -> Pass:
@@ -114,8 +151,9 @@ class History:
             )
             backward = max(backward, min(own.ratio * done.forward, precedent or math.inf))
         elif own.last is not None and done.forward:  # a first pass includes one-off setup
-            if own.skipped_in_a_row >= _RECHECK:
+            if own.skipped_in_a_row >= own.recheck:
                 own.ratios.clear()
+                own.recheck = min(2 * own.recheck, _LAST_RECHECK)
             own.ratios.append(done.backward / done.forward)
             self._longest = max(self._longest, (done.backward, done.size or 1))
         own.last, own.skipped_in_a_row = done, own.skipped_in_a_row + 1 if done.skipped else 0
@@ -124,7 +162,9 @@ class History:
 
     def add_iteration(self, timeline: Timeline, skips: Skips, seconds: float) -> float:
         """Note an iteration that took `seconds`, and return the time that its skips saved."""
-        saved = max(0.0, timeline.saved(skips) - self._longer_all_reduce(timeline))
+        lost = self._longer_all_reduce(timeline) + self._longer_loading(timeline, skips)
+        saved = max(0.0, timeline.saved(skips) - lost)
+        self._iterations += 1
         self.seconds.append(seconds)
         self.plain_seconds.append(max(seconds + saved, timeline.seconds))
         if self.timelines:  # the first iteration includes one-off setup
@@ -135,21 +175,22 @@ class History:
             self._lost_overlap = _latest(3)
             for one in self.ranks:
                 one.skip_seconds = _latest(3)
+                one.extra_other.clear()
         return saved
 
     def add_weights(self, passes: int, skips: Skips) -> None:
         """Note how the skips of an iteration have shifted the weight between its positions."""
         computed = [len(self.ranks) - sum(at in own for own in skips.values()) for at in range(passes)]
         for index, count in enumerate(computed):
-            self._deficits[passes, index] += 1 - count * passes / max(1, sum(computed))
+            self._deficits[index] += 1 - count * passes / max(1, sum(computed))
 
     def positions(self, count: int, candidates: Iterable[int], limit: float) -> list[int]:
         """Choose up to `count` passes to skip, so that no position loses more weight than `limit` in total.
 
         Passes may have different losses. Skipping them in turn keeps their weights the same on average.
         """
-        passes = self.timelines[0].passes
-        ranked = sorted((self._deficits[passes, index], -index) for index in candidates)
+        passes = self.passes
+        ranked = sorted((self._deficits[index], -index) for index in candidates)
         return [-index for deficit, index in ranked[:count] if deficit <= limit or count >= passes]
 
     def _longer_all_reduce(self, timeline: Timeline) -> float:
@@ -168,27 +209,42 @@ class History:
         self._lost_overlap.append(bound if delayed else min(bound, self.lost_overlap))
         return exposed - usual if delayed else 0.0
 
+    def _longer_loading(self, timeline: Timeline, skips: Skips) -> float:
+        """Return how much longer a slow machine has waited for its data, because it had skipped."""
+        usual, lost = median_low(one.other_seconds for one in timeline.work), 0.0
+        for rank, (own, work) in enumerate(zip(self.ranks, timeline.work, strict=True)):
+            if rank not in self._skipped:
+                own.usual_other.append(work.other_seconds - usual)
+            elif own.is_slow:
+                own.extra_other.append(max(0.0, work.other_seconds - usual - max(own.usual_other)))
+                lost = max(lost, own.extra_other[-1], own.loader_wait)
+        self._skipped = set(skips)
+        return lost
+
     def _judge_speeds(self, timeline: Timeline) -> None:
         """Compare each rank with other machines on inputs that are as large as its own, or just larger."""
         self._costs.appendleft([self._cost(rank, work.passes) for rank, work in enumerate(timeline.work)])
-        pool = sorted(
-            (size, age, rank // self.processes, seconds)
-            for age, costs in enumerate(self._costs)
-            for rank, (size, seconds) in enumerate(costs)
-        )
+        pool = sorted(one for costs in self._costs for one in costs)
         late, votes = sum(sum(one.late) for one in self.ranks), sum(len(one.late) for one in self.ranks)
-        for rank, (own, (size, seconds)) in enumerate(zip(self.ranks, self._costs[0], strict=True)):
-            for least in (size, 0.95 * size):
-                larger = (pool[at] for at in range(bisect_left(pool, (least,)), len(pool)))
-                others = (taken for _, _, worker, taken in larger if worker != rank // self.processes)
-                if peers := list(islice(others, min(15, len(self.ranks) - self.processes))):
-                    chance = (late - sum(own.late)) / max(1, votes - len(own.late))
-                    own.judge(seconds / max(median(peers), 1e-9), min(max(chance, 0.1), 0.5))
-                    break
+        slow = {rank for rank, one in enumerate(self.ranks) if one.is_slow}
+        for own, cost in zip(self.ranks, self._costs[0], strict=True):
+            peers = self._peers(pool, cost, cost.size, slow) or self._peers(
+                pool, cost, _SIMILAR * cost.size, set()
+            )
+            if peers:
+                chance = (late - sum(own.late)) / max(1, votes - len(own.late))
+                own.judge(cost.seconds / max(median(peers), 1e-9), min(max(chance, 0.1), 0.5))
 
-    def _cost(self, rank: int, passes: list[Pass]) -> tuple[int, float]:
-        ratio = self.backward_ratio(rank)
-        times = (
-            done.forward + (ratio * done.forward if done.skipped else done.backward) for done, *_ in passes
+    def _peers(self, pool: list[_Cost], own: _Cost, least: float, excluded: set[int]) -> list[float]:
+        start, worker = bisect_left(pool, least, key=lambda one: one.size), own.rank // self.processes
+        nearest = (one for one in pool[start : start + _SEARCHED] if one.rank // self.processes != worker)
+        times = (one.seconds for one in nearest if one.rank not in excluded and one.covers(own))
+        return list(
+            islice(times, min(15, max(1, len(self.ranks) - self.processes - len(excluded - {own.rank}))))
         )
-        return sum(one.done.size for one in passes), sum(times)
+
+    def _cost(self, rank: int, passes: list[Pass]) -> _Cost:
+        ratio, reports = self.backward_ratio(rank), [one.done for one in passes]
+        seconds = sum(one.forward + (ratio * one.forward if one.skipped else one.backward) for one in reports)
+        size, examples = sum(one.size for one in reports), sum(one.examples for one in reports)
+        return _Cost(size, -self._iterations, rank, examples, seconds)

@@ -92,6 +92,7 @@ class Throughput(Policy):
                 for turn, one in enumerate(window)
             ]
             saved = fmean(one.saved(skips, history.lost_overlap) for one, skips in turns)
+            saved -= max((history.ranks[rank].loader_wait for rank in counts), default=0.0)
             share = fmean(one.share(skips) for one, skips in turns)
             if pays(saved, seconds, share) and (per_example := (seconds - saved) / (1 - share)) < best:
                 best, self._counts = per_example, counts
@@ -133,8 +134,7 @@ class Throughput(Policy):
             return []
         own, count = self.history.ranks[rank], self._counts[rank]
         recovered = ready.forward * math.sqrt(own.slowdown) < min(self._forward_times(rank, ready.index))
-        passes = max(count, self.history.timelines[0].passes)
-        return [] if recovered else self.positions(count, range(passes))
+        return [] if recovered else self.positions(count, range(self.history.passes))
 
     def _for_late_data(
         self, rank: int, own: Arrival, arrivals: Mapping[int, Arrival], chosen: set[int]
@@ -154,7 +154,7 @@ class Throughput(Policy):
         # Once a collective has made the other ranks wait, no skip gives that time back.
         stage = timeline.forward_stage[ready.index]
         free = [i for i in range(ready.index, timeline.passes) if timeline.backward_stage[i] == stage]
-        free, each = [i for i in free if i not in chosen], history.processes * timeline.share({rank: [0]})
+        free, each = [i for i in free if i not in chosen], 1 / (self.workers * timeline.passes)
         picked: list[int] = []
         saved, seconds = 0.0, median(history.plain_seconds)
         needed = math.ceil(delay / avoidable) if min(delay, avoidable) > 0 else 0

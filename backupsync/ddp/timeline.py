@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from backupsync.wire.ddp_messages import Done
+from backupsync.wire.ddp_messages import Done, Wait
 
 MIN_SECONDS: Final = 0.005
 """A smaller delay is scheduling noise."""
@@ -65,9 +65,9 @@ class Stage(NamedTuple):
 
     seconds: list[float]
     """By rank."""
-    ends_with: Done | None
-    """A pass that names the collective; None for DDP's all-reduce, and for a collective between passes."""
-    before_forward: bool = False
+    avoidable: list[float]
+    ends_with: Wait | None
+    """None for DDP's all-reduce."""
 
 
 class Timeline:
@@ -78,25 +78,12 @@ class Timeline:
         self.forward_stage: list[int] = []
         """For each pass, the index of the stage that has its forward pass."""
         self.backward_stage: list[int] = []
-        self._open = [0.0] * len(work)
-        for index, row in enumerate(
-            zip_longest(*(w.passes for w in work), fillvalue=Pass(Done(iteration=0)))
-        ):
-            other = [one.done.other for one in row]
-            if index and all(one.done.collective_before for one in row):
-                self._close(None)
-                other = [min(other)] * len(work)  # the other times include the wait
-            self._add(other)
-            if all(one.done.buffer for one in row):
-                self._close(row[0].done, before_forward=True)
-            self.forward_stage.append(len(self.stages))
-            self._add([one.done.forward for one in row])
-            if all(one.done.collective for one in row):
-                self._close(row[0].done)
-            self.backward_stage.append(len(self.stages))
-            self._add([one.backward for one in row])
+        self._open = Stage([0.0] * len(work), [0.0] * len(work), None)
+        for row in zip_longest(*(one.passes for one in work), fillvalue=Pass(Done(iteration=0))):
+            self._add_pass(row)
         self._close(None)
         self._slowest_first = [sorted(enumerate(one.seconds), key=lambda x: -x[1]) for one in self.stages]
+        self._examples = sum(each.done.examples or 1 for one in work for each in one.passes)
         self.passes = len(self.forward_stage)
         self.seconds = sum(ranked[0][1] for ranked in self._slowest_first)
         """If nothing is skipped."""
@@ -120,13 +107,25 @@ class Timeline:
 
     def share(self, skips: Skips) -> float:
         """Return the share of the iteration's examples that these skips leave out."""
-        examples = [[one.done.examples or 1 for one in work.passes] for work in self.work]
-        left_out = sum(n for rank in skips for index, n in enumerate(examples[rank]) if index in skips[rank])
-        return left_out / sum(map(sum, examples))
+        own = ((index in at, one) for r, at in skips.items() for index, one in enumerate(self.work[r].passes))
+        skipped = (one for chosen, one in own if chosen and one.avoidable)
+        return sum(one.done.examples or 1 for one in skipped) / self._examples
 
-    def _add(self, seconds: list[float]) -> None:
-        self._open = [before + more for before, more in zip(self._open, seconds, strict=True)]
+    def _add_pass(self, row: tuple[Pass, ...]) -> None:
+        counted = [0.0] * len(row)
+        self.forward_stage.append(len(self.stages))
+        for waits in zip(*(one.done.waits for one in row), strict=False):
+            for rank, wait in enumerate(waits):
+                self._open.seconds[rank] += wait.after - counted[rank]
+                counted[rank] = wait.after
+            self._close(waits[0])
+            if waits[0].place != "forward":
+                self.forward_stage[-1] = len(self.stages)
+        self.backward_stage.append(len(self.stages))
+        for rank, (done, backward, avoidable) in enumerate(row):
+            self._open.seconds[rank] += done.other + done.forward + backward - counted[rank]
+            self._open.avoidable[rank] += avoidable
 
-    def _close(self, ends_with: Done | None, *, before_forward: bool = False) -> None:
-        self.stages.append(Stage(self._open, ends_with, before_forward))
-        self._open = [0.0] * len(self.work)
+    def _close(self, ends_with: Wait | None) -> None:
+        self.stages.append(self._open._replace(ends_with=ends_with))
+        self._open = Stage([0.0] * len(self.work), [0.0] * len(self.work), None)

@@ -53,10 +53,12 @@ MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
 )
 SKIPPING_DOES_NOT_PAY = groups.TRAINING_WARNINGS.declare(
     "SkippingDoesNotPay",
-    "The ranks of a DDP job wait for late workers that do not skip. Either the workers are late because of "
-    "costly batches, which the model must learn from, or a skip would lose more examples than it saves time.",
-    remedy="Give all ranks batches of similar cost, or replace the slow machine. `aggregation.skipPolicy: "
-    "IterationTime` skips these passes, but changes what the model learns or how long that takes.",
+    "The ranks of a DDP job wait for late workers that do not skip. Either they have costly batches, which "
+    "the model must learn from, or skipping for their slow machine or late data would raise the time per "
+    "trained example.",
+    remedy="Give all ranks batches of similar cost, speed up data loading, or replace the slow machine. "
+    "`aggregation.skipPolicy: IterationTime` skips these passes, but changes what the model learns or how "
+    "long that takes.",
 )
 BUFFER_BROADCAST_WAITS = groups.TRAINING_WARNINGS.declare(
     "BufferBroadcastWaits",
@@ -67,9 +69,10 @@ BUFFER_BROADCAST_WAITS = groups.TRAINING_WARNINGS.declare(
 )
 COLLECTIVE_BEFORE_BACKWARD = groups.TRAINING_WARNINGS.declare(
     "CollectiveBeforeBackward",
-    "In a DDP job, all ranks wait for a late worker in a collective between forward and backward. A skip can "
-    "then only save the extra time of a slow machine's backward pass. The message names the line.",
-    remedy="If the loss does not need the collective, as with logging, move it after backward.",
+    "In a DDP job, all ranks wait for a late worker in one of the script's collectives, before that worker "
+    "could skip its backward pass. No skip can save that time. The message names the line.",
+    remedy="If the loss does not need the collective, as with logging, move it after backward. Otherwise, "
+    "speed up what the worker does before it.",
 )
 WORKERS_NEVER_ACCEPTED = groups.TRAINING_WARNINGS.declare(
     "WorkersNeverAccepted",

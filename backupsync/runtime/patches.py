@@ -53,10 +53,11 @@ class Patch(Enum):
         on_local_main_process print global_rank local_rank world_size is_global_zero prepare_scheduler
         AcceleratedScheduler.step"""
     DDP_RANKS = "init_process_group DistributedSampler.__init__"
-    DDP_SKIPPING = "DistributedDataParallel.__init__ _pre_forward _post_forward autograd.backward"
+    DDP_SKIPPING = "_pre_forward _post_forward _register_accum_grad_hook autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
         ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource allreduce allgather _allgather_base
-        all_gather_single broadcast barrier reduce"""
+        all_gather_single broadcast barrier reduce Work.wait"""
+    DDP_INJECTION = "_BaseDataLoaderIter.__next__"
 
     def __init__(self, targets: str) -> None:
         # Owners are not compared, because a library may rename or subclass them.

@@ -4,9 +4,9 @@ An iteration is one all-reduce of gradients. A backward pass is identified by it
 within that iteration, which is above 0 only with gradient accumulation. Every rank counts both from 0.
 """
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final, Literal, TypeVar
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import Challenge, Detail, Index, Mac, Message, Nonce, Refused, Short
@@ -75,6 +75,17 @@ class DoneV1(Message, tag="done", frozen=True, kw_only=True):
     device: Short = "cpu"
 
 
+class Wait(Struct, frozen=True, forbid_unknown_fields=True):
+    """A collective before backward in which the rank has waited for the others."""
+
+    place: Literal["other", "buffers", "forward"]
+    """Between two passes, in DDP's broadcast of the buffers, or from the forward pass on."""
+    after: Seconds
+    """How much of the pass's `other` and `forward` came before it. They do not include the wait."""
+    name: Short
+    """The script's line, or one of the buffers."""
+
+
 class Done(DoneV1, tag="done-2", frozen=True, kw_only=True):
     """The rank has computed or skipped a backward pass. The times are those of its device."""
 
@@ -83,12 +94,7 @@ class Done(DoneV1, tag="done-2", frozen=True, kw_only=True):
     """The number of elements in the model's input tensors."""
     all_reduce: Seconds = 0.0
     """The wait for the all-reduce."""
-    collective_before: bool = False
-    """Whether the script ran a collective during `other`."""
-    buffer: Short = ""
-    """The name of a buffer, if DDP broadcast the buffers before the forward pass."""
-    collective: Short = ""
-    """The script's line, if it ran a collective between forward and backward."""
+    waits: tuple[Wait, ...] = ()
 
 
 class RankNotice(Message, tag="rank-notice", frozen=True):

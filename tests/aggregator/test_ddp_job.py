@@ -128,7 +128,11 @@ def test_a_warning_about_waiting_comes_early_and_has_its_total_at_the_end(serve,
         for iteration in iterations:
             for rank in ranks:
                 times = {"other": float(rank is ranks[2]), "forward": 0.1, "backward": 0.2}
-                rank.send(wire.Done(iteration=iteration, buffer="mean", **times))
+                rank.send(
+                    wire.Done(
+                        iteration=iteration, waits=(wire.Wait("buffers", times["other"], "mean"),), **times
+                    )
+                )
         for rank in ranks if iterations.start else ():
             rank.send(wire.Goodbye())
         aggregator.until_status(

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from backupsync.ddp.decisions import Decider
 from backupsync.ddp.findings import Findings
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Done, Ready
+from backupsync.wire.ddp_messages import Done, Ready, Wait
 
 WAIT = None
 
@@ -19,6 +19,7 @@ class Times(NamedTuple):
     backward: float = 2.0
     other: float = 0.0
     size: int = 100
+    examples: int = 1
     loss: float | None = None
 
 
@@ -34,12 +35,12 @@ class Job:
 
     def __init__(
         self, times, *, workers=4, backups=1, processes=1, passes=1, iterations=40,
-        policy=SkipPolicy.THROUGHPUT, skippable=True, buffer="", collective="", collective_before=False,
-        all_reduce=0.0, exposed=0.0, skip_seconds=0.0,
+        policy=SkipPolicy.THROUGHPUT, skippable=True, buffer="", collective="", collective_before="",
+        all_reduce=0.0, exposed=0.0, skip_seconds=0.0, loader=lambda _: 0,
     ):  # fmt: skip
         vars(self).update(locals())
         self.decider, self.findings = Decider(workers, backups, processes, policy), Findings()
-        self.now, self.permitted = 0.0, set()
+        self.now, self.permitted, self.loaded = 0.0, set(), defaultdict(float)
         self.skipped, self.updates, self.warnings, self.first_warned = defaultdict(set), [], {}, {}
         self.computed, self.ends = [], []
         for iteration in range(iterations):
@@ -66,20 +67,23 @@ class Job:
         passes = self.passes(rank, iteration) if callable(self.passes) else self.passes
         asks = False
         for index in range(passes):
-            times, began, last = self.times(rank, iteration, index), self.now, index == passes - 1
-            if self.collective_before:
-                yield WAIT
-            yield times.other
-            other, buffer = self.now - began, "" if index else self.buffer
-            if buffer:
-                yield WAIT
+            times, last, waits = self.times(rank, iteration, index), index == passes - 1, []
+            # A loader that prefetches has a batch every `loader` seconds.
+            other = max(times.other, self.loaded[rank] + self.loader(rank) - self.now)
+            self.loaded[rank] = self.now + other
+            yield other
+            for place, name in (("other", self.collective_before), ("buffers", "" if index else self.buffer)):
+                if name:
+                    waits.append(Wait(place, other, name))
+                    yield WAIT
             yield times.forward
             pace = self.decider.pace(rank)
-            late = pace.late_seconds is not None and other > pace.late_seconds
+            late = pace.late_seconds is not None and not self.loader(rank) and other > pace.late_seconds
             asks |= pace.slow or (late and pace.asks_if_late)
             ready = {"other": other, "size": times.size, "data_was_late": late}
             if self.collective:
                 self.decider.on_ready(rank, Ready(iteration, index, times.forward, **ready), self.now)
+                waits.append(Wait("forward", other + times.forward, self.collective))
                 yield WAIT
             skips = (rank, iteration, index) in self.permitted
             ready = Ready(iteration, index, times.forward, waits=asks and not skips, **ready)
@@ -98,8 +102,7 @@ class Job:
             done = Done(
                 iteration=iteration, index=index, last=last, skipped=skips, skippable=self.skippable,
                 other=other, forward=times.forward, backward=backward, all_reduce=self.now - finished,
-                size=times.size, loss=times.loss, buffer=buffer, collective=self.collective,
-                collective_before=self.collective_before,
+                size=times.size, loss=times.loss, examples=times.examples, waits=tuple(waits),
             )  # fmt: skip
             self.report(rank, done)
 

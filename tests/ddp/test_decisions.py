@@ -70,7 +70,7 @@ SCRIPTS = {
     "accumulation": {"passes": 4},
     "buffers": {"buffer": "mean"},
     "a collective before backward": {"collective": "train.py, line 9"},
-    "accumulation with a collective per pass": {"passes": 3, "collective_before": True},
+    "accumulation with a collective per pass": {"passes": 3, "collective_before": "train.py, line 7"},
     "a network": NETWORK,
     "a slow network": {"all_reduce": 9, "exposed": 7.5},
     "skipping takes long": {"skip_seconds": 1.9},
@@ -127,6 +127,53 @@ def test_a_rank_that_always_has_the_larger_batch_computes_it():
     assert not Job(lambda rank, *_: scaled(4, size=200) if rank == 2 else Times()).skipped
 
 
+def test_a_rank_that_always_has_fewer_but_longer_examples_computes_them():
+    assert not Job(lambda rank, *_: scaled(3, examples=4) if rank == 2 else Times(examples=16)).skipped
+
+
+def test_a_slow_machine_whose_loader_cannot_keep_up_stops_skipping():
+    plain, ours = (
+        Job(slow(3), workers=3, backups=b, loader=lambda r: 9 * (r == 2), iterations=100) for b in (0, 1)
+    )
+    assert ours.per_example() <= 1.03 * plain.per_example()
+    assert ours.saved == pytest.approx(plain.now - ours.now, abs=0.02 * plain.now)
+    assert mentions(ours.warnings[reasons.SKIPPING_DOES_NOT_PAY], "worker 2", "loader cannot keep up")
+
+
+def test_a_slow_machine_that_also_saves_the_checkpoints_keeps_skipping():
+    job = Job(
+        lambda rank, at, _: scaled(3, other=100 * (at % 20 == 19)) if rank == 0 else Times(), iterations=60
+    )
+    assert sum(0 in job.skipped.get((at, 0), ()) for at in range(60)) == 60 - ADAPTED
+
+
+def test_a_job_says_that_it_waits_for_late_data_that_is_not_worth_a_skip():
+    job = Job(stalls(1), workers=3)
+    assert not job.skipped
+    assert mentions(job.warnings[reasons.SKIPPING_DOES_NOT_PAY], "worker 2", "load its data")
+
+
+def test_two_slow_machines_are_compared_with_the_fast_one():
+    job = Job(slow(3, (0, 1)), workers=3)
+    assert [one.slowdown for one in job.decider.history.ranks] == pytest.approx([3, 3, 1])
+
+
+def test_two_models_of_different_cost_are_no_bias():
+    job = Job(lambda rank, at, _: scaled((1 + 3 * (at % 2)) * (3 if rank == 2 else 1)), workers=8)
+    assert job.skipped
+    assert not job.warnings
+
+
+@pytest.mark.parametrize("policy", SkipPolicy)
+def test_the_positions_keep_their_weights_if_some_steps_are_short(policy):
+    job, shift = Job(slow(1.6), passes=lambda _, at: (4, 2)[at % 2], policy=policy, iterations=200), Counter()
+    computed = Counter(iteration for iteration, *_ in job.computed)
+    for iteration, index, *_ in job.computed:
+        shift[index] += (4, 2)[iteration % 2] / computed[iteration]
+    assert job.skipped
+    assert [shift[index] for index in range(4)] == pytest.approx([200, 200, 100, 100], abs=2)
+
+
 def test_the_only_rank_that_still_has_data_computes_it():
     def times(rank, iteration, _):
         epoch, step = divmod(iteration, 10)
@@ -161,8 +208,8 @@ def test_a_machine_that_has_recovered_computes_at_once_and_the_next_slow_one_ski
 @pytest.mark.parametrize("policy", SkipPolicy)
 def test_a_rank_that_was_slow_only_in_backward_skips_until_it_has_recovered(policy):
     job = Job(lambda rank, at, _: Times(1, 6 if rank == 1 and at < 10 else 2), policy=policy)
-    assert job.skipped[5, 0] == {1}
-    assert max(job.skipped)[0] < 26
+    assert job.skipped[7, 0] == {1}
+    assert max(job.skipped)[0] < 20
 
 
 @pytest.mark.parametrize("policy", SkipPolicy)
@@ -190,6 +237,11 @@ def test_a_rank_makes_up_for_late_data_from_its_first_stall_on(passes):
             {"collective": "a.py, line 9"},
             reasons.COLLECTIVE_BEFORE_BACKWARD,
             ("a.py, line 9", "after backward"),
+        ),
+        (
+            {"collective_before": "a.py, line 7"},
+            reasons.COLLECTIVE_BEFORE_BACKWARD,
+            ("line 7", "data loading"),
         ),
     ],
 )

@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import sys
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
@@ -34,6 +35,16 @@ def case(expected, *places):
         return function
 
     return register
+
+
+@dataclass
+class Batch:
+    values: torch.Tensor
+
+
+class Normalizes(nn.BatchNorm1d):
+    def forward(self, batch):
+        return super().forward(batch.values)
 
 
 class Rank(Connection):
@@ -120,28 +131,59 @@ def an_all_reduce_is_seen_even_if_it_takes_as_long_as_the_last(rank):
     return [rank.gradient(model, 1 + 2 * rank.number) for _ in range(4)]
 
 
-@case({"size": 6, "examples": 2, "buffer": "running_mean", "line": True, "collective_before": True})
-def a_report_has_the_size_of_the_input_and_the_collectives(rank):
-    model = rank.wrap(nn.BatchNorm1d(3))
+@case({"size": 6, "examples": 2, "waits": [["other", 3], ["buffers", 0], ["forward", 1], ["forward", 5]]})
+def a_report_has_the_size_of_the_input_and_the_waits_with_their_lines(rank):
+    model, first = rank.wrap(Normalizes(3)), sys._getframe().f_lineno
+    model.module.register_forward_hook(lambda *_: dist.all_reduce(torch.ones(1)))
     for _ in range(3):
         dist.barrier()
-        loss = model(torch.ones(2, 3)).sum()
-        _, line = dist.all_reduce(loss.detach().clone()), sys._getframe().f_lineno
+        loss = model(Batch(torch.ones(2, 3))).sum()
+        dist.all_reduce(loss.detach().clone())
+        logged = dist.all_reduce(loss.detach().clone(), async_op=True)
         loss.backward()
-    done = rank.sent(Done)[-1]
-    found = {name: getattr(done, name) for name in ("size", "examples", "buffer", "collective_before")}
-    return found | {"line": done.collective == f"rank_cases.py, line {line}"}
+    logged.wait()
+    done, lines = rank.sent(Done)[-1], {f"rank_cases.py, line {first + n}": n for n in range(9)}
+    waits = [[one.place, (lines | {"running_mean": 0})[one.name]] for one in done.waits]
+    return {"size": done.size, "examples": done.examples, "waits": waits}
 
 
-@case(["pause", "broadcast", "forward"])
-def an_injected_pause_comes_before_the_broadcast_of_buffers(rank):
+@case(["pause", "broadcast", "forward", "pause", "barrier", "broadcast", "forward"])
+def an_injected_pause_comes_with_the_data_or_else_before_the_broadcast_of_buffers(rank):
     model, order = rank.wrap(nn.BatchNorm1d(1)), []
     model.module.register_forward_pre_hook(lambda *_: order.append("forward"))
     model._sync_buffers = lambda: order.append("broadcast")
     rank.injected = InjectedStep(None, 1.0, 0.25, Resource.SLEEP, kill=False)
     with patch("backupsync_worker.ddp.reporter.pause", lambda *_, **__: order.append("pause")):
         model(torch.ones(2, 1)).sum().backward()
+        batch = next(iter(torch.utils.data.DataLoader(torch.ones(2, 1), 2)))
+        order.append("barrier")
+        model(batch).sum().backward()
     return order
+
+
+@case([["other", True], ["forward", True]], ON_THE_MOCK)
+def a_gpu_reports_where_in_its_pass_it_has_waited(rank):
+    import mock_cuda
+
+    model, value = rank.wrap(nn.Linear(1, 1)), torch.ones(1, 1, device=rank.device)
+    for _ in range(2):
+        dist.all_reduce(value.clone())
+        loss = model(value).sum()
+        dist.all_reduce(value.clone())
+        mock_cuda.busy(0.1)
+        loss.backward()
+    done = rank.sent(Done)[-1]
+    return [[one.place, one.after + 0.09 < done.other + done.forward] for one in done.waits]
+
+
+@case([True, False] * 3)
+def a_discriminators_own_pass_can_be_skipped_although_the_generators_cannot(rank):
+    generator, discriminator = rank.wrap(nn.Linear(1, 1)), rank.wrap(nn.Linear(1, 1))
+    for _ in range(3):
+        fake = generator(torch.ones(1, 1))
+        discriminator(fake.detach()).sum().backward()
+        discriminator(fake).sum().backward()
+    return [done.skippable for done in rank.sent(Done)]
 
 
 def asks_for_stalls(rank, steps):

@@ -27,7 +27,8 @@ NAMES = {
     "lightning": LIGHTNING,
     "numpy": "_mmap",
     "pytorch-lightning": LIGHTNING,
-    "torch": """_allgather_base _apply _autograd _backward_hooks _BatchNorm _buffers _builtins _C _cdata
+    "torch": """_allgather_base _apply _autograd _backward_hooks _BaseDataLoaderIter _BatchNorm
+        _buffers _builtins _C _cdata
         _checkpoint_wrapped_module _CheckpointFrame _comm_hooks _compile _current_graph_task_id
         _delay_all_reduce_all_params _devices _disable_dynamo _dynamo _enabled _execution_engine
         _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks _forward_hooks_always_called
@@ -36,7 +37,8 @@ NAMES = {
         _get_sequence_nr _get_sequence_number_for_group _in_backward_optimizers _indices _inductor
         _input_metadata _is_view _join_config _last_lr _metadata _module_parameters _modules _monitor_workers
         _non_persistent_buffers_set _Options _orig _orig_mod _parameters _post_accumulate_grad_hooks
-        _post_forward _pre_forward _python_dispatch _pytree _raw_saved_ _register_builtin _saved_other _schema
+        _post_forward _pre_forward _python_dispatch _pytree _raw_saved_ _register_accum_grad_hook
+        _register_builtin _saved_other _schema
         _sequence_nr _start_workers _storage_Use_Count _timeout _u _use_python_reducer _utils _v _version
         _worker_info _world""",
     "torchmetrics": """_computed _defaults _enable_compute_groups _enable_grad _forward_cache _groups

@@ -32,7 +32,7 @@ DDP_MESSAGES = (
     ddp.Decision(7, 1, skip=True),
     ddp.PaceV1(slow=True),
     ddp.Ready(7, 1, 0.25, waits=True, other=0.5, size=64, data_was_late=True),
-    ddp.Done(iteration=7, index=1, size=64, all_reduce=0.125, buffer="mean", collective="train.py, line 9"),
+    ddp.Done(iteration=7, index=1, size=64, all_reduce=0.125, waits=(ddp.Wait("buffers", 0.5, "mean"),)),
     ddp.Pace(slow=False, late_seconds=0.25, asks_if_late=True),
 )
 

@@ -124,7 +124,8 @@ class JobOptions(NamedTuple):
         typer.Option(
             "--backup-workers",
             metavar="B",
-            help="Number of extra workers. No step waits for the B slowest. (default: 0 for a script)",
+            help="Number of extra workers. No step waits for the B slowest; with --ddp, up to B may skip a "
+            "backward pass. (default: 0 for a script)",
         ),
     ] = None
     shards: Annotated[

@@ -2,9 +2,9 @@
 
 import sys
 import traceback
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -14,20 +14,11 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import _CheckpointFrame
 
-from backupsync.runtime.patches import Function, Patch, around
+from backupsync.runtime.patches import Patch
 from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
-_COLLECTIVES: Final = (
-    "allreduce",
-    "allgather",
-    "_allgather_base",
-    "all_gather_single",
-    "broadcast",
-    "barrier",
-    "reduce",
-)
 
 
 class Graph:
@@ -134,22 +125,14 @@ def count_collectives() -> int | None:
 def script_line() -> str:
     """Name the innermost line of the user's own code on the stack, as in `train.py, line 12`."""
     for frame, line in traceback.walk_stack(sys._getframe()):
-        if (path := Path(frame.f_code.co_filename)).is_absolute() and is_user_file(path):
-            return f"{path.name[:200]}, line {line}"
+        if name := _user_file_name(frame.f_code.co_filename):
+            return f"{name}, line {line}"
     return "an installed package"
 
 
-def watch_collectives(found: Callable[[str], None]) -> ExitStack:
-    """Pass the script's line to `found` for each common collective, until the result is closed."""
-
-    def watched(original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        found(script_line())
-        return original(*args, **kwargs)
-
-    patches = ExitStack()
-    for name in filter(vars(dist.ProcessGroup).__contains__, _COLLECTIVES):
-        patches.push(Patch.DDP_OBSERVATION.wrap(dist.ProcessGroup, name, around(watched)))
-    return patches
+@lru_cache(maxsize=1024)
+def _user_file_name(filename: str) -> str:
+    return path.name[:200] if (path := Path(filename)).is_absolute() and is_user_file(path) else ""
 
 
 class CommunicationCounter:

@@ -3,16 +3,20 @@
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import ExitStack
+from dataclasses import fields, is_dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
@@ -24,6 +28,21 @@ from backupsync_worker.ddp.reporter import Reporter
 
 _REINSPECT: Final = 20
 """Iterations after which a graph that could not be skipped is inspected again."""
+_COLLECTIVES: Final = (
+    "allreduce",
+    "allgather",
+    "_allgather_base",
+    "all_gather_single",
+    "broadcast",
+    "barrier",
+    "reduce",
+)
+_MAX_INPUTS: Final = 256
+"""The items of one list, dictionary or object that are searched for tensors."""
+_OPTIONS: Final = Problem(
+    "the script calls backward with retain_graph, create_graph or inputs",
+    "add up the losses, and call backward once without these options",
+)
 _OTHER_REDUCER: Final = Problem(
     "the model does not use DDP's standard reducer",
     'use neither optimize_ddp="python_reducer" nor delay_all_reduce_named_params for all parameters',
@@ -60,6 +79,7 @@ class Hooks:
         """Those registered since the last backward pass, which its graph does not show."""
         self._unscaled: Tensor | None = None
         self._gradient_watch, self._patches = ExitStack(), ExitStack()
+        self._loading: ExitStack | None = None
 
     def install(self) -> None:
         """Patch torch."""
@@ -70,16 +90,23 @@ class Hooks:
             (Patch.DDP_OBSERVATION, torch.amp.grad_scaler.GradScaler, "scale", self._scale_loss),
             (Patch.DDP_OBSERVATION, Tensor, "register_hook", self._register_hook),
             (Patch.DDP_OBSERVATION, Tensor, "retain_grad", self._retain_grad),
+            (Patch.DDP_OBSERVATION, dist.Work, "wait", self._collective),
+            *(
+                (Patch.DDP_OBSERVATION, dist.ProcessGroup, name, self._collective)
+                for name in _COLLECTIVES
+                if hasattr(dist.ProcessGroup, name)
+            ),
         ):
             self._patches.push(patch.wrap(owner, name, _uncompiled(hook)))
-        Patch.DDP_SKIPPING.wrap(DistributedDataParallel, "__init__", around(self._create))
+        Patch.DDP_SKIPPING.wrap(
+            DistributedDataParallel, "_register_accum_grad_hook", around(self._use_python_reducer)
+        )
         if getattr(sys.modules.get("torch._dynamo.config"), "optimize_ddp", "") == "python_reducer":
             self._uninstall()
 
-    def _create(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(ddp, *args, **kwargs)
-        if ddp._use_python_reducer:
-            self._uninstall()
+    def _use_python_reducer(self, original: Function, ddp: Any) -> None:
+        original(ddp)
+        self._uninstall()
 
     def _uninstall(self) -> None:
         """With the Python reducer, torch.compile traces DDP itself, and the hooks would break its graph."""
@@ -100,6 +127,8 @@ class Hooks:
             model = self._models[ddp] = Model(ddp, self._agree)
         self._report(model.on_forward())
         self.reporter.begin_forward(_tensors((args, kwargs)))
+        if self.reporter.injects and self._loading is None:
+            self._loading = Patch.DDP_INJECTION.wrap(_BaseDataLoaderIter, "__next__", _uncompiled(self._load))
         return result
 
     def _supports(self, ddp: Any) -> bool:
@@ -118,6 +147,16 @@ class Hooks:
             self.reporter.end_forward()
             model.after_forward()
         return original(ddp, output)
+
+    def _collective(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if self._in_backward or threading.get_native_id() != self._thread:
+            return original(*args, **kwargs)
+        return self.reporter.collective(partial(original, *args, **kwargs))
+
+    def _load(self, original: Function, iterator: Any) -> Any:
+        if threading.get_native_id() == self._thread:
+            self.reporter.load_data()
+        return original(iterator)
 
     def _scale_loss(self, original: Function, scaler: Any, outputs: Any) -> Any:
         self._unscaled = outputs.detach() if isinstance(outputs, Tensor) else None
@@ -166,7 +205,7 @@ class Hooks:
         """Return the model whose pass was skipped. `backward` is None if the script has set its options."""
         for model in models:
             if problem := model.before_backward():
-                self._mark([model], problem)
+                self._mark(model, problem)
         permitted = self.reporter.may_skip()
         due = self.reporter.iteration % _REINSPECT == 0
         if not permitted and not any(
@@ -193,23 +232,19 @@ class Hooks:
         return None
 
     def _is_safe(self, models: list[Model], graph: Graph, *, plain: bool) -> bool:
-        problem: Problem | None
-        if not plain:
-            problem = Problem(
-                "the script calls backward with retain_graph, create_graph or inputs",
-                "add up the losses, and call backward once without these options",
-            )
-        elif self._reads_activations:
-            problem = READS_ACTIVATIONS._replace(line=self._reads_activations)
-        elif len(models) > 1:
+        if len(models) > 1:  # this says nothing about their other passes, such as a discriminator's own
             names = " and ".join(type(model.ddp.module).__name__ for model in models)
-            problem = Problem(
-                f"the loss depends on several DDP models, which wrap {names}",
-                "put these modules into one, and wrap that in DistributedDataParallel",
+            cause = f"the loss depends on several DDP models, which wrap {names}"
+            self._report(
+                Problem(cause, "put these modules into one, and wrap that in DistributedDataParallel")
             )
-        else:
+            return False
+        problem: Problem | None = _OPTIONS
+        if plain and self._reads_activations:
+            problem = READS_ACTIVATIONS._replace(line=self._reads_activations)
+        elif plain:
             problem = models[0].problem(graph)
-        self._mark(models, problem)
+        self._mark(models[0], problem)
         return not problem
 
     def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
@@ -219,7 +254,7 @@ class Hooks:
         with counter.counting(model.parameters):
             compute()
         problem = model.observe(graph, self._nested, communicated=counter.count > 0)
-        self._mark([model], problem)
+        self._mark(model, problem)
         if new and not problem:
             fact = f"a late rank computed its backward pass, because {new[0]} was new in its graph"
             remedy = "no action is needed, unless the script defines or compiles a function in every step"
@@ -245,7 +280,7 @@ class Hooks:
                 common = model.iteration
                 self._on_all_reduce(model.ddp)
         if counted := [model for model in models if not model.pending]:
-            safe = not any(model.synchronizes in model.unsafe for model in counted)
+            safe = len(counted) == 1 and counted[0].synchronizes not in counted[0].unsafe
             self.reporter.end_pass(
                 loss, last=bool(reduced), skipped=bool(skipped), skippable=safe, iteration=common
             )
@@ -265,10 +300,9 @@ class Hooks:
         watched = property(read, grad.__set__, grad.__delete__)
         self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
-    def _mark(self, models: list[Model], problem: Problem | None) -> None:
-        """Remember whether such a pass of these models can be skipped, and say why not."""
-        for model in models:
-            (model.unsafe.add if problem else model.unsafe.discard)(model.synchronizes)
+    def _mark(self, model: Model, problem: Problem | None) -> None:
+        """Remember whether such a pass of this model can be skipped, and say why not."""
+        (model.unsafe.add if problem else model.unsafe.discard)(model.synchronizes)
         self._report(problem)
 
     def _report(self, problem: Problem | None) -> None:
@@ -293,9 +327,15 @@ def _reads_argument(hook: Function) -> bool:
 
 
 def _tensors(value: Any, depth: int = 4) -> list[Tensor]:
+    """Find the tensors in containers, dataclasses and other objects that hold a batch."""
     if isinstance(value, Tensor):
         return [value]
-    parts: Sequence[Any] = value if isinstance(value, list | tuple) else ()
-    if isinstance(value, Mapping):
-        parts = list(value.values())
-    return [one for part in parts for one in _tensors(part, depth - 1)] if depth else []
+    parts: Iterable[Any] = ()
+    if isinstance(value, list | tuple):
+        parts = value
+    elif isinstance(value, Mapping):
+        parts = value.values()
+    elif not callable(value):  # a module, a class or a tokenizer holds no data
+        names = [one.name for one in fields(value)] if is_dataclass(value) else ()
+        parts = [getattr(value, name, None) for name in names] or getattr(value, "__dict__", {}).values()
+    return [one for part in islice(parts, _MAX_INPUTS) for one in _tensors(part, depth - 1)] if depth else []

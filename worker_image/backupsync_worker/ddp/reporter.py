@@ -2,19 +2,19 @@
 
 import multiprocessing
 import time
+from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
-from typing import Final
+from typing import Any, Final, Literal
 
 import torch
 from msgspec import structs
 from torch import Tensor
 
 from backupsync.inject import InjectedStep
-from backupsync.wire.ddp_messages import Done, Ready
+from backupsync.wire.ddp_messages import Done, Ready, Wait
 from backupsync_worker.ddp.connection import Connection
-from backupsync_worker.ddp.graph import count_collectives, script_line, watch_collectives
+from backupsync_worker.ddp.graph import count_collectives, script_line
 from backupsync_worker.ddp.timing import Phase, PhaseTimer
 from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
@@ -23,6 +23,8 @@ _USAGE_SECONDS: Final = 0.2
 """The least time between two readings of the kernel's counters. Straggler detection only uses their sums."""
 _BETWEEN_STALLS: Final = 16
 """If a loader that prefetches stalls more often than once in this many iterations, it cannot keep up."""
+_MAX_WAITS: Final = 8
+"""The collectives that are timed between two passes, and in one pass. An evaluation may have thousands."""
 
 
 class Reporter:
@@ -38,38 +40,63 @@ class Reporter:
         self.index = self._counted = self._offset = 0
         self.timer, self._device = PhaseTimer(torch.device("cpu")), "cpu"
         self._usage, self._usage_at = Usage.now(), 0.0
-        self._examples, self._size, self._passes, self._buffer = 0, 0, 1, ""
+        self._examples, self._size, self._passes = 0, 0, 1
         self._step: InjectedStep | None = None
         self._began = self._in_forward = self._waited_for_gpu = False
-        self._other: Callable[[], float] = float
+        self._other: Callable[[], float] | None = None
+        """Gives the time before the first forward pass of this pass; None until that has begun."""
         self._stalled = self._asks_until = -_BETWEEN_STALLS - 1
         """The last iterations with late data, and with a stall that a skip could make up for."""
         self._collectives: int | None = None
-        self._collective_before = self._communicates = False
-        """Whether the script had a collective before its last forward pass, and between that and backward.
-        All ranks leave the latter together, so lateness only shows before it."""
-        self._collective_line, self._watch = "", ExitStack()
+        self._communicates = self._waited_after_forward = False
+        """Whether the last pass and this one had a collective between forward and backward. All ranks leave
+        that together, so lateness only shows before it."""
+        self._wait_counts: Counter[str] = Counter()
+        self._waits: list[Wait] = []
+        """Filled and emptied as the device gets there."""
 
     @property
     def iteration(self) -> int:
         """The number of the current iteration, which is the same in all ranks."""
         return self._counted + self._offset
 
-    def before_forward(self, device: torch.device, buffer: str) -> None:
-        """Call before DDP broadcasts the buffers; `buffer` names one of them if it will."""
-        self._watch.close()
-        if device.type == "cuda" and self.timer.device.type != "cuda":
-            self.timer, self._device = PhaseTimer(device), f"{device} ({torch.cuda.get_device_name(device)})"
+    @property
+    def injects(self) -> bool:
+        """Whether there is a profile of slowness."""
+        return self._step is not None
+
+    def load_data(self) -> None:
+        """Call where the script loads data, or else before forward. The injected pause comes once."""
         if not self._began:
             self._began, self._step = True, self._inject(self.iteration)
             if self._step is not None:
                 pause(self._step.extra_seconds, hog=self._step.hog)
-        # Our own wait empties the GPU's queue. The idle time that follows says nothing about this rank.
-        other = self.timer.end("waiting" if self._waited_for_gpu else "other")
-        if self._other is float:  # the first forward pass of this backward pass
-            self._other, self._buffer = other, buffer
-            self._collective_before = count_collectives() != self._collectives
-        self._waited_for_gpu = False
+
+    def collective(self, call: Callable[[], Any]) -> Any:
+        """Start one of the script's collectives or wait for it, and keep a wait out of the rank's times."""
+        place: Literal["other", "forward"] = "other" if self._other is None else "forward"
+        if self._wait_counts[place] >= _MAX_WAITS or (
+            self.timer.device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+        ):
+            return call()
+        if place == "other":
+            self._end_other()
+        else:
+            self._end("forward")
+        self._collectives, result = None, call()
+        if not isinstance(result, torch.distributed.Work):  # NCCL may wait in the call, and return None
+            self._end_wait(place, script_line())
+        return result
+
+    def before_forward(self, device: torch.device, buffer: str) -> None:
+        """Call before DDP broadcasts the buffers; `buffer` names one of them if it will."""
+        if device.type == "cuda" and self.timer.device.type != "cuda":
+            self.timer, self._device = PhaseTimer(device), f"{device} ({torch.cuda.get_device_name(device)})"
+        self.load_data()
+        other = self._end_other()
+        if buffer and self._other is None:
+            self._end_wait("buffers", buffer)
+        self._other, self._waited_for_gpu = self._other or other, False
 
     def begin_forward(self, inputs: list[Tensor]) -> None:
         """Call when the module's own forward pass begins."""
@@ -80,22 +107,21 @@ class Reporter:
     def end_forward(self) -> None:
         """Call when the forward pass ends."""
         if self._in_forward:
-            self._in_forward, self._collectives = False, count_collectives()
+            self._in_forward, self._waited_after_forward, self._collectives = (
+                False,
+                False,
+                count_collectives(),
+            )
             self._end("forward", self._sender(self._ready()) if self._communicates else None)
-            if self._communicates and not self._collective_line:
-                self._watch = watch_collectives(self._on_collective)
 
     def may_skip(self) -> bool:
         """Call when the backward pass begins. Only a rank that is slow or had late data waits here."""
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
-        self._watch.close()
-        watched, self._communicates = self._communicates, count_collectives() != self._collectives
-        if self._communicates:
-            self.timer.end("waiting")
-            if watched and not self._collective_line:
-                self._on_collective(f"before {script_line()}")
-        else:
+        if self._collectives in (None, count_collectives()):
             self._end("forward")  # the loss function
+        else:  # a collective that `collective` does not see, as in compiled code
+            self._end_wait("forward", f"before {script_line()}")
+        self._communicates = self._waited_after_forward
         permitted = self.connection.may_skip(self.iteration, self.index)
         ready, pace = self._ready(), self.connection.pace
         if permitted or not (pace.slow or (pace.asks_if_late and self._asks_until == self._counted)):
@@ -127,16 +153,14 @@ class Reporter:
             examples=self._examples,
             size=self._size,
             device=self._device,
-            buffer=self._buffer,
-            collective_before=self._collective_before,
-            collective=(self._collective_line or "its line is not known yet") if self._communicates else "",
         )
         plain = type(loss) is Tensor and loss.numel() == 1 and loss.is_floating_point()
         known = plain and (loss.is_cpu or loss.device == self.timer.device)
         copy = loss.detach().to("cpu", non_blocking=True) if known else None
         common = None if iteration is None else iteration.to("cpu", non_blocking=True)
         self.timer.end("all_reduce", partial(self._send_done, done, copy, common, self._counted))
-        self.index, self._size, self._other, self._collectives = self.index + 1, 0, float, count_collectives()
+        self.index, self._size, self._other = self.index + 1, 0, None
+        self._wait_counts.clear()
         if last:
             self._counted, self.index, self._passes, self._began = self._counted + 1, 0, self.index, False
 
@@ -145,13 +169,22 @@ class Reporter:
             self.timer.stretch(phase, self._step, self._passes)
         self.timer.end(phase, then)
 
-    def _on_collective(self, line: str) -> None:
-        self._collective_line = self._collective_line or line
+    def _end_other(self) -> Callable[[], float]:
+        """Our own wait empties the GPU's queue. The idle time that follows says nothing about this rank."""
+        return self.timer.end("waiting" if self._waited_for_gpu else "other")
+
+    def _end_wait(self, place: Literal["other", "buffers", "forward"], name: str) -> None:
+        seconds = self.timer.seconds
+        self.timer.end(
+            "waiting", lambda: self._waits.append(Wait(place, seconds["other"] + seconds["forward"], name))
+        )
+        self._wait_counts[place] += 1
+        self._waited_after_forward = True
 
     def _ready(self) -> Ready:
         """Return the message without its times, which the device may not have yet."""
         limit = self.connection.pace.late_seconds
-        if late := limit is not None and self._other() > limit:
+        if late := limit is not None and self._other is not None and self._other() > limit:
             # Data that loads while the rank computes comes no sooner after a skip. A skip then only helps if
             # the loader catches up, which shows in long gaps between its stalls.
             prefetches = self.timer.device.type == "cuda" or multiprocessing.active_children()
@@ -179,6 +212,7 @@ class Reporter:
             done,
             iteration=counted + self._offset,
             all_reduce=seconds["all_reduce"],
+            waits=tuple(self._waits),
             other=seconds["other"],
             forward=seconds["forward"],
             backward=seconds["backward"],
@@ -188,5 +222,6 @@ class Reporter:
             loss=None if loss is None else loss.item(),
         )
         seconds.clear()
+        self._waits.clear()
         self.connection.send(done)
         self._on_done(done)
