@@ -76,7 +76,7 @@ class Findings:
                 computed.append(
                     fmean([costs[index] for costs in others if index < len(costs)] or skipped[-1:])
                 )
-        if not (sum(skipped) > _MIN_WAIT and sum(computed)):
+        if sum(skipped) <= _MIN_WAIT or sum(computed) <= 0:
             return
         (factors := self._factors).add(math.log(sum(skipped) / sum(computed)))
         if factors.count >= _ENOUGH and abs(factors.mean) > max(math.log(1.3), 4 * factors.error):
