@@ -30,7 +30,7 @@ FIXED: dict[str, Object] = {
     "aggregation.belowQuorum": {"aggregation": {"belowQuorum": {"policy": "Fail"}}},
     "aggregation.droppedBatches": {"aggregation": {"droppedBatches": "Requeue"}},
     "aggregation.choose": {"aggregation": {"choose": "Adapt"}},
-    "aggregation.skipPolicy": {"aggregation": {"skipPolicy": "IterationTime"}},
+    "aggregation.skipPolicy": WITH_DDP | {"aggregation": {"skipPolicy": "IterationTime"}},
     "aggregation.localSteps": {"aggregation": {"localSteps": 2}},
     "aggregation.localState": {"aggregation": {"localSteps": 2, "localState": "Reset"}},
     "aggregation.outerOptimizer": {"aggregation": {"localSteps": 2, "outerOptimizer": {"lr": 1}}},

@@ -30,7 +30,7 @@ checkpoint = pathlib.Path("out/step.txt")
 start = int(checkpoint.read_text())
 for step in range(start, start + 3 if start else 10**9):
     optimizer.zero_grad()
-    loss = lambda: model(torch.ones(2)).square().sum()
+    loss = lambda: model(torch.ones(2) + (ddp and not saves)).square().sum()
     loss().backward() if ddp else backupsync.backward(loss, step=step)
     optimizer.step()
     if saves and step == 2:
