@@ -15,35 +15,37 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import aggregator_cpus
-import aggregator_throughput
-import chief_cost
-import ddp_overhead
-import ddp_time_to_loss
-import gpu_host_work
-import iteration_time
-import local_steps
-import lost_machines
-import mirrored_shards
-import network_namespaces
-import pattern_times
-import peak_memory
-import planner_throughput
 import plots
-import regression
-import scaling
-import shard_links
-import slow_networks
-import startup_time
-import straggler_replacement
-import straggler_speedup
-import trainer_speedup
-import trainer_steps
-import wire_options
-from measurement import Config, Row, split_budget
+from figures import (
+    aggregator_cpus,
+    aggregator_throughput,
+    chief_cost,
+    ddp_overhead,
+    ddp_time_to_loss,
+    gpu_host_work,
+    iteration_time,
+    local_steps,
+    lost_machines,
+    mirrored_shards,
+    pattern_times,
+    peak_memory,
+    planner_throughput,
+    regression,
+    scaling,
+    shard_links,
+    slow_networks,
+    startup_time,
+    straggler_replacement,
+    straggler_speedup,
+    trainer_speedup,
+    trainer_steps,
+    wire_options,
+)
+from harness import network_namespaces
+from harness.measurement import Config, Row, split_budget
+from programs.slowness_patterns import DDP_PATTERNS, PATTERNS
 from rich.console import Console
 from rich.table import Table
-from slowness_patterns import DDP_PATTERNS, PATTERNS
 
 from backupsync.markdown import markdown_table
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from figures.saturation_model import BOUND
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
-from saturation_model import BOUND
 
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 

@@ -14,12 +14,12 @@ from backupsync_worker.data.batches import Batches
 
 @pytest.fixture
 def patterns(bench):
-    return bench("slowness_patterns")
+    return bench("programs.slowness_patterns")
 
 
 @pytest.fixture
 def script(bench):
-    return bench("pattern_script")
+    return bench("programs.pattern_script")
 
 
 def slow_machines(patterns, schedule, iteration):
@@ -71,14 +71,14 @@ def test_loading_and_computing_grow_with_the_batch(script, bench, monkeypatch, n
     machine.pace_loading(0)
     inputs = script.pad([machine.dataset[index] for index in range(examples)])
     machine.pace_computing(0, inputs)
-    loss, passes = machine.model(inputs).mean(), bench("paced_model").backward_passes
+    loss, passes = machine.model(inputs).mean(), bench("programs.paced_model").backward_passes
     assert passes(machine.model) == 0
     loss.backward()
     assert (sum(pauses), passes(machine.model)) == pytest.approx((steps, 1))
 
 
 def test_every_side_that_is_a_job_has_a_valid_manifest(bench, script, tmp_path):
-    sides, work = bench("pattern_sides"), script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
+    sides, work = bench("harness.pattern_sides"), script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
     for variant in (one for one in sides.SIDES.values() if one.aggregation is not None):
         spec = BackupSyncJob.model_validate(sides.manifest(variant, work, tmp_path)).spec
         assert (spec.aggregation.workers, spec.aggregation.total, spec.is_ddp) == (7, 8, variant.ddp)
@@ -87,7 +87,7 @@ def test_every_side_that_is_a_job_has_a_valid_manifest(bench, script, tmp_path):
 def test_a_ddp_iteration_ends_with_its_last_rank(bench, script):
     first = [script.Batch(0, 1, True, 2.0), script.Batch(0, 1, True, 2.0), script.Batch(1, 1, True, 5.0)]
     second = [script.Batch(0, 1, False, 3.0), script.Batch(0, 1, True, 3.0)]
-    assert bench("pattern_sides").ddp_history([first, second]) == ([3.0], first + second)
+    assert bench("harness.pattern_sides").ddp_history([first, second]) == ([3.0], first + second)
 
 
 def test_a_parameter_server_has_trained_only_the_accepted_batches(bench, script):
@@ -98,7 +98,7 @@ def test_a_parameter_server_has_trained_only_the_accepted_batches(bench, script)
     ]
     trace.append(Iteration(at=4.0, iteration=0, required=1, accepted=1, live=2, seconds=4.0, examples=8))
     logs = [[script.Batch(0, 0.5), script.Batch(1, 3.0)], [script.Batch(0, 3.0), script.Batch(2, 2.0)]]
-    ends, batches = bench("pattern_sides").server_history(logs, trace)
+    ends, batches = bench("harness.pattern_sides").server_history(logs, trace)
     assert ends == [4.0]
     # Ticket 1 was requeued, ticket 2 was never loaded, and the last batch is still being computed.
     expected = [(0, 0.5, True), (1, 1.0, False), (1, 3.0, True), (2, 2.0, False)]
@@ -106,7 +106,7 @@ def test_a_parameter_server_has_trained_only_the_accepted_batches(bench, script)
 
 
 def test_leaving_out_a_costly_batch_is_no_gain(bench, patterns, script):
-    times, history = bench("pattern_times"), bench("pattern_sides").History
+    times, history = bench("figures.pattern_times"), bench("harness.pattern_sides").History
     batches = [script.Batch(iteration, cost, True) for iteration in range(3) for cost in (1, 3)]
     plain = history([50, 53, 56], batches)
     ours = history([9, 12, 13], [*batches[:-1], batches[-1]._replace(trained=False)])
@@ -123,8 +123,8 @@ def test_leaving_out_a_costly_batch_is_no_gain(bench, patterns, script):
 
 
 def test_rows_and_former_names_select_their_benchmarks(bench, patterns, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Path(patterns.__file__).parent)  # bench/cluster has a bench.py too
-    select, config = bench("bench").select, bench("measurement").Config(tmp_path)
+    monkeypatch.syspath_prepend(Path(patterns.__file__).parents[1])  # bench/cluster has a bench.py too
+    select, config = bench("bench").select, bench("harness.measurement").Config(tmp_path)
     assert select(["ddp-straggler", "ddp-cpu"], []) == (["ddp-cpu", "patterns"], ("one-2.36",))
     chosen, rows = select([], ["slow-16", "stalls", "equal"])
     assert chosen == ["patterns", "shards"]

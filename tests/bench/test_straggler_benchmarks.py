@@ -167,7 +167,7 @@ def happened(reason, at, message=""):
 
 
 def test_the_demo_run_becomes_one_row_of_make_bench(bench, tmp_path):
-    replacement = bench("straggler_replacement")
+    replacement = bench("figures.straggler_replacement")
     home = tmp_path / "state" / "jobs" / "stragglers"
     home.mkdir(parents=True)
     data = {"ticket": 0, "outcome": "accepted", "busy_seconds": 0.1, "to_the_end": True}

@@ -1,0 +1,142 @@
+"""The sides of the benchmark `patterns`: runs them at the same time, and reads what each has trained.
+
+Pausing a job would distort the step times from which it decides, so each side has machines of its own.
+"""
+
+import json
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import psutil
+from figures import slow_networks
+from programs import pattern_script
+from programs.pattern_script import BATCH, START, Batch, Workload, log_file, read_batches
+
+from backupsync.trace import Gradient, Iteration, Line, read_trace
+from harness import network_namespaces as network
+from harness.interleaving import Side, Start, endless
+from harness.local_runs import BENCH
+
+POLL_SECONDS: Final = 1.0
+"""Reading the logs more often would take CPU time from the sides."""
+
+
+class Variant(NamedTuple):
+    """How a side runs the script."""
+
+    ddp: bool
+    """Whether it runs the DDP loop, and not that of a parameter server's worker."""
+    aggregation: Mapping[str, Any] | None
+    """Its fields of `spec.aggregation` besides N and b = 1; None for plain DDP."""
+
+
+BASELINE: Final = "plain DDP"
+DDP_MODE: Final = "DDP mode"
+SIDES: Final = {
+    BASELINE: Variant(ddp=True, aggregation=None),
+    DDP_MODE: Variant(ddp=True, aggregation={}),
+    "8 shards": Variant(ddp=False, aggregation={"shards": 8}),
+}
+"""Each entry gets its own machines, rows and columns."""
+
+
+class History(NamedTuple):
+    """What one side has done."""
+
+    ends: list[float]
+    """The time at which each iteration ended."""
+    batches: list[Batch]
+
+
+def manifest(variant: Variant, work: Workload, directory: Path) -> dict[str, Any]:
+    """Return the manifest of a side that is a job."""
+    argv = ["ddp" if variant.ddp else "session", str(directory), json.dumps(work)]
+    program = {"script": str(BENCH / "programs/pattern_script.py"), "argv": argv}
+    sizes = {"mode": "BackupSync", "workers": work.schedule.setup.machines - 1, "backupWorkers": 1}
+    aggregation = {**sizes, **(variant.aggregation or {})}
+    if variant.ddp:
+        return endless(program | {"ddp": True}, aggregation)
+    wire = {"transport": "Tcp", "chunkBytes": work.bucket_bytes, **aggregation.get("wire", {})}
+    return endless(program, aggregation | {"wire": wire}, batchSize=BATCH)
+
+
+def _start(variant: Variant, work: Workload, directory: Path, first: int) -> Start:
+    """Start a side on the machines from `first` on. A job's aggregator shares that machine."""
+    if variant.aggregation is None:
+        ranks, calls = work.schedule.setup.machines, []
+        shared = {"MASTER_ADDR": network.address(first), "MASTER_PORT": str(slow_networks.PORT)}
+        for rank in range(ranks):
+            call = network.on_machine(first + rank, pattern_script.train_ddp, (directory, work))
+            variables = {**call.variables, **shared, "RANK": str(rank), "WORLD_SIZE": str(ranks)}
+            calls.append(call._replace(variables=variables))
+    else:
+        job = manifest(variant, work, directory)
+        placed = network.place_job(job, aggregator_machine=first, first_machine=first)
+        calls = [network.on_machine(machine, network.run_launch, (launch,)) for machine, launch in placed]
+    return network.machine_group(calls, lambda _: [])
+
+
+def ddp_history(logs: Sequence[Sequence[Batch]]) -> History:
+    """Combine the logs of DDP ranks. An iteration ends when the last rank has ended it."""
+    ends = [{batch.iteration: batch.end for batch in log}.values() for log in logs]
+    return History([max(each) for each in zip(*ends, strict=False)], [one for log in logs for one in log])
+
+
+def server_history(logs: Sequence[Sequence[Batch]], trace: Sequence[Line]) -> History:
+    """Combine the workers' logs with the trace, which says whose gradients were applied."""
+    gradients = {(line.rank, line.iteration): line for line in trace if isinstance(line, Gradient)}
+    # A worker may give up a mini-batch without loading it, which then counts as a typical one.
+    batches = {key: Batch(line.iteration, 1.0) for key, line in gradients.items()}
+    batches |= {(rank, batch.iteration): batch for rank, log in enumerate(logs) for batch in log}
+    applied = {line.ticket for line in gradients.values() if line.outcome == "accepted"}
+    for key, line in gradients.items():
+        if line.outcome == "accepted":
+            batches[key] = batches[key]._replace(trained=True)
+        elif line.ticket in applied:  # it was requeued, and counts where it was trained
+            del batches[key]
+    return History([line.at for line in trace if isinstance(line, Iteration)], list(batches.values()))
+
+
+def _history(variant: Variant, directory: Path, machines: int) -> History:
+    file = directory / network.TRACE
+    # The trace is read first, so that the logs have all of its mini-batches.
+    trace = list(read_trace(file)) if not variant.ddp and file.exists() else []
+    logs = [read_batches(directory, machine) for machine in range(machines)]
+    return ddp_history(logs) if variant.ddp else server_history(logs, trace)
+
+
+def run(sides: Mapping[str, Variant], work: Workload) -> tuple[dict[str, History], list[float]]:
+    """Run the schedule on existing machines. Raises RuntimeError if a side does not train.
+
+    Returns each side's history, and the load of the host's CPUs in percent during each iteration.
+    """
+    machines = work.schedule.setup.machines
+    with tempfile.TemporaryDirectory(prefix="backupsync-bench-") as parent, ExitStack() as stack:
+        directories = {name: Path(parent, str(number)) for number, name in enumerate(sides)}
+        running = dict[str, Side]()
+        for number, (name, directory) in enumerate(directories.items()):
+            directory.mkdir()
+            start = _start(sides[name], work, directory, number * machines)
+            running[name] = stack.enter_context(start(directory))
+            running[name].wait(machines, partial(_ready, directory, machines))
+        for directory in directories.values():
+            (directory / START).touch()
+
+        def ends(name: str) -> list[float]:
+            return _history(sides[name], directories[name], machines).ends
+
+        psutil.cpu_percent()
+        load = []
+        for count in range(1, work.schedule.iterations + 1):
+            for name, side in running.items():
+                side.wait(count, partial(ends, name), POLL_SECONDS)
+            load.append(psutil.cpu_percent())
+        return {name: _history(sides[name], directories[name], machines) for name in sides}, load
+
+
+def _ready(directory: Path, machines: int) -> list[int]:
+    return [machine for machine in range(machines) if log_file(directory, machine).exists()]
