@@ -133,6 +133,14 @@ def test_a_run_that_never_started_does_not_affect_the_others(tmp_path):
     plot([empty()], tmp_path / "alone.png")
     plot([report(), empty()], tmp_path / "both.png")
 
+    def curves(*reports):
+        lines = [line for axes in draw(reports).axes for line in axes.lines]
+        return [(line.get_color(), line.get_xydata().tolist()) for line in lines if len(line.get_xdata())]
+
+    assert curves(report(), empty()) == curves(report()) != []
+    (legend,) = draw([report(), empty()]).legends
+    assert [text.get_text().split()[0] for text in legend.get_texts()] == ["digits", "never-began"]
+
 
 def test_a_hundred_workers_still_fit():
     axes = draw([report(workers=100)]).axes
