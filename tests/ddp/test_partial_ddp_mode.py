@@ -94,23 +94,51 @@ def test_ranks_that_do_not_all_enable_in_one_step_train_as_plain_ddp(launch, ste
     assert output.count("backupsync:") == 1
 
 
-@pytest.mark.parametrize(("first", "static_graph"), [(0, False), (2, False), (0, True)])
+@pytest.mark.parametrize(("first", "static_graph"), [(1, False), (2, False), (0, True)])
 def test_a_rank_that_announces_itself_for_the_next_step_is_not_counted(launch, first, static_graph):
     output = launch(f"""
     from backupsync_worker.ddp.agreement import AgreeingHooks
 
     files = dist.FileStore("order", 2)
-    agree, supports = AgreeingHooks._all_ranks_agree, AgreeingHooks._supports
+    agree, announce = AgreeingHooks._all_ranks_agree, AgreeingHooks._announce
     if rank == 0:
         AgreeingHooks._all_ranks_agree = lambda *given: (files.wait(["announced"]), agree(*given))[1]
     else:
-        AgreeingHooks._supports = lambda *given: (supports(*given), files.set("announced", "1"))[0]
+        AgreeingHooks._announce = lambda hooks: (announce(hooks), files.set("announced", "1"))
     model = wrap(static_graph={static_graph})
     train(model, {first} + rank)
     enable()
     train(model, 3 - rank)
     """)
     assert mentions(output, "plain DDP", "rank 1 did not")
+
+
+@pytest.mark.parametrize("backward", ["(one + two).backward()", "one.backward(); two.backward()"])
+def test_a_rank_that_enables_between_the_forward_passes_of_two_models_hangs_nobody(launch, backward):
+    output = launch(f"""
+    first, second = wrap(), wrap()
+    if rank == 0:
+        enable()
+    for _ in range(3):
+        one = first(torch.ones(1, 1)).sum()
+        enable()
+        two = second(torch.ones(1, 1)).sum()
+        {backward}
+    assert first.module.weight.grad.item() == second.module.weight.grad.item() == 3
+    """)
+    assert mentions(output, "plain DDP", "enable() in every rank")
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        ("for _ in range(25): torch.ones(1, requires_grad=True).sum().backward()", NO_DDP),
+        ("", "no effect"),
+        ("torch._dynamo.config.optimize_ddp = 'python_reducer'; wrap()", "standard reducer"),
+    ],
+)
+def test_enable_without_effect_is_reported_although_rank_0_has_not_called_it(launch, script, cause):
+    assert mentions(launch(f"if rank: enable()\n{script}"), cause)
 
 
 def test_all_ranks_can_enable_after_training_has_begun(launch):
@@ -149,7 +177,8 @@ def test_a_script_without_ddp_is_told_once_while_it_runs(launch, wrapping, excha
         {exchange}
         print("step", step)
     """)
-    assert mentions(output.partition("step 10")[0], NO_DDP, "no effect", kind, "wrap the model")
+    assert mentions(output, NO_DDP, "no effect", kind, "wrap the model")
+    assert output.partition("backupsync:")[0].endswith("step 8\n")
     assert output.count("backupsync:") == 1
 
 

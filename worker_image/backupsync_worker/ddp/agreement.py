@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from backupsync_worker.ddp.connection import say
 from backupsync_worker.ddp.hooks import Hooks
@@ -33,19 +34,23 @@ class AgreeingHooks(Hooks):
     ) -> None:
         super().__init__(reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward)
         self._on_use = on_use
-        self._announced: set[str] = set()
+        self._announced = ""
         self._verdict: bool | None = None
 
-    def _supports(self, ddp: Any) -> bool:
-        supported = super()._supports(ddp)
-        if supported and self._is_undecided(ddp):
-            with suppress(RuntimeError):  # the verdict reports a store that fails
-                if (key := _step_key(ddp)) not in self._announced:
-                    self._announced.add(key)
-                    if os.environ.get("MASTER_ADDR") not in ("localhost", "127.0.0.1", "::1"):
-                        _store().set("remote", "1")
-                    _store().append(key, f"{dist.get_rank()} ")
-        return supported
+    def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
+        if self._verdict is None:
+            self._announce()
+        super()._run(roots, backward, skipped=skipped)
+
+    def _announce(self) -> None:
+        """The key names all models that await an all-reduce, as another rank may have missed one of them."""
+        waiting = [ddp for ddp, model in self._models.items() if model.pending and model.synchronizes]
+        with suppress(RuntimeError):  # the verdict reports a store that fails
+            if key := " ".join(sorted(_step_key(ddp) for ddp in waiting if self._is_undecided(ddp))):
+                if os.environ.get("MASTER_ADDR") not in ("localhost", "127.0.0.1", "::1"):
+                    _store().set("remote", "1")
+                _store().append(key, f"{dist.get_rank()} ")
+                self._announced = key
 
     def _report(self, problem: Problem | None) -> None:
         super()._report(problem)
@@ -62,9 +67,7 @@ class AgreeingHooks(Hooks):
             if ddp.device.type == "cuda":
                 torch.cuda.synchronize(ddp.device)
             try:
-                present = max(
-                    (set(_store().get(key).split()) for key in self._announced), key=len, default=()
-                )
+                present = set(_store().get(self._announced).split() if self._announced else ())
                 missing = [rank for rank in range(dist.get_world_size()) if b"%d" % rank not in present]
                 own = str(dist.get_rank()) if missing else "all"
                 verdict = _store().compare_set("verdict", "", own).decode()
@@ -79,6 +82,15 @@ class AgreeingHooks(Hooks):
                     "before training, also in ranks that the script starts itself"
                 )
         return bool(self._verdict)
+
+
+def claim_warnings() -> bool:
+    """Whether this rank should print warnings: the first one that asks, or all if they share no store."""
+    with suppress(RuntimeError):
+        if dist.is_initialized():
+            own = str(dist.get_rank())
+            return bool(_store().compare_set("warnings", "", own).decode() == own)
+    return True
 
 
 def all_use_loopback() -> bool:

@@ -105,17 +105,24 @@ class _OwnRank(Rank):
 
     def _note_use(self) -> None:
         if not self._used:
+            self._claim_warnings()
             self._used, self._pid = True, os.getpid()
             multiprocessing.util.Finalize(None, self.exit, exitpriority=0)  # its forked children skip atexit
             if self._parent != self._pid:
                 with suppress(OSError):
                     self._marker.touch()
 
+    def _claim_warnings(self) -> None:
+        """Rank 0 may not have DDP mode, so any rank can be the one that prints."""
+        if self._pid is not None:  # at exit, the rank that hosts torch's store may be gone
+            from backupsync_worker.ddp.agreement import claim_warnings  # noqa: PLC0415 -- it imports torch
+
+            self._prints = claim_warnings()
+
     def _warn_unused(self, fact: str, remedy: str) -> None:
         """Print the warning, because the aggregator starts only with DDP's first all-reduce."""
-        dist = sys.modules.get("torch.distributed")
-        rank = str(dist.get_rank()) if dist and dist.is_initialized() else launcher_rank()
-        if rank in ("0", None):
+        self._claim_warnings()
+        if self._prints:
             say(f"warning: {fact}; {remedy}")
         if self._parent != os.getpid():
             self._note_use()  # the parent need not warn again

@@ -59,10 +59,14 @@ class Rank:
         self,
         inject: Callable[[int], InjectedStep | None] = lambda _: None,
         on_done: Callable[[Done], None] = lambda _: None,
+        *,
+        prints: bool = True,
     ) -> None:
         Rank.current = self
         self.connection = Connection()
         self._hooks: Hooks | None = None
+        self._prints = prints
+        """Whether this rank prints the warnings that have no aggregator to go to."""
         self._plain_passes = 0
         self._collectives: int | None = None
 
@@ -115,7 +119,7 @@ class Rank:
             self._hooks.reporter.timer.close()
         if finished and self._plain_passes < _PLAIN_PASSES:
             self._check_use()
-        self.connection.close(finished=finished, prints=launcher_rank() in ("0", None))
+        self.connection.close(finished=finished, prints=self._prints)
 
 
 @contextmanager
@@ -129,6 +133,7 @@ def in_job(launch: WorkerLaunch) -> Iterator[None]:
     own = Rank(
         lambda iteration: injector.begin(iteration, iteration * aggregation.total + launch.rank),
         partial(_export, metrics),
+        prints=rank == 0,
     )
     watch_claimed_ranks(launch, own.connection.warn)
     finished = False
