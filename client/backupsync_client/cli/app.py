@@ -30,7 +30,7 @@ app = typer.Typer(
     cls=CommandGroup,
     help="Train PyTorch models with synchronous SGD and backup workers. A job runs N workers plus b backup "
     "workers. In each iteration, its aggregator (a parameter server) averages the first N gradients that "
-    "arrive and drops the rest.",
+    "arrive and drops the rest. To begin, run `backupsync init --template program`.",
     no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,

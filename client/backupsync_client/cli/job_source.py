@@ -100,7 +100,8 @@ class JobOptions(NamedTuple):
         typer.Argument(
             metavar="JOB.yaml|SCRIPT.py",
             help="A BackupSyncJob manifest, or a training script. A script keeps its own optimizer, and the "
-            "job is named after it. It runs with a chief unless you pass --ddp.",
+            "job is named after it. Pass --ddp for a torchrun script. Any other script runs with a chief: "
+            "one more copy of the script, which applies the workers' gradients and saves the results.",
         ),
     ]
     arguments: Annotated[

@@ -27,7 +27,7 @@ from backupsync_client.cluster.submission import Submission, read_submission
 
 DEFAULT_STORAGE: Final = "10Gi"
 _GPU: Final = "nvidia.com/gpu"
-_pod_option: Final = partial(typer.Option, rich_help_panel="Pods of the workers and the chief")
+_pod_option: Final = partial(typer.Option, rich_help_panel="Pods that run your code")
 _upload_option: Final = partial(typer.Option, rich_help_panel="Files to upload")
 
 
@@ -39,7 +39,7 @@ class PodOptions(NamedTuple):
         _pod_option(
             "--image",
             metavar="IMAGE",
-            help="With a script, the image of the workers and the chief. Any image with Python 3.11 to 3.13 "
+            help="With a script, the image in which it runs. Any image with Python 3.11 to 3.13 "
             "and torch 2.6 or newer works. (default: the operator's worker image)",
         ),
     ] = None

@@ -57,9 +57,10 @@ def init(
             "--template",
             "-t",
             metavar="TEMPLATE",
-            help="loop: a plain PyTorch loop. ddp: a torchrun script that does not import BackupSync. "
-            "trainer: a script with Hugging Face's Trainer. lightning: a Lightning script. program: only a "
-            "model, a dataset and a loss, with the optimizer in the manifest.",
+            help="program: a model, a dataset and a loss, with the optimizer in the manifest. ddp: a "
+            "torchrun script that does not import BackupSync. loop, trainer and lightning: a plain PyTorch "
+            "loop, a script with Hugging Face's Trainer, and a Lightning script. These three run with a "
+            "chief, one more copy of the script that runs its optimizer.",
         ),
     ] = Template.LOOP,
     name: Annotated[
@@ -68,6 +69,8 @@ def init(
     ] = None,
 ) -> None:
     """Write a working example to start from: train.py and job.yaml.
+
+    For a new model, use `backupsync init --template program`. To try DDP mode, use `--template ddp`.
 
     The example trains on a CPU and downloads nothing. Start it with `backupsync run job.yaml`, and then
     replace its model and data with your own. Existing files are never overwritten.

@@ -31,8 +31,8 @@ def logs(
         bool,
         typer.Option(
             "--chief",
-            help="Print the log of the chief, which has the script's own output, such as its losses and "
-            "evaluations.",
+            help="Print the log of the chief, if the job has one. That is the copy of a script that runs its "
+            "optimizer and prints its losses and evaluations.",
         ),
     ] = False,
     everyone: Annotated[
@@ -58,7 +58,7 @@ def logs(
     ] = False,
     output: OutputOption = Output.TEXT,
 ) -> None:
-    """Print the logs of a job's workers, chief or parameter server (aggregator and shards)."""
+    """Print the logs of a job's workers, parameter server or other processes."""
     choice = LogOptions(rank, aggregator, everyone, attempt, previous, follow, shard, chief)
     choice.check()
     jobs.print_logs(job, choice, output)

@@ -148,13 +148,14 @@ def run(
     Starts one aggregator and N+b workers as local processes. Ctrl-C writes a checkpoint and stops the job;
     run the command again without --replace to resume. A second Ctrl-C stops immediately.
 
-    A script needs no manifest: `backupsync run --workers 6 --backup-workers 2 train.py --lr 3e-4`. The script
-    saves its own checkpoints, and the same command resumes it after Ctrl-C. With other arguments, or after
-    the script has ended, it starts a new run.
+    `backupsync init --template program` writes an example, which `backupsync run job.yaml` trains.
 
-    A torchrun script runs unchanged: `backupsync run --ddp --standalone --workers 7 --backup-workers 1
-    train.py`. Ctrl-C sends it SIGINT, or SIGTERM without --standalone, and the job resumes only with
-    --script-resumes.
+    A torchrun script needs no manifest: `backupsync run --ddp --standalone --workers 7 --backup-workers 1
+    train.py --lr 3e-4`. Ctrl-C sends it SIGINT, or SIGTERM without --standalone, and the job resumes only
+    with --script-resumes.
+
+    A script without --ddp saves its own checkpoints, and the same command resumes it after Ctrl-C. With other
+    arguments, or after the script has ended, it starts a new run.
     """
     if job_options.module or is_script(job_options.file):
         source, processes = job_options.source(processes), None

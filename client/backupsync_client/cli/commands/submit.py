@@ -62,10 +62,11 @@ def submit(
 ) -> None:
     """Submit a job and its training code to a Kubernetes cluster.
 
-    The manifest is validated locally and by the API server before anything is created.
+    `backupsync submit job.yaml --follow` submits a manifest and watches the job. A torchrun script needs no
+    manifest: `backupsync submit --ddp --workers 7 --backup-workers 1 train.py --lr 3e-4`.
 
-    A script needs no manifest: `backupsync submit --workers 6 --backup-workers 2 train.py --lr 3e-4`.
-    With --dry-run, the output includes the uploaded code, so that `kubectl apply` can create the job.
+    The job is validated locally and by the API server before anything is created. With --dry-run, the output
+    includes the uploaded code, so that `kubectl apply` can create the job.
 
     In a git work tree, or with --project, the whole project is uploaded. Otherwise, only the script, the
     modules and packages beside it that it imports, and the files that its arguments name are uploaded.
