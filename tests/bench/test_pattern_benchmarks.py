@@ -1,7 +1,10 @@
 """The benchmark `patterns` gives all sides the same costs, and counts only what they have trained."""
 
 import math
+import os
 import statistics
+import subprocess
+import sys
 from itertools import islice
 from pathlib import Path
 
@@ -120,6 +123,12 @@ def test_leaving_out_a_costly_batch_is_no_gain(bench, patterns, script):
     table = times.markdown({"uneven": {"DDP mode": rows}})
     assert "| batches of uneven cost | 1.07 (1.00-1.33) | 0.67 (0.33-1.00) | 37.5 % (0-75) |" in table
     assert "50.0 % (0-100) with DDP mode" in table
+
+
+def test_a_new_interpreter_on_a_machine_can_load_the_script(bench, script, tmp_path):
+    variables = bench("harness.network_namespaces").on_machine(0, print, ()).variables
+    command = [sys.executable, "-c", "import runpy, sys; runpy.run_path(sys.argv[1])", script.__file__]
+    assert subprocess.run(command, cwd=tmp_path, env=os.environ | variables).returncode == 0
 
 
 def test_rows_and_former_names_select_their_benchmarks(bench, patterns, tmp_path, monkeypatch):
