@@ -32,7 +32,6 @@ from backupsync.launch_config import (
 from backupsync.spec import BackupSyncJob
 from harness.interleaving import Side, Start, Timing, endless, process_group, traced_timings
 from harness.local_runs import environment
-from harness.local_runs import environment
 from harness.side_processes import Call
 
 PREFIX: Final = "backupsync-bench"
@@ -87,7 +86,6 @@ def on_machine(
     """Return a call that runs on a machine. `slowdowns` are the factors of slow machines, for `Paced`."""
     variables = {"GLOO_SOCKET_IFNAME": "eth0", SLOWDOWN_VARIABLE: str((slowdowns or {}).get(machine, 1))}
     variables[NODE_VARIABLE] = _name(machine)
-    variables["PYTHONPATH"] = environment()["PYTHONPATH"]  # the ranks of a DDP job are new interpreters
     variables["PYTHONPATH"] = environment()["PYTHONPATH"]  # the ranks of a DDP job are new interpreters
     return Call(_call_inside, (_name(machine), function, arguments), variables)
 
