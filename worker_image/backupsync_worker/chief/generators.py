@@ -78,7 +78,7 @@ class Generators:
         process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
         self._pid, self._stream = os.getpid(), ("script", launch.rank, launch.attempt, launch.start, process)
         Patch.SHARED_GENERATORS.wrap(dataset, "randperm", around(self._split))  # only random_split calls it
-        self._shuffles = [(owner, name, self._shuffle(getattr(owner, name))) for owner, name in _SHUFFLES]
+        self._shuffles = [(one, name, around(self._shuffle)(getattr(one, name))) for one, name in _SHUFFLES]
         _register_builtin(self._shuffles[0][2], "aten::randperm")
         if not launch.chief:
             Patch.SEEDING.wrap(DataLoader, "__iter__", around(self._iterate))
@@ -167,14 +167,11 @@ class Generators:
         elif step <= int(training.published.get(_KEY, -1)) and (stored := STORE.get(key)):
             _load_state(stored)
 
-    def _shuffle(self, original: Function) -> Function:
-        def shuffle(*arguments: Any, **keywords: Any) -> Any:
-            applies = not torch.compiler.is_compiling() and not self._separate and self._in_script()
-            if applies and next(script_frames(), None) is sys._getframe(1):
-                self._synchronize(checksum_of(call_site()))
-            return original(*arguments, **keywords)
-
-        return shuffle
+    def _shuffle(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
+        applies = not torch.compiler.is_compiling() and not self._separate and self._in_script()
+        if applies and next(script_frames(), None) is sys._getframe(2):
+            self._synchronize(checksum_of(call_site()))
+        return original(*arguments, **keywords)
 
     def _split(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
         """A split is never noise, so it is shared even during training."""

@@ -16,7 +16,7 @@ from torch.optim import LBFGS, Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
 from backupsync.errors import ProgramError
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.training import Training
 from backupsync_worker.chief.unused_gradients import UnusedGradientCheck
 
@@ -45,15 +45,13 @@ class TorchHooks:
 
     def install(self) -> None:
         """Patch torch. Call this before the script starts."""
-        _run_after_init(Optimizer, self._on_optimizer)
-        _run_after_init(torch.amp.GradScaler, self._on_scaler)
-        length = BatchSampler.__len__
+        Patch.OWN_OPTIMIZER.wrap(Optimizer, "__init__", around(self._init_optimizer))
+        Patch.OWN_OPTIMIZER.wrap(torch.amp.GradScaler, "__init__", around(self._init_scaler))
+        Patch.LOOP_CHECKS.wrap(BatchSampler, "__len__", around(self._measure))
 
-        def measure(sampler: BatchSampler) -> int:
-            self._measured[id(sampler)] = sampler
-            return length(sampler)
-
-        Patch.LOOP_CHECKS.replace(BatchSampler, "__len__", measure)
+    def _measure(self, length: Function, sampler: BatchSampler) -> Any:
+        self._measured[id(sampler)] = sampler
+        return length(sampler)
 
     @property
     def in_forward(self) -> bool:
@@ -124,7 +122,8 @@ class TorchHooks:
     def _trains_model(self, optimizer: Optimizer) -> bool:
         return any(id(p) in self._parameters for group in optimizer.param_groups for p in group["params"])
 
-    def _on_optimizer(self, optimizer: Optimizer) -> None:
+    def _init_optimizer(self, init: Function, optimizer: Optimizer, *arguments: Any, **keywords: Any) -> None:
+        init(optimizer, *arguments, **keywords)
         if self._trains_model(optimizer):
             _refuse_line_search(optimizer)
         self._optimizers = [reference for reference in self._optimizers if reference() is not None]
@@ -171,7 +170,8 @@ class TorchHooks:
             self._unused = None
         return nullcontext() if self._unused is None else self._unused.stepping(optimizer)
 
-    def _on_scaler(self, scaler: torch.amp.GradScaler) -> None:
+    def _init_scaler(self, init: Function, scaler: Any, *arguments: Any, **keywords: Any) -> None:
+        init(scaler, *arguments, **keywords)
         self.scales_loss = self.scales_loss or scaler.is_enabled()
         scaler._enabled = False
 
@@ -179,17 +179,6 @@ class TorchHooks:
 def _refuse_line_search(optimizer: Optimizer) -> None:
     if isinstance(optimizer, LBFGS):
         raise ProgramError(f"the optimizer {type(optimizer).__name__} {_REEVALUATES}")
-
-
-def _run_after_init(kind: type[Any], hook: Callable[[Any], None]) -> None:
-    original = kind.__init__
-
-    @functools.wraps(original)
-    def initialize(self: Any, *arguments: Any, **keywords: Any) -> None:
-        original(self, *arguments, **keywords)
-        hook(self)
-
-    Patch.OWN_OPTIMIZER.replace(kind, "__init__", initialize)
 
 
 HOOKS: Final = TorchHooks()

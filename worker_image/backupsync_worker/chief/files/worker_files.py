@@ -6,7 +6,6 @@ import os
 import shutil
 import sys
 import tempfile
-from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -15,7 +14,7 @@ import safetensors.torch
 import torch
 
 from backupsync import reasons
-from backupsync.runtime.patches import Function, Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.files.hooks import is_path, save_target
 from backupsync_worker.chief.files.overlay import OVERLAY
 from backupsync_worker.chief.process import notice
@@ -37,8 +36,8 @@ class WorkerFiles:
 
     def install(self) -> None:
         """Patch the functions that save tensors. Call this before the script imports them by name."""
-        Patch.WORKER_FILES.wrap(torch, "save", partial(self._guard_save, name="torch.save"))
-        Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", partial(self._guard_save, name="save_file"))
+        Patch.WORKER_FILES.wrap(torch, "save", around(self._save))
+        Patch.WORKER_FILES.wrap(safetensors.torch, "save_file", around(self._save))
 
     def skip_saving(self) -> None:
         """Skip those functions from now on. Until then a script may download and cache its data."""
@@ -49,26 +48,23 @@ class WorkerFiles:
         self.skip_saving()
         if not self._skips_writing:
             self._skips_writing = True
-            Patch.WORKER_FILES.wrap(builtins, "open", _guard_open)
+            Patch.WORKER_FILES.wrap(builtins, "open", around(_open))
             Patch.WORKER_FILES.replace(io, "open", builtins.open)
             for name in ("remove", "rename", "replace", "rmdir", "unlink"):
-                Patch.WORKER_FILES.wrap(os, name, _guard_change)
-            Patch.WORKER_FILES.wrap(shutil, "rmtree", _guard_change)
+                Patch.WORKER_FILES.wrap(os, name, around(_change))
+            Patch.WORKER_FILES.wrap(shutil, "rmtree", around(_change))
 
-    def _guard_save(self, save: Function, name: str) -> Function:
-        def guarded(*arguments: Any, **keywords: Any) -> None:
-            target = save_target(arguments, keywords)
-            to_file = not hasattr(target, "write") or hasattr(target, "name")
-            if self._skips_saving and to_file and not HOOKS.in_forward:
-                _warn(f"calls {name}()")
-                return
-            path = OVERLAY.path_to_write(target) if is_path(target) else target
-            if len(arguments) > 1:
-                save(arguments[0], path, *arguments[2:], **keywords)
-            else:
-                save(*arguments, **keywords | {"f" if "f" in keywords else "filename": path})
-
-        return guarded
+    def _save(self, save: Function, *arguments: Any, **keywords: Any) -> None:
+        target = save_target(arguments, keywords)
+        to_file = not hasattr(target, "write") or hasattr(target, "name")
+        if self._skips_saving and to_file and not HOOKS.in_forward:
+            _warn("calls torch.save()" if save.__name__ == "save" else "calls save_file()")
+            return
+        path = OVERLAY.path_to_write(target) if is_path(target) else target
+        if len(arguments) > 1:
+            save(arguments[0], path, *arguments[2:], **keywords)
+        else:
+            save(*arguments, **keywords | {"f" if "f" in keywords else "filename": path})
 
 
 def missing_file_advice(error: BaseException | None) -> str:
@@ -84,25 +80,19 @@ def missing_file_advice(error: BaseException | None) -> str:
     )
 
 
-def _guard_open(original: Function) -> Function:
-    def guarded(file: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
-        writes = not set(mode).isdisjoint("wax") and not isinstance(file, int)
-        if writes and _is_script_between_steps() and not os.fsdecode(file).startswith("/dev/"):
-            _warn(f"writes {os.fsdecode(file)}")
-            keywords["opener"] = _open_nameless_file
-        return original(file, mode, *arguments, **keywords)
-
-    return guarded
+def _open(original: Function, file: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
+    writes = not set(mode).isdisjoint("wax") and not isinstance(file, int)
+    if writes and _is_script_between_steps() and not os.fsdecode(file).startswith("/dev/"):
+        _warn(f"writes {os.fsdecode(file)}")
+        keywords["opener"] = _open_nameless_file
+    return original(file, mode, *arguments, **keywords)
 
 
-def _guard_change(original: Function) -> Function:
-    def guarded(*arguments: Any, **keywords: Any) -> None:
-        if _is_script_between_steps():
-            _warn(f"calls {original.__module__}.{original.__name__}()")
-        else:
-            original(*arguments, **keywords)
-
-    return guarded
+def _change(original: Function, *arguments: Any, **keywords: Any) -> None:
+    if _is_script_between_steps():
+        _warn(f"calls {original.__module__}.{original.__name__}()")
+    else:
+        original(*arguments, **keywords)
 
 
 def _open_nameless_file(_path: str, _flags: int) -> int:
@@ -115,7 +105,7 @@ def _is_script_between_steps() -> bool:
     """Return whether the script's own code has called the guarded function, perhaps through `_WRITERS`."""
     if HOOKS.in_forward:
         return False
-    frame: FrameType | None = sys._getframe(2)
+    frame: FrameType | None = sys._getframe(3)
     while frame is not None and _is_writer(str(frame.f_globals.get("__name__"))):
         frame = frame.f_back
     return frame is not None and (path := Path(frame.f_code.co_filename)).is_absolute() and is_user_file(path)

@@ -1,6 +1,5 @@
 """Checks on a worker for the mistakes with which a converted loop would run, but train something else."""
 
-import functools
 import hashlib
 import sys
 from collections import deque
@@ -15,7 +14,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.checks.dataloader_seeding_and_checks import sample_fields
 from backupsync_worker.checks.ignored_training_code import divisor_of
 from backupsync_worker.chief.process import notice
@@ -50,7 +49,8 @@ class WorkerChecks:
         self._inputs: list[bytes] = []
         self._outside: WeakKeyDictionary[nn.Module, list[int]] = WeakKeyDictionary()
         """The checksums of the modules that the forward pass calls, but that are not part of the model."""
-        self._patch_torch()
+        Patch.LOOP_CHECKS.wrap(nn.Module, "train", around(self._train))
+        Patch.LOOP_CHECKS.wrap(torch.autograd, "backward", around(self._backward))
 
     def run(self, forward: Callable[[], Any], training: Training) -> Loss:
         """Run a forward pass. Raises ProgramError if it depends on parameters that are out of date."""
@@ -124,22 +124,14 @@ class WorkerChecks:
                 "put evaluation, logging and saving under `if backupsync.is_chief():`",
             )
 
-    def _patch_torch(self) -> None:
-        train, backward = nn.Module.train, torch.autograd.backward
+    def _train(self, train: Function, module: nn.Module, mode: bool = True) -> Any:
+        self._evaluated |= module is self._model and not mode and not HOOKS.in_forward
+        return train(module, mode)
 
-        @functools.wraps(train)
-        def set_mode(module: nn.Module, mode: bool = True) -> Any:
-            self._evaluated |= module is self._model and not mode and not HOOKS.in_forward
-            return train(module, mode)
-
-        @functools.wraps(backward)
-        def run_backward(tensors: Any, *arguments: Any, **keywords: Any) -> None:
-            if self._has_loader() and not HOOKS.in_forward and isinstance(tensors, Tensor):
-                self._refuse_own_backward(tensors)
-            backward(tensors, *arguments, **keywords)
-
-        Patch.LOOP_CHECKS.replace(nn.Module, "train", set_mode)
-        Patch.LOOP_CHECKS.replace(torch.autograd, "backward", run_backward)
+    def _backward(self, backward: Function, tensors: Any, *arguments: Any, **keywords: Any) -> None:
+        if self._has_loader() and not HOOKS.in_forward and isinstance(tensors, Tensor):
+            self._refuse_own_backward(tensors)
+        backward(tensors, *arguments, **keywords)
 
     def _refuse_own_backward(self, loss: Tensor) -> None:
         if not set(map(id, self._model.parameters())).isdisjoint(map(id, graph_leaves(loss))):
