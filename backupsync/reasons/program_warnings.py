@@ -177,8 +177,28 @@ WORLD_SIZE_IS_ONE = groups.PROGRAM_WARNINGS.declare(
 )
 RANK_ZERO_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
     "RankZeroOnWorkers",
-    "The script reads its rank in a way that gives workers the chief's value.",
-    remedy="Test `backupsync.is_chief()` instead.",
+    "The workers of a job with a chief get the same rank as the chief, so they also run the code for rank 0.",
+    remedy="Test `backupsync.is_chief()` instead. See [Ranks](../how-to/own-optimizer.md#ranks).",
+)
+RANK_ONE_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
+    "RankOneOnWorkers",
+    "Every worker of a job with a chief gets rank 1. That is right if the script only tests for rank 0, and "
+    "wrong if it selects data or seeds its own generator by rank.",
+    remedy="Test `backupsync.is_chief()` instead, and give every process all the data. See "
+    "[Ranks](../how-to/own-optimizer.md#ranks).",
+)
+ATTRIBUTE_IS_AMBIGUOUS = groups.PROGRAM_WARNINGS.declare(
+    "AttributeIsAmbiguous",
+    "The job has guessed from the script's source whether a worker should keep its own value of an "
+    "attribute, or take the chief's.",
+    remedy="Assign a worker's own value inside the forward pass. Send the chief's with "
+    "`backupsync.broadcast()`.",
+)
+SUBPROCESS_SEES_OTHER_FILE = groups.PROGRAM_WARNINGS.declare(
+    "SubprocessSeesOtherFile",
+    "A worker has overwritten a file that the chief or another worker also uses, and has then started a "
+    "subprocess, which may read their content.",
+    remedy="Give each process its own file, for example with `tempfile`.",
 )
 SCHEDULE_IS_LONGER = groups.PROGRAM_WARNINGS.declare(
     "ScheduleIsLonger",
@@ -204,14 +224,16 @@ SUM_STAYS_ON_WORKER = groups.PROGRAM_WARNINGS.declare(
 )
 SUM_COVERS_ONE_PROCESS = groups.PROGRAM_WARNINGS.declare(
     "SumCoversOneProcess",
-    "A loop divides a sum over its batches by the size of the dataset, but sees only one in N batches.",
-    remedy="Divide by the sum of the batch sizes.",
+    "A sum covers only one in N batches, so dividing it by the size of the dataset gives too small a result. "
+    "Either the loop computes it, or the job has guessed that a sum of the forward pass counts steps.",
+    remedy="Divide by the sum of the batch sizes, or report the value with `backupsync.log()`.",
 )
 SUM_COVERS_ALL_PROCESSES = groups.PROGRAM_WARNINGS.declare(
     "SumCoversAllProcesses",
-    "The script divides a sum from the forward pass by what may be a number of steps, but each step adds "
-    "N batches to it.",
-    remedy="Count the batches or examples in the forward pass too, and divide by that count.",
+    "The job has guessed that the chief needs the total of what N forward passes add to an attribute. "
+    "Dividing that by a number of steps gives too large a result.",
+    remedy="Report the value with `backupsync.log()`, or count the examples in the forward pass too, and "
+    "divide by that count.",
 )
 LIGHTNING_CHANGE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
     "LightningChangeNotSent",

@@ -13,9 +13,11 @@ from .small_scripts import Scripts
 
 @pytest.fixture(scope="module")
 def _packages_imported(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Preload what torch's optimizers import, and the test module's `PRELOADED`."""
+    """Preload the chief, what torch's optimizers import, and the test module's `PRELOADED`."""
     stop_forkserver()
-    start_forkserver(also=["torch._dynamo", *getattr(request.module, "PRELOADED", ())])
+    start_forkserver(
+        also=["torch._dynamo", "backupsync_worker.chief.script", *getattr(request.module, "PRELOADED", ())]
+    )
     yield
     stop_forkserver()
 

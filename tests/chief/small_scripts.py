@@ -89,9 +89,9 @@ class Scripts:
         assert self._run(lines, workers, **training) == 0, self.job.explain()
         return self.result
 
-    def failure(self, lines: str) -> str:
+    def failure(self, lines: str, workers: int = 1) -> str:
         """Run it in a job that must fail, and return the message."""
-        assert self._run(lines, 1) == 1, self.job.explain()
+        assert self._run(lines, workers) == 1, self.job.explain()
         return failed_with(self.job)[1]
 
     def _run(self, lines: str, workers: int, **training: Any) -> int:

@@ -68,7 +68,7 @@ result = processes
 
 def test_optional_ddp_stays_off_with_a_warning_and_only_the_chief_has_rank_zero(scripts):
     assert scripts.train(IMPORTS + OPTIONAL_DDP + TRAIN, workers=2) == 1
-    assert scripts.warnings == {SIZE}
+    assert scripts.warnings == {SIZE, RANK, reasons.RANK_ONE_ON_WORKERS}  # workers fail as rank 0 first
     assert mentions(str(scripts.job.lines(Noticed)), FIRST_LINE, "backupsync.world_size()", "--ddp")
 
 
@@ -92,7 +92,7 @@ def test_a_ported_script_keeps_its_ranks_sampler_barriers_and_broadcasts(scripts
         "2",
         32,
     ]
-    assert scripts.warnings == set()
+    assert scripts.warnings == {reasons.RANK_ONE_ON_WORKERS}
 
 
 @pytest.mark.slow
@@ -146,11 +146,11 @@ def test_other_ddp_code_fails_with_its_line_and_its_replacement(line, scripts):
 
 ONE_PROCESS = {
     "rank = int(os.getenv('RANK', -1)); assert rank == -1; main = rank in (-1, 0)": {RANK},
-    "if 'RANK' in os.environ: sys.exit(os.environ['WORLD_SIZE'])": {SIZE},
+    "if 'RANK' in os.environ: sys.exit(os.environ['WORLD_SIZE'])": {SIZE, RANK},
     "try: sys.exit(os.environ['WORLD_SIZE'])\nexcept KeyError: pass": {SIZE},
     "lr = dist.get_world_size() if dist.is_initialized() else 1": {SIZE},
     "if dist.is_initialized(): dist.all_reduce(x); x /= dist.get_world_size()": set(),
-    "on = False\nif dist.is_initialized(): on = True; dist.get_rank()\nassert not on": set(),
+    "on = False\nif dist.is_initialized(): on = True; dist.get_rank()\nassert not on": {RANK},
     "rank = dist.get_rank(); torch.manual_seed(rank); random_split(data, [16, 16]); rank == 0": set(),
     "rank = dist.get_rank(); seed = 1 + rank; torch.Generator().manual_seed(seed); rank == 0": {RANK},
     "def split(n): make(random_state=n)\nif dist.get_rank() == 0: lambda: split(dist.get_rank())": {RANK},

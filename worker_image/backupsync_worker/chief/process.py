@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from types import FrameType
-from typing import Literal
+from typing import Final, Literal
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
@@ -19,6 +19,7 @@ from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.session import current as current_session
 
+OR_USE_DDP: Final = "if the script cannot work with a chief, run its DDP version with --ddp"
 _warned: set[str] = set()
 
 _log = logging.getLogger(__name__)

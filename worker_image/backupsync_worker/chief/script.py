@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from subprocess import SubprocessError
 from typing import Final
 
 import backupsync_lightning_hook
@@ -18,6 +19,7 @@ from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT
 from backupsync_worker.chief.chief_training import ChiefTraining, report_end
 from backupsync_worker.chief.connection import ChiefConnection
 from backupsync_worker.chief.distributed.collectives import CALLS
+from backupsync_worker.chief.distributed.ranks import retry_with_rank_one
 from backupsync_worker.chief.distributed.seeds import SharedSeeds
 from backupsync_worker.chief.distributed.torchrun import explaining_ddp_errors, patch_distributed
 from backupsync_worker.chief.files.chief_files import ChiefFiles
@@ -39,6 +41,7 @@ from backupsync_worker.integrations.collectives import route_collectives
 from backupsync_worker.integrations.hydra import patch_hydra
 from backupsync_worker.integrations.ranks import patch_framework_ranks
 from backupsync_worker.runtime.background_threads import finish_background_work, report_thread_errors
+from backupsync_worker.runtime.program_errors import may_recur
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import current
 
@@ -46,12 +49,10 @@ HOW_TO_JOIN: Final = (
     'use backupsync.prepare() and backupsync.backward(), Lightning\'s strategy="backupsync", or '
     "backupsync.transformers.Trainer"
 )
-_EMPTY_EPOCH: Final = (
-    "an epoch that is empty on the workers, because only the chief has left the loop around it"
-)
+_EMPTY_EPOCH: Final = "an epoch that is empty on the workers, because only the chief has left its loop"
 _ON_WORKER: Final = (
     "workers run the whole script, but have no gradients, optimizer state or checkpoints; put code that "
-    "needs them under `if backupsync.is_chief():`"
+    "needs them under `if backupsync.is_chief():`, or run the script's DDP version with --ddp"
 )
 
 _log = logging.getLogger(__name__)
@@ -114,12 +115,11 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
         if (code := _run_until_dismissed(script)) is not None:
             return code
     except Exception as error:
-        training = current_training()
-        if (
-            LOOP.tracker is not None
-            and LOOP.tracker.leaves_out
-            and not isinstance(error, BackupSyncError | RestartRequired)
-        ):
+        training, is_ours = current_training(), isinstance(error, BackupSyncError | RestartRequired)
+        is_permanent = isinstance(error, ProgramError | FileExistsError | SubprocessError) or may_recur(error)
+        if is_permanent and not (training and training.failure):
+            retry_with_rank_one(f"raised {error!r}")
+        if LOOP.tracker is not None and LOOP.tracker.leaves_out and not is_ours:
             error.add_note(f"{error!r} was raised after {_EMPTY_EPOCH}; {DECIDE_TOGETHER}")
             raise ProgramError("the script failed on a worker") from error
         needs_chief = isinstance(error, AttributeError | TypeError | KeyError | FileNotFoundError)
@@ -135,6 +135,7 @@ def _run_worker(spec: JobSpec, script: Callable[[], None]) -> int:
         raise _never_trained(spec)
     session.see_out()
     if session.exit_code is None:
+        retry_with_rank_one("ended early")
         raise ProgramError(
             f"the script ended on this worker after {training.steps_done} steps, but the chief continues; "
             "make decisions to stop under `if backupsync.is_chief():`, pass step= to backupsync.backward() "

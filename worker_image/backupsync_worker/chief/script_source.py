@@ -30,13 +30,6 @@ def lines_of(*nodes: ast.stmt | ast.expr) -> range:
     return range(nodes[0].lineno, (nodes[-1].end_lineno or 0) + 1)
 
 
-def _code_of(node: ast.AST) -> str:
-    for part in ast.walk(copy := ast.parse(ast.unparse(node))):
-        if isinstance(part, ast.Constant) and isinstance(part.value, str) and " " in part.value:
-            part.value = ""
-    return ast.unparse(copy)
-
-
 class Loop(NamedTuple):
     """A `for` or `while` statement."""
 
@@ -88,7 +81,10 @@ class Source:
     @cached_property
     def code(self) -> str:
         """The text in a standard format, without comments, docstrings and messages."""
-        return _code_of(self.tree)
+        for part in ast.walk(copy := ast.parse(ast.unparse(self.tree))):
+            if isinstance(part, ast.Constant) and isinstance(part.value, str) and " " in part.value:
+                part.value = ""
+        return ast.unparse(copy)
 
     def around(self, line: int) -> list[ast.AST]:
         """Return the module and the statements that contain a line, the innermost first."""
@@ -145,20 +141,6 @@ def all_sources() -> set[Source]:
     folders = {Path(frame.f_code.co_filename).absolute().parent for frame in script_frames()}
     imported = (path for folder in folders | {Path.cwd()} for path in imported_user_files(folder))
     return running_sources() | {source_of(str(path)) for path in imported}
-
-
-def callee_contains(argument: str, pattern: str) -> bool:
-    """Return whether a running file passes `argument` to a function or class that matches `pattern`."""
-    return any(_callee_contains(source, argument, pattern) for source in running_sources())
-
-
-@cache
-def _callee_contains(source: Source, argument: str, pattern: str) -> bool:
-    calls = (node for node in source.nodes if isinstance(node, ast.Call))
-    names = {name_of(call) for call in calls if re.search(argument, _code_of(call), re.IGNORECASE)}
-    nodes = (node for other in all_sources() for node in other.nodes)
-    callees = (one for one in nodes if isinstance(one, ast.FunctionDef | ast.ClassDef) and one.name in names)
-    return any(re.search(pattern, _code_of(callee), re.IGNORECASE) for callee in callees)
 
 
 def script_contains(pattern: str) -> bool:

@@ -13,6 +13,7 @@ from backupsync_worker.chief.loop.prepared_loader import PreparedLoader
 from backupsync_worker.chief.process import is_chief, world_size
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.state.sync import own_state
+from backupsync_worker.integrations.ranks import do_nothing
 
 
 def patch_accelerate(accelerate: ModuleType) -> None:
@@ -26,9 +27,9 @@ def patch_accelerate(accelerate: ModuleType) -> None:
         patch.wrap(accelerator, "save_state", around(_save_and_report))
         return
     patch.replace(state, "is_main_process", property(lambda _: False))
-    patch.replace(state, "on_main_process", lambda _, function=None: _do_nothing)  # noqa: ARG005
+    patch.replace(state, "on_main_process", lambda _, function=None: do_nothing)  # noqa: ARG005
     for name in ("save_state", "load_state", "save_model"):
-        patch.replace(accelerator, name, _do_nothing)
+        patch.replace(accelerator, name, do_nothing)
 
 
 def _prepare(prepare: Function, accelerator: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -63,7 +64,3 @@ def _save_and_report(save: Function, *arguments: Any, **keywords: Any) -> Any:
     if (training := current_training()) is not None and training.stepped:
         training.report(checkpoint=training.steps_done)
     return directory
-
-
-def _do_nothing(*_arguments: Any, **_keywords: Any) -> None:
-    """Stand in for what only the chief does."""

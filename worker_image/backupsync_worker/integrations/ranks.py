@@ -51,10 +51,10 @@ def _patch_accelerate(module: ModuleType) -> None:
         Patch.RANKS.wrap(module.AcceleratedScheduler, "step", around(_step_scheduler))
         return
     state = module.PartialState
-    Patch.RANKS.replace(state, "print", _do_nothing)
+    Patch.RANKS.replace(state, "print", do_nothing)
     Patch.RANKS.wrap(state, "on_process", around(_on_process))
     if ranks.shares_machine_with_chief():
-        Patch.RANKS.replace(state, "on_local_main_process", lambda *_, **__: _do_nothing)
+        Patch.RANKS.replace(state, "on_local_main_process", lambda *_, **__: do_nothing)
         for owner in (module.Accelerator, module.AcceleratorState, state):
             _show(owner, "is_local_main_process", is_chief)
 
@@ -69,11 +69,8 @@ def _patch_lightning(module: ModuleType) -> None:
 
 
 def _patch_transformers(module: ModuleType) -> None:
-    _show(
-        module.TrainingArguments,
-        "local_process_index",
-        partial(ranks.rank, "local_process_index", local=True),
-    )
+    name = "local_process_index"
+    _show(module.TrainingArguments, name, partial(ranks.rank, name, local=True))
 
 
 def _patch_fabric(module: ModuleType) -> None:
@@ -81,7 +78,7 @@ def _patch_fabric(module: ModuleType) -> None:
     _show(module.Fabric, "world_size", partial(_one_process, "Fabric's world_size"))
     if not is_chief():
         Patch.RANKS.replace(module.SingleDeviceStrategy, "is_global_zero", False)
-        Patch.RANKS.replace(module.Fabric, "print", _do_nothing)
+        Patch.RANKS.replace(module.Fabric, "print", do_nothing)
 
 
 def _show_ranks(owner: type, rank: str, local_rank: str) -> None:
@@ -106,10 +103,10 @@ def _show(owner: type, name: str, value: Callable[[], int]) -> None:
 
 
 def _on_process(original: Function, state: Any, function: Any = None, process_index: Any = None) -> Any:
-    return _do_nothing if function and process_index == 0 else original(state, function, process_index)
+    return do_nothing if function and process_index == 0 else original(state, function, process_index)
 
 
-def _do_nothing(*_arguments: Any, **_keywords: Any) -> None:
+def do_nothing(*_arguments: Any, **_keywords: Any) -> None:
     """Stand in for what only the chief does."""
 
 
@@ -117,7 +114,7 @@ def _one_process(expression: str) -> int:
     frame = next(script_frames())
     if frame.f_lineno in _scaling_lines(source_of(frame.f_code.co_filename)):
         ranks.warn_of_world_size(expression)
-    return 1
+    return ranks.report_size(1)
 
 
 @cache

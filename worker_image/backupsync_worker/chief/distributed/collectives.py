@@ -17,7 +17,7 @@ from backupsync_worker.chief.distributed.broadcast_history import RECEIVED, SENT
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
 from backupsync_worker.chief.files.overlay import OVERLAY
 from backupsync_worker.chief.loop.state import LOOP
-from backupsync_worker.chief.process import notice, role, run_directory, script_line
+from backupsync_worker.chief.process import OR_USE_DDP, notice, role, run_directory, script_line
 from backupsync_worker.chief.start import current_training
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
 
@@ -118,7 +118,7 @@ def broadcast(value: T) -> T:
 def broadcast_object(value: T, source: int = 0) -> T:
     """Broadcast for a framework. A worker that gets no value only warns, because its own may be the same."""
     if source:
-        _warn(f"only the chief can broadcast, not process {source}", "broadcast from process 0, or use --ddp")
+        _warn(f"only the chief can broadcast, not process {source}", "broadcast from process 0")
         return value
     try:
         return _broadcast(value, strict=False)
@@ -229,7 +229,7 @@ def _in_left_out_loop() -> bool:
 
 def _warn(fact: str, remedy: str) -> None:
     if role() is not None:
-        notice(reasons.BROADCAST_NOT_RECEIVED, f"{script_line()}: {fact}", remedy)
+        notice(reasons.BROADCAST_NOT_RECEIVED, f"{script_line()}: {fact}", f"{remedy}; {OR_USE_DDP}")
 
 
 def _barrier_key(name: str | None) -> str | None:

@@ -1,12 +1,14 @@
 """Decides which rank and world size the script sees, and warns where they are not those of torchrun.
 
 Only the script's own code gets them. A library that saw several processes would start a process group.
-The chief has rank 0, and every worker has rank 1, because workers do not own a part of the data.
+The chief has rank 0. If it has seen a single process, the workers have rank 0 too, as under plain Python.
+Otherwise their rank is a guess, which is usually 1.
 """
 
 import sys
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from types import FrameType
 from typing import Final
 
@@ -15,22 +17,18 @@ from torch.utils.data import get_worker_info
 
 from backupsync import reasons
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
+from backupsync_worker.chief import process
 from backupsync_worker.chief.distributed.own_generators import rank_seeds_own_generator
-from backupsync_worker.chief.process import (
-    current_job,
-    is_chief,
-    notice,
-    script_frames,
-    script_line,
-    world_size,
-)
-from backupsync_worker.chief.script_source import callee_contains, running_sources, script_contains
+from backupsync_worker.chief.loop.state import LOOP
+from backupsync_worker.chief.process import is_chief, notice, script_frames, script_line, world_size
+from backupsync_worker.chief.script_source import running_sources, script_contains
 from backupsync_worker.chief.start import current_training
+from backupsync_worker.chief.state.sync import worker_state
 from backupsync_worker.chief.store import STORE, StoreUnavailableError
+from backupsync_worker.connection.membership import RestartRequired
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 
 _RANK: Final = r"(\b|_)(rank|process_index)\b"
-_IS_ZERO: Final = r"(\(\)|'\]\)?|', [-'\d]+\)+)? (([=!]=|<=?|>) '?[01]\b|(not )?in [(\[{](-1|0))"
 _SELECTS_GPU: Final = r"(cuda:|device\w*(\(| ?=)|\.cuda\(|\.to\()[^=\n]*(?<!local_)(rank|process_index)\b"
 _SELECTS_DATA: Final = "|".join(
     (
@@ -41,9 +39,14 @@ _SELECTS_DATA: Final = "|".join(
         rf"(start|begin|offset|position)\w* = .*{_RANK}",
     )
 )
+_REMEDY: Final = f"use backupsync.is_chief() and backupsync.device() instead of the rank; {USE_DDP_MODE}"
+_SIZE_KEY: Final = "largest world size"
+_SINGLE: Final = "the script sees a single process"
 
-_read: set[str] = set()
-"""The expressions with which the script has read its rank."""
+_causes: set[str | None] = set()
+"""Why each rank that the script has read was the chief's; None for one that was not."""
+_sizes: set[int] = set()
+"""The world sizes that the script has seen."""
 
 
 def calling_script() -> FrameType | None:
@@ -60,63 +63,83 @@ def calling_script() -> FrameType | None:
 
 def shares_machine_with_chief() -> bool:
     """Return whether this is a local job. On a cluster, each pod counts as a machine."""
-    job = current_job()
+    job = process.current_job()
     return job is not None and bool(job[0].run_directory)
 
 
 def selects_data_by_rank() -> bool:
     """Return whether the script would take only a part of its data if it saw several processes."""
-    return _slices_by_rank() or script_contains(rf"Sampler\(.*{_RANK}|num_replicas")
-
-
-def _slices_by_rank() -> bool:
-    return script_contains(_SELECTS_DATA) or callee_contains(_RANK, _SELECTS_DATA)
+    return script_contains(_SELECTS_DATA) or script_contains(rf"Sampler\(.*{_RANK}|num_replicas")
 
 
 def uses_rank() -> bool:
-    """Return whether the script has read its rank, or may get it from Lightning or Transformers."""
-    return bool(_read) or script_contains(r"\.(global_rank|process_index)\b|rank_zero_only\.rank")
+    """Return whether the script has read its rank, or has imported a trainer that has one."""
+    trainers = {"lightning.pytorch", "pytorch_lightning", "backupsync.transformers"}
+    return bool(_causes) or (LOOP.model is None and not sys.modules.keys().isdisjoint(trainers))
+
+
+def report_size(size: int) -> int:
+    """Record that the script sees this world size, and return it."""
+    if size not in _sizes and STORE.writable:
+        with suppress(StoreUnavailableError):
+            STORE.set(_SIZE_KEY, b"%d" % max({size, *_sizes}))
+    _sizes.add(size)
+    worker_state().may_have_share = None in _causes
+    return size
 
 
 def rank(expression: str, *, local: bool = False) -> int:
     """Return the value for an `expression` of the script that reads its rank or its local rank."""
-    _read.add(expression)
-    process = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
+    index = 0 if SUPERVISOR.group is None else SUPERVISOR.group.local_rank.process
     if (local or script_contains(_SELECTS_GPU)) and torch.cuda.device_count():
-        warn_of_rank(expression, "it selects the GPU", local=local)
-        return process
-    if rank_seeds_own_generator(frozenset(running_sources())):
-        warn_of_rank(expression, "it seeds a generator of the script's own", local=local)
-        return 0
-    if _slices_by_rank():
-        warn_of_rank(expression, "the script selects data by rank", local=local)
-        return 0
-    if script_contains(r"is_initialized|(get|getenv)\('WORLD_SIZE|num_processes > 1"):
-        # A script with optional DDP skips its collectives, because it sees a single process.
-        if script_contains(r"(dist|distributed)\.(broadcast|scatter)"):
-            warn_of_rank(expression, "the script broadcasts only in a process group", local=local)
-            return 0
-        if not is_chief() and current_training() is None and script_contains(r"\bbarrier\("):
-            _wait_until_chief_trains()
-    return process if local and not shares_machine_with_chief() else int(not is_chief())
+        value, cause = index, "it selects the GPU"
+    elif script_contains(_SELECTS_DATA) or rank_seeds_own_generator(frozenset(running_sources())):
+        value, cause = 0, "the script seems to select data or seed its own generator by rank"
+    elif not is_chief() and (_chief_saw_one_process() or _sizes == {1}) and not _has_failed():
+        value, cause = 0, _SINGLE
+    elif local and not shares_machine_with_chief():
+        value, cause = index, "each pod counts as a machine"
+    else:
+        value, cause = int(not is_chief()), None
+    _causes.add(cause)
+    if cause:
+        warn_of_rank(expression, cause, value)
+    elif value:
+        worker_state().may_have_share = bool(_sizes)
+        fact = "is 1 on every worker, so the model is wrong if the script selects or draws its data by rank"
+        notice(reasons.RANK_ONE_ON_WORKERS, f"{script_line()}: {expression} {fact}", _REMEDY)
+    return value
 
 
 @cache
-def _wait_until_chief_trains() -> None:
+def _chief_saw_one_process() -> bool:
+    """Wait until the chief trains, which also replaces the barriers that a single process leaves out."""
     with suppress(StoreUnavailableError):
         STORE.get("never set")
+        return STORE.get(_SIZE_KEY) == b"1"
+    return True
 
 
-def warn_of_rank(expression: str, cause: str, *, local: bool = False) -> None:
-    """Warn that workers run the code for rank 0, if the script has such code."""
-    name = "local_(rank|process_index)" if local else _RANK
-    if is_chief() and script_contains(name + _IS_ZERO) and not script_contains(r" = \S*is_chief\("):
-        notice(
-            reasons.RANK_ZERO_ON_WORKERS,
-            f"{script_line()}: {expression} is the same in the chief and the workers, because {cause}, so "
-            "the workers also run the code for rank 0",
-            f"test backupsync.is_chief() instead of the rank; {USE_DDP_MODE}",
-        )
+def _failure_marker() -> Path:
+    job = process.current_job()
+    return Path((job and job[0].scratch_directory) or process.run_directory(), "failed-as-rank-0")
+
+
+_has_failed: Final = cache(lambda: _failure_marker().exists())
+
+
+def retry_with_rank_one(failure: str) -> None:
+    """Restart a worker that may have failed in the code for rank 0, for example because that reads .grad."""
+    if _SINGLE in _causes:
+        with suppress(OSError):
+            _failure_marker().touch()
+            raise RestartRequired(f"the script {failure} as rank 0, so this worker restarts as rank 1")
+
+
+def warn_of_rank(expression: str, cause: str, value: object = 0) -> None:
+    """Warn that workers run the code for rank 0."""
+    fact = f"is {value} on the workers too, because {cause}, so they all act as rank 0"
+    notice(reasons.RANK_ZERO_ON_WORKERS, f"{script_line()}: {expression} {fact}", _REMEDY)
 
 
 def warn_of_world_size(expression: str) -> None:
@@ -126,6 +149,6 @@ def warn_of_world_size(expression: str) -> None:
             reasons.WORLD_SIZE_IS_ONE,
             f"{script_line()}: {expression} tells the script that it is the only process, but each step "
             f"averages the batches of {world_size()}",
-            "compute learning rates, schedules and batch sizes from backupsync.world_size(), and leave the "
-            f"script's DDP code turned off; {USE_DDP_MODE}",
+            "compute learning rates, schedules and batch sizes from backupsync.world_size(), test "
+            f"backupsync.is_chief() instead of the rank, and leave DDP turned off; {USE_DDP_MODE}",
         )

@@ -23,10 +23,11 @@ from torch.distributed.distributed_c10d import is_initialized as has_group
 from torch.utils.data import DistributedSampler, Sampler
 
 from backupsync.errors import ProgramError
-from backupsync.runtime.patches import Function, Patch
+from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.chief.distributed import collectives, ranks
-from backupsync_worker.chief.process import script_line, world_size
+from backupsync_worker.chief.process import OR_USE_DDP, script_line, world_size
 from backupsync_worker.chief.script_source import catches_errors, guarded_calls, script_contains
 from backupsync_worker.runtime.program_digests import is_user_file
 
@@ -56,7 +57,7 @@ def patch_distributed() -> None:
     patch.wrap(type(os.environ), "__getitem__", partial(_for_variables, _required_variable))
     for name in ("get", "__contains__"):
         patch.wrap(type(os.environ), name, partial(_for_variables, _optional_variable))
-    patch.wrap(DistributedSampler, "__init__", _with_all_data)
+    patch.wrap(DistributedSampler, "__init__", around(_with_all_data))
     patch.wrap(dist, "init_process_group", _only_alone)
     functions: dict[str, Function] = {
         "is_initialized": _is_initialized,
@@ -77,6 +78,8 @@ def _for_variables(read: Function, original: Function) -> Function:
             value = None if key in environment else read(frame, key, *default, **keywords)
             if value is not None:
                 return str(value)
+            if key == "WORLD_SIZE" and environment.get(key) == "1":
+                ranks.report_size(1)
         return original(environment, key, *default, **keywords)
 
     return patched
@@ -86,19 +89,19 @@ def _required_variable(frame: FrameType, name: str) -> int | None:
     if catches_errors(frame, directly=True):
         return _optional_variable(frame, name)
     if name == "WORLD_SIZE":
-        return None if ranks.selects_data_by_rank() else world_size()
+        return None if ranks.selects_data_by_rank() else ranks.report_size(world_size())
     return ranks.rank(name, local=name == "LOCAL_RANK")
 
 
 def _optional_variable(_frame: FrameType, name: str, default: Any = None) -> int | None:
     """Return a rank whose default is 0. With any other default, the script can tell whether it is set."""
-    local = name == "LOCAL_RANK"
     if name != "WORLD_SIZE" and default in (0, "0"):
-        return ranks.rank(name, local=local) or None
+        return ranks.rank(name, local=name == "LOCAL_RANK") or None
+    ranks.report_size(1)
     if name == "WORLD_SIZE" or script_contains("'WORLD_SIZE'|get_world_size"):
         ranks.warn_of_world_size(f"the unset variable {name}")
-    if name != "WORLD_SIZE" or not script_contains(r"RANK', '?0|get_rank|process_index|global_rank"):
-        ranks.warn_of_rank("the rank", f"{name} is not set", local=local)
+    if name != "WORLD_SIZE":
+        ranks.warn_of_rank(name, _NO_GROUP, "unset")
     return None
 
 
@@ -119,6 +122,7 @@ def _is_initialized(frame: FrameType) -> bool:
     calls = guarded_calls(frame, _CONDITIONS)
     if calls == {"get_rank"}:
         return True
+    ranks.report_size(1)
     if "get_world_size" in calls and not calls & {"all_reduce", "all_gather", "all_gather_object"}:
         ranks.warn_of_world_size("is_initialized()")
     if "get_rank" in calls and "init_process_group" not in calls:
@@ -128,9 +132,10 @@ def _is_initialized(frame: FrameType) -> bool:
 
 def _get_world_size(frame: FrameType, *_: Any, **__: Any) -> Any:
     if catches_errors(frame, directly=True):
+        ranks.report_size(1)
         ranks.warn_of_world_size("the error of get_world_size()")
         return NotImplemented
-    return NotImplemented if ranks.selects_data_by_rank() else world_size()
+    return NotImplemented if ranks.selects_data_by_rank() else ranks.report_size(world_size())
 
 
 def _barrier(_frame: FrameType, *_: Any, async_op: bool = False, **__: Any) -> Any:
@@ -156,17 +161,13 @@ def _broadcast_object_list(
     return None
 
 
-def _with_all_data(original: Function) -> Function:
+def _with_all_data(
+    init: Function, self: Any, dataset: Any, num_replicas: Any = None, rank: Any = None, *more: Any, **kw: Any
+) -> None:
     """Make a DistributedSampler yield all examples: the job divides them, and the chief evaluates alone."""
-
-    def initialize(
-        self: Any, dataset: Any, num_replicas: Any = None, rank: Any = None, *others: Any, **keywords: Any
-    ) -> None:
-        if num_replicas in (None, 1):
-            num_replicas, rank = 1, 0
-        original(self, dataset, num_replicas, rank or 0, *others, **keywords)
-
-    return initialize
+    if num_replicas in (None, 1):
+        num_replicas, rank = 1, 0
+    init(self, dataset, num_replicas, rank or 0, *more, **kw)
 
 
 def _only_alone(original: Function) -> Function:
@@ -178,6 +179,7 @@ def _only_alone(original: Function) -> Function:
         if size > 1 and ranks.calling_script():
             raise _refusal(script_line(), "init_process_group")
         if size == 1:
+            ranks.report_size(1)
             given.arguments["rank"] = 0
         return original(*given.args, **given.kwargs)
 
@@ -186,18 +188,20 @@ def _only_alone(original: Function) -> Function:
 
 @contextmanager
 def explaining_ddp_errors() -> Iterator[None]:
-    """Turn an error that DDP code has caused into a ProgramError with the line and its replacement."""
+    """Point every refusal to --ddp. Turn an error of DDP code into one, with its line and replacement."""
     try:
         yield
+    except ProgramError as error:
+        if "--ddp" not in str(error) and CHIEF_STARTS_OVER not in str(error):
+            error.args = (f"{error}; {OR_USE_DDP}",)
+        raise
     except (AttributeError, KeyError, RuntimeError, ValueError) as error:
         frames = list(traceback.walk_tb(error.__traceback__))
-        files = [(Path(frame.f_code.co_filename), line) for frame, line in frames]
-        own = [
-            f"{path.name}, line {line}" for path, line in files if path.is_absolute() and is_user_file(path)
-        ]
+        own = [(Path(frame.f_code.co_filename), line) for frame, line in frames]
+        own = [(path, line) for path, line in own if path.is_absolute() and is_user_file(path)]
         if not own or (name := _ddp_feature(error, [frame for frame, _ in frames])) is None:
             raise
-        raise _refusal(own[-1], name) from None
+        raise _refusal(f"{own[-1][0].name}, line {own[-1][1]}", name) from None
 
 
 def _ddp_feature(error: Exception, frames: list[FrameType]) -> str | None:

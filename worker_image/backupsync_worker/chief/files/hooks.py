@@ -56,6 +56,15 @@ class _Unbound(staticmethod):  # type: ignore[type-arg]
         return self.__name__
 
 
+def unintercepted(function: Function, /, *arguments: Any, **keywords: Any) -> Any:
+    """Call a function that sees the real files."""
+    try:
+        _thread.in_hook = True
+        return function(*arguments, **keywords)
+    finally:
+        _thread.in_hook = False
+
+
 def intercept(owner: ModuleType, name: str, hook: Function) -> None:
     """Call `hook(original, path, ...)` instead of a function. Within a hook, nothing is intercepted."""
     original = getattr(owner, name)
@@ -65,11 +74,7 @@ def intercept(owner: ModuleType, name: str, hook: Function) -> None:
         arguments = arguments or tuple(keywords.pop(key) for key in _PATH_ARGUMENTS if key in keywords)
         if _thread.in_hook or not arguments or not is_path(arguments[0]):
             return original(*arguments, **keywords)
-        try:
-            _thread.in_hook = True
-            return hook(original, *arguments, **keywords)
-        finally:
-            _thread.in_hook = False
+        return unintercepted(hook, original, *arguments, **keywords)
 
     Patch.WORKER_FILES.wrap(owner, name, lambda _: intercepted)
     intercepted.__module__ = owner.__name__  # where pickle looks for it

@@ -18,11 +18,13 @@ from typing import Any, Final, NamedTuple, Self
 
 import safetensors.torch
 
+from backupsync import reasons
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.chief.files import hooks
 from backupsync_worker.chief.files.saved_files import SAVED_FILES
-from backupsync_worker.chief.process import current_job, run_directory, script_frames
+from backupsync_worker.chief.process import current_job, notice, run_directory, script_frames, script_line
+from backupsync_worker.chief.torch_hooks import HOOKS
 
 _LARGEST_COPY: Final = 256 << 20
 """A larger file that is opened for updating stays shared. `numpy.memmap` opens datasets so by default."""
@@ -39,6 +41,8 @@ class _Change(NamedTuple):
     """The real file's modification time."""
     position: object
     """How far the worker had followed the chief."""
+    is_scratch: bool = False
+    """Whether the dataset or the forward pass has written the copy."""
 
 
 class FileOverlay:
@@ -91,10 +95,21 @@ class FileOverlay:
 
     def _start_subprocess(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
         if any(script_frames()) and not hooks.is_importing():
+            hooks.unintercepted(self._expose_copies, str(keywords.get("args") or arguments[:2][-1:]))
             self.barriers += 1
             if self._is_local and os.access(SAVED_FILES.root, os.W_OK):  # else it may lack the chief's log
                 self._first_subprocess = self._first_subprocess or time.time() - _CLOCK_TICK
         return original(*arguments, **keywords)
+
+    def _expose_copies(self, command: str) -> None:
+        """A subprocess cannot see private copies, so write scratch files to their real paths."""
+        for path, change in list(self._changes.items()):
+            if change.is_scratch and change.copy and change.copy.is_file():
+                shutil.copyfile(change.copy, path)
+                self._drop(path)
+            if change.is_scratch or (change.copy and path.suffix and path.name in command):
+                fact = f"{script_line()}: a worker's subprocess may read what another process wrote to {path}"
+                notice(reasons.SUBPROCESS_SEES_OTHER_FILE, fact, "create the file with tempfile instead")
 
     def _read(self, original: Function, path: Any, *arguments: Any, **keywords: Any) -> Any:
         return original(self._redirect(path, keywords.get("dir_fd")), *arguments, **keywords)
@@ -269,7 +284,9 @@ class FileOverlay:
 
     def _note(self, path: Path, copy: Path | None) -> None:
         self._drop(path)
-        self._changes[path] = _Change(copy, _modified(path), self._position())
+        self._changes[path] = _Change(
+            copy, _modified(path), self._position(), bool(copy) and HOOKS.in_forward
+        )
         self._names.add(path.name)
 
     def _drop(self, path: Path) -> None:
@@ -297,7 +314,7 @@ class FileOverlay:
 
     def _is_hidden(self, path: Path) -> bool:
         change = self._changes.get(path)
-        return change is not None and change == (None, _modified(path), self._position())
+        return change is not None and change[:3] == (None, _modified(path), self._position())
 
     def _is_listed(self, directory: Any, name: Any) -> bool:
         return name not in self._names or not self._is_hidden(hooks.absolute(Path(directory, name)))

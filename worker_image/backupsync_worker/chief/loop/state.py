@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader
 
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.loop.checks import WorkerChecks
-from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass, WorkerTracker, tracker_for
+from backupsync_worker.chief.loop.tracking import ChiefTracker, Pass, WorkerTracker
+from backupsync_worker.chief.process import is_chief
 from backupsync_worker.chief.start import start_training
 from backupsync_worker.chief.training import Training
 
@@ -55,7 +56,8 @@ class LoopState:
         first = self.training is None
         self.training = training = start_training(self.model, self.loader, accumulate=self.accumulate)
         training.script_holds_batch = True
-        self.tracker = self.tracker or tracker_for(training)
+        tracker: Any = ChiefTracker if is_chief() else WorkerTracker
+        self.tracker = self.tracker or tracker(training)
         if first and self.logged:
             training.report(metrics=self.logged)
         return training

@@ -11,16 +11,12 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync_worker.chief.call_sites import Position, call_site, checksum_of, position_of_step
 from backupsync_worker.chief.chief_training import ChiefTraining
-from backupsync_worker.chief.process import notice, script_line
+from backupsync_worker.chief.process import OR_USE_DDP, notice, script_line
 from backupsync_worker.chief.step_history import LoopStep, Step
-from backupsync_worker.chief.training import Training
 from backupsync_worker.chief.worker_training import WorkerTraining
 from backupsync_worker.tensors.accumulation import Skip
 
-DECIDE_TOGETHER: Final = (
-    "let every process take the chief's decision, as in `if backupsync.broadcast(stop): break`, or start the "
-    "script with --ddp"
-)
+DECIDE_TOGETHER: Final = f"decide together, as in `if backupsync.broadcast(stop): break`; {OR_USE_DDP}"
 _MAX_LEFT_OUT: Final = {"passes": 20_000, "steps": 1_000_000}
 _MAX_SURPLUS_STEPS: Final = 3
 _MAX_LAST_SKIPS: Final = 4
@@ -278,11 +274,3 @@ class WorkerTracker:
             self._agreed.add("counter")
         if current is not None:
             current.number = step.pass_number
-
-
-def tracker_for(training: Training) -> ChiefTracker | WorkerTracker:
-    """Return the tracker for this process's role."""
-    if isinstance(training, ChiefTraining):
-        return ChiefTracker(training)
-    assert isinstance(training, WorkerTraining)
-    return WorkerTracker(training)

@@ -14,14 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from backupsync_worker.chief.state.source import (
-    PER_BATCH,
-    SOURCE,
-    batch_methods,
-    called_on,
-    is_users_class,
-    written_per_batch,
-)
+from backupsync_worker.chief.state.source import PER_BATCH, SOURCE, batch_methods, is_users_class, usage_of
 from backupsync_worker.chief.state.values import (
     MAX_ITEMS,
     PLAIN,
@@ -68,7 +61,7 @@ class Seen(NamedTuple):
     value: Any
     version: Any = None
     copy: Any = None
-    """The contents of a tensor to which the script adds."""
+    """The contents of a small tensor, to which the script may add."""
 
 
 _ABSENT: Final = Seen(MISSING)
@@ -114,6 +107,11 @@ class Owner:
             return name not in _OF_A_TRAINER
         return name[:1] != "_" or type(value) in PLAIN or name in SOURCE.read or name == "_hparams"
 
+    def names(self, key: Any) -> frozenset[Any]:
+        """Return the names by which the source may refer to a member: its own, and those of outer dicts."""
+        outer = self.parent.names(self.path[-1]) if self.members is self.value and self.parent else ()
+        return frozenset((key, *outer))
+
     def is_plain_layer(self) -> bool:
         """Return whether `==` tells if the members have changed, which it does not for tensors or lists."""
         if not isinstance(self.value, nn.Module):
@@ -128,11 +126,12 @@ class Owner:
         if self.members is self.value:
             return outer
         name = next(key for key in reversed(self.path) if isinstance(key, str))
-        return batch_methods(self.kind, (*PER_BATCH, *called_on(name, outer), *SOURCE.called[self.kind]))
+        return batch_methods(self.kind, (*PER_BATCH, *_called_on(name, outer), *SOURCE.called[self.kind]))
 
     def is_cache(self, key: Any) -> bool:
         """Return whether each process may set this member for itself, when it reads or computes a batch."""
-        if key in (written := written_per_batch(self.batch_methods())):
+        written = {name for method in self.batch_methods() for name in usage_of(method.__code__).written}
+        if key in written:
             value = self.seen.get(key, _ABSENT).value
             if self.path[0] in DATA or not (type(value) in PLAIN or (is_dense(value) and not value.ndim)):
                 return True
@@ -162,6 +161,11 @@ class Change(NamedTuple):
     def path(self) -> Path:
         """The keys that lead to it, which are the same in every process."""
         return (*self.owner.path, self.key)
+
+    @property
+    def is_added(self) -> bool:
+        """Whether the script adds or appends to this member anywhere."""
+        return isinstance(self.owner.value, Counter) or bool(SOURCE.added & self.owner.names(self.key))
 
 
 class Attributes:
@@ -250,7 +254,7 @@ class Attributes:
             yield from self.update(inner)
         else:
             data = detached(value)
-            copy = data + 0 if is_dense(data) and is_simple(data) and is_added(change) else None
+            copy = data + 0 if is_dense(data) and is_simple(data) else None
             owner.seen[key] = Seen(value, version_of(value), copy)
         if owner.seen[key].version is not None:
             self._mutable[path] = owner, owner.seen[key]
@@ -265,16 +269,11 @@ class Attributes:
                 self._forget((*path, key))
 
 
-def source_names(owner: Owner, key: Any) -> set[Any]:
-    """Return the names by which the source may refer to a member: its own, and those of dicts around it."""
-    inside = owner.members is owner.value and owner.parent
-    return {key} | (source_names(inside, owner.path[-1]) if inside else set())
-
-
-def is_added(change: Change) -> bool:
-    """Return whether the script adds or appends to this member anywhere."""
-    names = source_names(change.owner, change.key)
-    return isinstance(change.owner.value, Counter) or not SOURCE.added.isdisjoint(names)
+@cache
+def _called_on(name: str, methods: tuple[FunctionType, ...]) -> frozenset[str]:
+    """Return what `methods` use of the attribute `name`, such as `read` for `self.name.read()`."""
+    chains = (chain for method in methods for chain in usage_of(method.__code__).chains)
+    return frozenset(chain[-1] for chain in chains if chain[-2:-1] == (name,))
 
 
 def describe(path: Path) -> str:

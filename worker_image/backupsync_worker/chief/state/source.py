@@ -12,6 +12,7 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
+from backupsync_worker.chief.process import script_line
 from backupsync_worker.chief.script_source import TESTS_ROLE, source_of
 from backupsync_worker.runtime.program_digests import is_user_file
 
@@ -54,6 +55,8 @@ class NameIndex:
         """Those that are assigned outside a constructor."""
         self.added: set[str] = set()
         """Attributes, keys and containers to which the script adds or appends."""
+        self.sum_lines: set[tuple[str, int]] = set()
+        """Where it does so with `a = a + b`, which reads the sum without using it."""
         self.accumulated: set[str] = set()
         """Variables to which it adds, and objects whose `update` or `add` it calls."""
         self.updated: set[str] = set()
@@ -66,8 +69,8 @@ class NameIndex:
         """Used by a statement that adds up the values of all processes."""
         self.per_process: set[str] = set()
         """Computed from the time, the rank or a random number."""
-        self.roles: set[str] = set()
-        """Attributes that are valid in only one process, such as its rank or its temporary directory."""
+        self.roles: dict[str, bool] = {}
+        """Attributes such as a process's rank or ID, each with whether only a variable's name says so."""
         self.conditional: set[str] = set()
         """Assigned in an `if` statement that tests for the chief."""
         self.loop_variables: set[str] = set()
@@ -88,6 +91,18 @@ class NameIndex:
             self._index(filename)
         return self.files[filename]
 
+    @cache  # noqa: B019 -- there is one index
+    def line_of(self, names: frozenset[Any]) -> str:
+        """For a message, name the line that adds to an attribute, or else the last one that changes it."""
+        found = (
+            (isinstance(node, ast.AugAssign), line, f"{Path(file).name}, line {line}")
+            for file, tree in self.files.items()
+            for node in ast.walk(tree)
+            if names.intersection(_written(getattr(node, "target", node)))
+            and (line := vars(node).get("lineno"))
+        )
+        return max(found, default=(False, 0, script_line()))[2]
+
     def _index(self, filename: str) -> None:
         initial: set[ast.AST] = set()
         for node in ast.walk(self.files[filename]):
@@ -104,9 +119,9 @@ class NameIndex:
                     self.assigned.update(name_of(node))
                     self.reassigned.update(() if node in initial else name_of(node))
                 case _:
-                    self._index_operation(node)
+                    self._index_operation(node, filename)
 
-    def _index_operation(self, node: ast.AST) -> None:
+    def _index_operation(self, node: ast.AST, filename: str) -> None:
         match node:
             case ast.BinOp(left, ast.Div() | ast.FloorDiv(), right) | ast.AugAssign(left, ast.Div(), right):
                 for name in names_of(left):
@@ -128,19 +143,20 @@ class NameIndex:
                 targets = (one.targets[0] for one in ast.walk(node) if isinstance(one, ast.Assign))
                 self.conditional.update(name for one in targets for name in name_of(one))
             case ast.Assign([target], value):
-                self._index_assignment(target, value)
+                self._index_assignment(target, value, filename)
 
-    def _index_assignment(self, target: ast.expr, value: ast.expr) -> None:
+    def _index_assignment(self, target: ast.expr, value: ast.expr, filename: str) -> None:
         chain = chain_of(target)
         for name in _copied(value) if isinstance(target, ast.Name) else ():
             self.copies[name].update(chain)
         if _PER_PROCESS.search(ast.unparse(value)):
             self.per_process.update(chain[-1:])
         if _ROLE.fullmatch(ast.unparse(value)) or _LOCAL.search(ast.unparse(value)):
-            self.roles.update(_attribute_of(target))
+            self.roles.update(dict.fromkeys(_attribute_of(target), not isinstance(value, ast.Call)))
         match value:
             case ast.BinOp(left, ast.Add(), right) if chain in (chain_of(left), chain_of(right)):
                 (self.accumulated if isinstance(target, ast.Name) else self.added).update(chain[-1:])
+                self.sum_lines.add((filename, value.lineno))
             case ast.BinOp(ast.Attribute(attr=total), ast.Div(), ast.Attribute(attr=count)) if chain[1:]:
                 self.ratios[chain[-1]] = total, count
             case ast.Call(ast.Attribute(attr="to" | "cuda" | "cpu" | "detach" | "zeros_like" | "item")):
@@ -168,9 +184,8 @@ def set_from_batch(trees: tuple[ast.Module, ...]) -> frozenset[str]:
     while reached := {function for function in functions if function.name in called}:
         functions -= reached
         for function in reached:
-            found.update(
-                _dependent(function.body, {one.arg for one in function.args.args} - {"self"}, called)
-            )
+            parameters = {one.arg for one in function.args.args} - {"self"}
+            found.update(_dependent(function.body, parameters, called))
     return frozenset(found)
 
 
@@ -350,16 +365,3 @@ def batch_methods(kind: type, first: tuple[str, ...] = PER_BATCH) -> tuple[Funct
                 found[function] = name
                 pending += sorted(usage_of(function.__code__).names)
     return tuple(found)
-
-
-@cache
-def written_per_batch(methods: tuple[FunctionType, ...]) -> frozenset[str]:
-    """Return the attributes that a class's `batch_methods` change, such as its caches."""
-    return frozenset().union(*(usage_of(method.__code__).written for method in methods))
-
-
-@cache
-def called_on(name: str, methods: tuple[FunctionType, ...]) -> frozenset[str]:
-    """Return what `methods` use of the attribute `name`, such as `read` for `self.name.read()`."""
-    chains = (chain for method in methods for chain in usage_of(method.__code__).chains)
-    return frozenset(chain[-1] for chain in chains if chain[-2:-1] == (name,))

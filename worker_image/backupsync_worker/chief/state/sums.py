@@ -4,36 +4,30 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import cache
 from pathlib import PurePath
 from typing import Any, Final
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from backupsync import reasons
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
-from backupsync_worker.chief.process import notice, script_frames, world_size
+from backupsync_worker.chief.process import OR_USE_DDP, notice, script_frames, world_size
 from backupsync_worker.chief.script_source import source_of
-from backupsync_worker.chief.state.attributes import (
-    MISSING,
-    Attributes,
-    Change,
-    Owner,
-    Path,
-    describe,
-    is_added,
-    source_names,
-)
+from backupsync_worker.chief.state.attributes import MISSING, Attributes, Change, Owner, Path, describe
 from backupsync_worker.chief.state.source import SOURCE, chain_of, is_users_class, name_of, names_of, value_of
 from backupsync_worker.chief.state.values import detached, is_dense, is_metric, is_simple
-from backupsync_worker.chief.state.variables import warn_of_sum
+from backupsync_worker.chief.state.variables import Variables, warn_of_sum
 
 _MAX_BYTES: Final = 24 * 1024
 _STEPS: Final = re.compile(r"loader|\w*dl\b|batches|idx|step|iter|interval|every|freq|\bi\b", re.IGNORECASE)
 _EXAMPLES: Final = re.compile(r"dataset|sampler")
 _TOTALS: Final = re.compile(r"len\(|size|shape|data|sample|example|token|time|elapsed|second", re.IGNORECASE)
 _BATCH_SIZE: Final = re.compile(r"len\(|\.size\(0\)|\.shape\[0\]|batch_size|numel\(", re.IGNORECASE)
+_Names = frozenset[Any]
 
 
 def encode_sums(changes: Iterable[Change]) -> bytes | None:
@@ -65,11 +59,9 @@ def _update_of(change: Change) -> tuple[str, Any] | None:
     old, value = change.before, detached(change.value)
     if is_metric(value) or (change.key in SOURCE.restarted and change.key in SOURCE.reduced):
         raise TypeError
-    if not is_added(change) or change.key in SOURCE.updated or change.key in SOURCE.restarted:
-        is_own = (
-            _is_number(value) and is_users_class(change.owner.kind) and not change.owner.is_cache(change.key)
-        )
-        return ("set", value) if is_own or isinstance(value, float) else None
+    if not change.is_added or change.key in SOURCE.updated or change.key in SOURCE.restarted:
+        is_own = is_users_class(change.owner.kind) and not change.owner.is_cache(change.key)
+        return ("set", value) if (is_own and _is_number(value)) or isinstance(value, float) else None
     if isinstance(value, list):
         return _list_update(change)
     before = old.value if old.copy is None else old.copy
@@ -107,100 +99,126 @@ def _list_update(change: Change) -> tuple[str, Any] | None:
 
 def _default(owner: Owner, key: Any) -> Any:
     """Return what a sum starts with, which may be an attribute of the class."""
-    return (
-        0 if owner.members is owner.value or not _is_number(found := getattr(owner.kind, key, 0)) else found
-    )
+    found = 0 if owner.members is owner.value else getattr(owner.kind, key, 0)
+    return found if _is_number(found) else 0
 
 
 def _like(value: Any, other: Any) -> Any:
     return value.to(other.device) if isinstance(value, Tensor) and isinstance(other, Tensor) else value
 
 
-def add_sums(attributes: Attributes, records: Iterable[bytes | None], batches: int) -> dict[Path, str]:
-    """Repeat the changes of `batches` forward passes per process. Return what was done at each path."""
-    updates: dict[tuple[Path, str], list[Any]] = defaultdict(list)
-    for record in filter(None, records):
-        for path, operation, value in map(decode_exactly, decode_exactly(record)):
-            updates[path, operation].append(value)
-    sums = frozenset(key for path, operation in updates if operation == "add" for key in path[1:])
-    for (path, operation), values in sorted(updates.items(), key=lambda item: item[0][1]):
-        owner, key = attributes.owners.get(path[:-1]), path[-1]
-        try:
-            if owner is None:
-                warn_of_sum(describe(path))
-            elif operation == "add":
-                processes = -(-len(values) // batches)
-                names = frozenset(source_names(owner, key))
-                _add(
-                    owner, key, values, processes if processes > 1 and _is_per_step(path, names, sums) else 1
-                )
-            elif operation == "extend":
-                items = owner.members.setdefault(key, []) if isinstance(key, str) else owner.members[key]
-                items.extend(item for value in values for item in value)
-            else:
-                total, count = SOURCE.ratios.get(str(key), ("", ""))
-                is_mean = ((*owner.path, count), "add") in updates and total in owner.members
-                owner.members[key] = (
-                    owner.members[total] / owner.members[count] if is_mean else values[:batches][-1]
-                )
-        except (TypeError, ValueError, LookupError, AttributeError, RuntimeError, ZeroDivisionError):
-            warn_of_sum(describe(path))  # the chief has another kind of value there
-    return dict(updates.keys())
+@dataclass
+class _Sum:
+    total: Any = 0
+    mean: Any = 0
+    """It advances by the processes' mean, so once per step."""
+    shown: bytes = b""
+    """The one of the two that the chief's attribute was set to, encoded."""
+    varies: bool = False
+    """Whether two forward passes of a step have added different amounts."""
+    is_table: bool = False
+    """Whether the batch selects the elements that change. Then every process gets the total."""
 
 
-def _add(owner: Owner, key: Any, values: list[Any], processes: int) -> None:
-    total = sum(values)
-    if processes > 1:
-        total = total // processes if isinstance(total, int) and not total % processes else total / processes
-    before = owner.members.get(key, _default(owner, key))
-    if isinstance(before, list):
-        before[:] = np.add(before, total).tolist()
-    else:
-        owner.members[key] = total if before is None else before + _like(total, before)
+class Sums:
+    """A worker's attributes advance once per step. The chief's may be totals, as an accuracy needs."""
+
+    def __init__(self, attributes: Attributes, variables: Variables) -> None:
+        self._attributes, self._variables = attributes, variables
+        self._sums: dict[Path, _Sum] = defaultdict(_Sum)
+
+    def for_workers(self, path: Path, value: Any) -> Any:
+        """Return the value that the workers get for one of the chief's attributes."""
+        if (known := self._sums.get(path)) is None or known.is_table or known.shown != encode_exactly(value):
+            return value
+        if type(value) in (int, list):
+            return np.asarray(known.mean, np.asarray(value).dtype).tolist()
+        return known.mean.to(value.dtype) if isinstance(value, Tensor) else known.mean
+
+    def add(self, records: list[bytes], batches: int) -> dict[Path, str]:
+        """Repeat the changes of `batches` forward passes per process. Return what was done at each path."""
+        updates: dict[tuple[Path, str], list[Any]] = defaultdict(list)
+        for record in records:
+            for path, operation, value in map(decode_exactly, decode_exactly(record)):
+                updates[path, operation].append(value)
+        sums = frozenset(key for path, operation in updates if operation == "add" for key in path[1:])
+        guesses: dict[str, bool] = {}
+        for (path, operation), values in sorted(updates.items(), key=lambda item: item[0][1]):
+            try:
+                owner, key = self._attributes.owners[path[:-1]], path[-1]
+                members = owner.members
+                if operation == "add":
+                    self._sums[path].is_table |= members is owner.value and len(values) < len(records)
+                    guesses |= self._add(owner, key, values, batches, sums)
+                elif operation == "extend":
+                    items = members.setdefault(key, []) if isinstance(key, str) else members[key]
+                    items.extend(item for value in values for item in value)
+                else:
+                    total, count = SOURCE.ratios.get(str(key), ("", ""))
+                    is_mean = ((*owner.path, count), "add") in updates and total in members
+                    members[key] = members[total] / members[count] if is_mean else values[:batches][-1]
+            except (TypeError, ValueError, LookupError, AttributeError, RuntimeError, ZeroDivisionError):
+                warn_of_sum(describe(path))  # the chief has another kind of value there
+        if guesses:
+            notice(
+                reasons.SUM_COVERS_ONE_PROCESS if all(guesses.values()) else reasons.SUM_COVERS_ALL_PROCESSES,
+                f"the job guesses how the chief should combine the workers' changes: {'; '.join(guesses)}",
+                f"report metrics with backupsync.log(), and count steps in the loop; {OR_USE_DDP}",
+            )
+        return dict(updates.keys())
+
+    def _add(self, owner: Owner, key: Any, values: list[Any], batches: int, sums: _Names) -> dict[str, bool]:
+        """Update the chief's attribute. If that takes a guess, describe it, with whether it is the mean."""
+        known, before = self._sums[path := (*owner.path, key)], owner.members.get(key, _default(owner, key))
+        if known.shown != encode_exactly(before):  # the script has set it
+            known.total = known.mean = 0 if before is None else before
+        amounts = torch.stack([torch.as_tensor(value).cpu().double() for value in values])
+        known.varies |= len(torch.unique(amounts, dim=0)) > batches
+        known.is_table |= known.varies and amounts.dim() > 1 and not amounts.all()
+        total, processes = _like(sum(values), before), -(-len(values) // batches)
+        mean = total / processes if torch.as_tensor(total % processes != 0).any() else total // processes
+        known.total, known.mean = total + known.total, mean + known.mean
+        per_step, is_guess = _is_per_step(names := owner.names(key), sums)
+        if is_guess and known.is_table:
+            per_step = is_guess = bool(per_step)
+        elif is_guess and (SOURCE.read.get(key, set()) - SOURCE.sum_lines) & self._variables.lines:
+            per_step, is_guess = True, False  # the forward pass uses it
+        elif per_step is None:  # an amount that is always the same is a step, unless it may be a batch size
+            per_step = not known.varies and bool(((amounts <= 1) | (amounts % 1 > 0)).all())
+        value = (known.mean if per_step else known.total) + 0  # a copy, which the script may change in place
+        if isinstance(before, list):
+            before[:], value = value.tolist(), before
+        owner.members[key], known.shown = value, encode_exactly(value)
+        if not is_guess or processes == 1:
+            return {}
+        how = f"mean, {amounts.sum() / processes:g}" if per_step else f"total, {amounts.sum():g}"
+        return {f"{describe(path)} ({SOURCE.line_of(names)}) changes by their {how}": bool(per_step)}
 
 
 @cache
-def _is_per_step(path: Path, names: frozenset[Any], sums: frozenset[Any]) -> bool:
-    """Return whether the script expects one process's share: it counts steps, or divides by their number."""
-    if any(names & names_of(divisor) for name in sums for divisor in SOURCE.divisors.get(name, ())):
-        return False
+def _is_per_step(names: _Names, sums: _Names) -> tuple[bool | None, bool]:
+    """Return whether the chief should get the mean, or None if that is open, and whether names decided it."""
+    is_divisor = any(names & names_of(one) for name in sums for one in SOURCE.divisors.get(name, ()))
     copies = (copy for name in names for copy in SOURCE.copies.get(name, ()))
     divisors = [divisor for name in (*names, *copies) for divisor in SOURCE.divisors.get(name, ())]
-    if any(sums & names_of(divisor) for divisor in divisors):
-        return False
-    if names & SOURCE.counters and not names & SOURCE.reduced:
-        return True
-    answers = [_is_number_of_steps(divisor) for divisor in divisors]
-    if None in answers and not any(answers):
-        notice(
-            reasons.SUM_COVERS_ALL_PROCESSES,
-            f"the script divides {describe(path)} by {ast.unparse(divisors[answers.index(None)])}; if that "
-            "is a number of steps, the result is too large, because each step adds the batches of "
-            f"{world_size()} processes",
-            "count the batches or examples in another attribute in the forward pass, and divide by that",
-        )
-    return any(answers)
+    if is_divisor or any(sums & names_of(divisor) for divisor in divisors):
+        return False, False
+    if names & SOURCE.counters or (names & SOURCE.reduced and not divisors):
+        return not names & SOURCE.reduced, False
+    totals = names & SOURCE.reduced or any(_TOTALS.search(ast.unparse(divisor)) for divisor in divisors)
+    return any(map(_is_number_of_steps, divisors)) or (False if totals else None), True
 
 
-def _is_number_of_steps(divisor: ast.expr) -> bool | None:
-    """Return whether a divisor counts one process's steps, or None if the source does not tell."""
-    text, names = ast.unparse(divisor), names_of(divisor)
-    if "world_size()" in text and "/" not in text:
+def _is_number_of_steps(divisor: ast.expr) -> bool:
+    if "world_size()" in (text := ast.unparse(divisor)) and "/" not in text:
         return False
-    if _counts_steps(text) or names & (SOURCE.added | SOURCE.accumulated):
+    if _counts_steps(text) or names_of(divisor) & (SOURCE.added | SOURCE.accumulated):
         return True
-    if _TOTALS.search(text):
-        return False
-    values = [
-        ast.unparse(value)
-        for file in SOURCE.files
-        for name in name_of(divisor)
-        for value in source_of(file).values.get(name, ())
-    ]
+    assigned = (source_of(file).values.get(name, ()) for file in SOURCE.files for name in name_of(divisor))
+    values = [ast.unparse(value) for values in assigned for value in values]
     if values and all(re.fullmatch(r"len\([\w.]+\)", value) for value in values):
-        answers = set(map(_counts_steps, values))
-        return answers.pop() if len(answers) == 1 else None
-    return value_of(divisor) in SOURCE.intervals or None
+        return all(map(_counts_steps, values))
+    return value_of(divisor) in SOURCE.intervals and not _TOTALS.search(text)
 
 
 def _counts_steps(expression: str) -> bool:

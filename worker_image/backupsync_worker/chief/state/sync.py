@@ -18,22 +18,13 @@ from torch import Tensor, nn
 from torch.utils.data import Subset
 
 from backupsync import reasons
+from backupsync.errors import ProgramError
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
 from backupsync_worker.chief.loaders.training_data import TrainingData
-from backupsync_worker.chief.process import is_chief, script_frames
-from backupsync_worker.chief.state.attributes import (
-    DATA,
-    MISSING,
-    Attributes,
-    Change,
-    Owner,
-    Path,
-    describe,
-    is_added,
-    source_names,
-)
+from backupsync_worker.chief.process import OR_USE_DDP, is_chief, notice, script_frames
+from backupsync_worker.chief.state.attributes import DATA, MISSING, Attributes, Change, Owner, Path, describe
 from backupsync_worker.chief.state.source import SOURCE, is_users_class, set_from_batch
-from backupsync_worker.chief.state.sums import add_sums
+from backupsync_worker.chief.state.sums import Sums
 from backupsync_worker.chief.state.table import Entry, Table
 from backupsync_worker.chief.state.values import PLAIN, fingerprint, is_dense, is_metric, is_simple, matches
 from backupsync_worker.chief.state.variables import Variables, warn_of_difference
@@ -93,9 +84,9 @@ class State(ABC):
     def _on_changes(self, changes: list[Change]) -> None:
         """Handle what the script has changed."""
 
-    @abstractmethod
-    def _on_new(self, members: list[Change], replaced: set[str]) -> None:
+    def _on_new(self, members: list[Change], replaced: set[str]) -> None:  # noqa: ARG002
         """Handle the members of new objects, of which those in `replaced` take the place of others."""
+        self._on_changes(members)
 
 
 class ChiefState(State):
@@ -105,7 +96,7 @@ class ChiefState(State):
         super().__init__()
         self._compared: dict[Path, Change] = {}
         self._shared: dict[Path, bool] = {}
-        self._steps = 0
+        self._sums, self._steps = Sums(self.attributes, self.variables), 0
         self._has_batch = False
 
     def share(self, path: Path, shared: bool = True) -> None:
@@ -141,7 +132,7 @@ class ChiefState(State):
         if not (sent := list(filter(None, records))):
             return set()
         self._on_changes(self._scan())
-        done = add_sums(self.attributes, sent, batches)
+        done = self._sums.add(sent, batches)
         for path, operation in done.items():
             self.share(path, operation != "extend")
         return set(done)
@@ -153,7 +144,7 @@ class ChiefState(State):
         for change in filter(self._is_shared, members):
             path, value = change.path, change.value
             # The chief may have set it before this object was watched.
-            is_setting = change.key in SOURCE.reassigned and change.key not in SOURCE.per_process
+            is_setting = change.key in SOURCE.reassigned or (len(path) == 2 and isinstance(value, float))
             is_setting &= isinstance(value, float) or (path[0] in replaced and isinstance(value, int))
             if is_setting or _is_split(change) or (path[0] == "registered" and type(value) in PLAIN):
                 self._send(change)
@@ -161,6 +152,9 @@ class ChiefState(State):
                 self._compared[path] = change
 
     def _on_changes(self, changes: list[Change], after_batch: int | None = None) -> None:
+        for change in changes:
+            if SOURCE.roles.get(change.key) and type(change.value) in PLAIN:
+                _warn_of_guess(change.path, change.value, is_own=True)
         if not (changes := list(filter(self._is_shared, changes))):
             return
         unsent = {change.path for change in changes if not self._can_send(change)}
@@ -214,7 +208,7 @@ class ChiefState(State):
             self._update_keys(change.owner)
         old = None if after_batch is None else self._table.entries.get(path)
         with suppress(TypeError, UnicodeError):
-            data = None if value is MISSING else encode_exactly(value)
+            data = None if value is MISSING else encode_exactly(self._sums.for_workers(path, value))
             owner, in_place = change.owner.kind.__name__, value is change.before.value
             self._table.put(Entry(path, owner, data, None, in_place, after_batch, old.value if old else None))
 
@@ -230,11 +224,20 @@ class ChiefState(State):
             is_checked = is_container and owner is not change.owner  # together with its member
             if not is_checked and (is_users_class(owner.kind) or change.path[0] not in DATA):
                 is_layer = owner.path[-1] == "_modules" and not is_users_class(owner.kind)
-                is_named = not self.variables.names.isdisjoint(source_names(owner, key))
+                is_named = not self.variables.names.isdisjoint(owner.names(key))
                 if not (is_named or is_layer):
                     return False
             owner, key = owner.parent, owner.path[-1]
         return bool(change.key != "forward")  # Accelerate wraps it
+
+
+def _warn_of_guess(path: Path, chiefs: Any, *, is_own: bool) -> None:
+    notice(
+        reasons.ATTRIBUTE_IS_AMBIGUOUS,
+        f"{SOURCE.line_of(frozenset(path[-1:]))}: {describe(path)} is {chiefs!r:.80} on the chief, and "
+        f"the job guesses that the workers should {'keep their own' if is_own else 'take that'} value",
+        f"set it inside the forward pass, or to the result of backupsync.broadcast(); {OR_USE_DDP}",
+    )
 
 
 def _is_split(change: Change) -> bool:
@@ -254,6 +257,8 @@ class WorkerState(State):
     def __init__(self) -> None:
         super().__init__()
         self.reason = reasons.STATE_DIFFERS
+        self.may_have_share = False
+        """Whether the script has read both a world size and rank 1."""
         self._pending: set[Path] = set()
         """The attributes that may differ from their entries."""
         self._unchecked: set[Path] = set()
@@ -284,9 +289,12 @@ class WorkerState(State):
         for entry in self._due():
             path = entry.path
             is_own = path in own or self._own[path] > 1 or entry.after_batch == step == first_step
+            continues = path[0] == "registered" or path[-1] in SOURCE.added or path[-1] in SOURCE.updated
             if not is_own and entry.after_batch == step:  # a scan misses a value that is assigned again
                 is_own = path[-1] in set_from_batch(tuple(SOURCE.files.values()))
-            continues = path[0] == "registered" or path[-1] in SOURCE.added or path[-1] in SOURCE.updated
+                is_clear = self._own[path] if is_own else continues or path[-1] in SOURCE.conditional
+                if not is_clear and entry.value and path[-1] in self.variables.names:
+                    _warn_of_guess(path, decode_exactly(entry.value), is_own=is_own)
             if not is_own or (continues and self._applied_at != step):
                 self._pending.discard(path)
                 self._set(entry, entry.value)
@@ -301,19 +309,13 @@ class WorkerState(State):
         self._compare()
         if self.variables.forward is not None and not self.variables.names:
             self.variables.find()  # a new worker must know its caches before the next comparison
-        chiefs, compares, self._compares = self._table.variables, self._compares, False
+        chiefs, self._compares = self._table.variables if self._compares else None, False
         changes: list[Change] = []
-        with (
-            self.variables.on_worker(chiefs, self.reason)
-            if compares and chiefs is not None
-            else nullcontext()
-        ):
+        with nullcontext() if chiefs is None else self.variables.on_worker(chiefs, self.reason):
             yield changes
-        if not (found := self.attributes.scan()):
-            return
-        self._on_changes(
-            [one for one in found if is_users_class(one.owner.kind) or is_added(one) or len(one.path) == 2]
-        )
+        found = self.attributes.scan()
+        own = (one for one in found if is_users_class(one.owner.kind) or one.is_added or len(one.path) == 2)
+        self._pending.update(change.path for change in own)
         changes += [change for change in found if change.path[0] not in DATA]
 
     def _receive(self, message: bytes) -> set[Path]:
@@ -333,9 +335,6 @@ class WorkerState(State):
     def _on_changes(self, changes: list[Change]) -> None:
         self._pending.update(change.path for change in changes)
 
-    def _on_new(self, members: list[Change], replaced: set[str]) -> None:  # noqa: ARG002
-        self._on_changes(members)
-
     def _owner_of(self, entry: Entry) -> Owner | None:
         owner = self.attributes.owners.get(entry.path[:-1])
         return owner if owner is not None and owner.kind.__name__ == entry.owner else None
@@ -345,6 +344,11 @@ class WorkerState(State):
             entry = self._table.entries[path := self._unchecked.pop()]
             expected = entry.fingerprint if self._owner_of(entry) else None
             if expected and not matches(expected, fingerprint(self.attributes.get(path))):
+                if self.may_have_share and path[0] == "dataset":
+                    raise ProgramError(
+                        f"the workers' {describe(path)} differs from the chief's, and they all have rank 1; "
+                        "do not select data by rank, because the job divides it between the workers"
+                    )
                 warn_of_difference(describe(path), self.reason)
 
     def _set(self, entry: Entry, data: bytes | None) -> bool:

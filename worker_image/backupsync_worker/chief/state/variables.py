@@ -5,13 +5,13 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor, nn
 
 from backupsync import reasons
-from backupsync_worker.chief.process import notice
+from backupsync_worker.chief.process import OR_USE_DDP, notice
 from backupsync_worker.chief.state.attributes import MISSING, Attributes
 from backupsync_worker.chief.state.source import (
     SOURCE,
@@ -41,7 +41,7 @@ def warn_of_difference(name: str, reason: reasons.Reason) -> None:
         reason,
         f"training uses {name}, which has another value on the chief than on a worker",
         "if the workers need the chief's value, call `value = backupsync.broadcast(value)` in every "
-        "process, or keep it as a number or a buffer of the model",
+        f"process, or keep it as a number or a buffer of the model; {OR_USE_DDP}",
     )
 
 
@@ -51,7 +51,7 @@ def warn_of_sum(name: str) -> None:
         reasons.SUM_STAYS_ON_WORKER,
         f"the forward pass updates {name}, but only workers run it, so the chief's {name} does not change",
         "add to a number or a small tensor that is an attribute of the model, or log each batch's value with "
-        "backupsync.log() or self.log()",
+        f"backupsync.log() or self.log(); {OR_USE_DDP}",
     )
 
 
@@ -64,7 +64,7 @@ class Variables:
         """The function that a plain loop has passed to `backward`."""
         self.names: set[str] = set()
         """All the names in that code."""
-        self._codes: list[CodeType] = []
+        self.lines: set[tuple[str, int]] = set()
         self._last: dict[str, Fingerprint] = {}
         self._changes: Counter[str] = Counter()
         self._differences: Counter[str] = Counter()
@@ -85,13 +85,13 @@ class Variables:
                 functions.add(function)
                 usage, scope = usage_of(function.__code__), _scope(function, callee)
                 self.names |= usage.names
+                self.lines |= usage.lines
                 for chain in usage.chains:
                     if chain[0] in scope:
                         pending += self._follow(chain, scope[chain[0]], found)
         for kind in classes:
             shared = {f"{kind.__name__}.{name}": vars(kind)[name] for name in self.names & vars(kind).keys()}
             found |= {name: value for name, value in shared.items() if is_simple(value)}
-        self._codes = [function.__code__ for function in functions]
         return {name: found[name] for name in sorted(found)[:_MAX_VARIABLES] if name not in self._ignored}
 
     def _follow(self, chain: Chain, value: Any, found: dict[str, Any]) -> list[Any]:
@@ -159,12 +159,8 @@ class Variables:
         inner = value if isinstance(value, dict) else getattr(value, "__dict__", {})
         has_metric = isinstance(value, nn.Module) and any(map(is_metric, value.modules()))
         adds = has_metric or not (SOURCE.added | SOURCE.accumulated).isdisjoint([*names, *inner])
-        inside = (usage_of(code).lines for code in self._codes)
-        return (
-            adds
-            and name not in SOURCE.loop_variables
-            and bool(SOURCE.read.get(names[0], set()).difference(*inside))
-        )
+        is_read = not SOURCE.read.get(names[0], set()) <= self.lines
+        return adds and is_read and name not in SOURCE.loop_variables
 
 
 def _scope(function: FunctionType, callee: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import torch
 from transformers import TrainingArguments
 
 from backupsync.errors import ProgramError
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker import chief
 from backupsync_worker.chief.distributed.collectives import main_process_first
 from backupsync_worker.chief.distributed.ranks import warn_of_rank
@@ -55,10 +55,10 @@ def patch_training_arguments() -> None:
         "should_save": is_chief,
         "main_process_first": lambda *_, **__: main_process_first(),
         "_setup_devices": _on_one_gpu(vars(TrainingArguments)["_setup_devices"]),
-        "__post_init__": _checked(TrainingArguments.__post_init__),
     }
     for name, patch in patches.items():
         Patch.TRAINING_ARGUMENTS.replace(TrainingArguments, name, patch)
+    Patch.TRAINING_ARGUMENTS.wrap(TrainingArguments, "__post_init__", around(_check_first))
 
 
 def _on_one_gpu(setup_devices: Any) -> Any:
@@ -77,22 +77,17 @@ def _on_one_gpu(setup_devices: Any) -> Any:
     return property(device)
 
 
-def _checked(post_init: Any) -> Any:
+def _check_first(post_init: Function, args: TrainingArguments) -> None:
     """Check the arguments before Transformers starts DeepSpeed for them."""
-
-    @functools.wraps(post_init)
-    def check_first(args: TrainingArguments) -> None:
-        _refuse_unsupported(args)
-        post_init(args)
-
-    return check_first
+    _refuse_unsupported(args)
+    post_init(args)
 
 
 def check_arguments(args: TrainingArguments) -> None:
     """Raise ProgramError for an argument that cannot work in a job."""
     _refuse_unsupported(args)
     if script_contains(r"args\.local_rank (==|<=?|in) "):
-        warn_of_rank("args.local_rank", "the job has no process group", local=True)
+        warn_of_rank("args.local_rank", "the job has no process group", args.local_rank)
     if getattr(args, "train_sampling_strategy", "random") == "batch_rebalance":
         reason = "it gives each rank its own batches, but any worker may compute any batch"
         raise _refusal(args, "train_sampling_strategy", reason, "use group_by_length")
@@ -108,7 +103,7 @@ def check_arguments(args: TrainingArguments) -> None:
     if hasattr(args, "num_generations") or hasattr(args, "steps_per_generation"):
         raise ProgramError(
             f"{type(args).__name__} cannot be used in a job, because its Trainer shares generated "
-            "completions between processes and steps: start this script with torchrun"
+            "completions between processes and steps: start this script with --ddp or torchrun"
         )
     if not args.average_tokens_across_devices and args.gradient_accumulation_steps > 1:
         reason = "the job weights each micro-batch before it knows the other micro-batches of its worker"
