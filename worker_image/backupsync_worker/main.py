@@ -26,7 +26,6 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import (
 )
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK, USE_DDP_MODE
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, is_rejection, set_command_line
-from backupsync_worker.chief.script import HOW_TO_JOIN, run_with_chief
 from backupsync_worker.connection.membership import RestartRequired, exit_code
 from backupsync_worker.connection.shards import ShardsUnreachable
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
@@ -94,6 +93,9 @@ def _run_worker(launch: WorkerLaunch) -> int:
 
 
 def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
+    # Other jobs load none of the chief's code.
+    from backupsync_worker.chief.script import HOW_TO_JOIN, run_with_chief  # noqa: PLC0415
+
     if not launch.chief:
         seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
     path = _prepare_script(launch, spec.program)
