@@ -1,4 +1,8 @@
-"""The modules, classes, functions and constants of 04bab85 and 697eb26 keep their import paths."""
+"""The names of earlier versions keep their import paths.
+
+`names-1.txt` and `names-2.txt` list every name of 04bab85 and 697eb26. `names-3.txt` and `names-4.txt` list
+those that a page, an example or an `__all__` showed at 3e08917 and da1a0e5f.
+"""
 
 import subprocess
 import sys
@@ -8,7 +12,9 @@ from pathlib import Path
 import pytest
 
 FILES = sorted((Path(__file__).parent / "data").glob("names-*.txt"))
-OFFERED = [line.split() for file in FILES for line in file.read_text().splitlines()]
+LINES = [line.split() for file in FILES for line in file.read_text().splitlines()]
+FRAMEWORKS = ("lightning", "transformers")
+OFFERED = [line for line in LINES if not line[0].endswith(FRAMEWORKS)]
 
 
 @pytest.mark.parametrize("package", sorted({module.partition(".")[0] for module, *_ in OFFERED}))
@@ -18,6 +24,15 @@ def test_every_name_is_found(package):
             found = import_module(module)
             missing = {name for name in names if not hasattr(found, name)}
             assert not missing, module
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_every_name_for_a_framework_is_found(framework):
+    pytest.importorskip(framework)
+    names = [(module, name) for module, *names in LINES if module.endswith(framework) for name in names]
+    assert names
+    assert not [name for module, name in names if not hasattr(import_module(module), name)]
 
 
 @pytest.mark.integration
