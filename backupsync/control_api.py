@@ -10,6 +10,7 @@ from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.run_warnings import Remark
+from backupsync.spec import JobSpec
 from backupsync.status_fields import ChiefMetrics, ShardMetrics, TrainingMetrics, WorkerMetrics
 
 TERMINATED: Final = reasons.TERMINATED
@@ -23,7 +24,7 @@ for the backend to replace it. The next one fills all shards from the newest che
 WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
 """Status reason: the chief has not connected and sent its parameters yet, or it has been lost."""
 
-CONTROL_VERSION: Final = 4
+CONTROL_VERSION: Final = 5
 """The version of `Desired` that the aggregator understands."""
 
 Phase = Literal["Joining", "Training", "Evaluating", "Suspended", "Succeeded", "Failed"]
@@ -54,6 +55,23 @@ class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
     phase: Literal["Succeeded", "Failed"]
     reason: reasons.Reason
     message: str = ""
+
+
+class LiveSettings(Struct, frozen=True, kw_only=True):
+    """The fields of the spec, besides N and b, whose edits a running aggregator applies."""
+
+    window_iterations: int
+    window_seconds: float
+    suspend_grace_seconds: float
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> Self:
+        """Return the settings that `spec` asks for."""
+        return cls(
+            window_iterations=spec.stragglers.window.iterations,
+            window_seconds=spec.stragglers.window.seconds,
+            suspend_grace_seconds=spec.run_policy.suspend_grace_seconds,
+        )
 
 
 class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
@@ -87,6 +105,8 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     """Only in a DDP job. The aggregator ends the trace with it, and reports it until it is told to stop."""
     continues_from: tuple[int, int] = (0, 0)
     """Only in a DDP job: the iterations and examples that earlier aggregators had counted."""
+    settings: LiveSettings | None = None
+    """Set once they differ from those that the aggregator was launched with. Since version 5."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -183,6 +203,10 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """Version of the desired state that this aggregator understands (see `CONTROL_VERSION`)."""
     applied: tuple[int, int] = (0, 0)
     """(term, generation) of the applied desired state."""
+    settings: LiveSettings | None = None
+    """The settings in use; None before version 5."""
+    trace_limit: int | None = None
+    """The trace's size limit in bytes, which is fixed at launch; None before version 5."""
     required: int = 0
     backups: int = 0
     iterations_total: int | None = None

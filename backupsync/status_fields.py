@@ -225,5 +225,9 @@ class Progress(TrainingMetrics, frozen=True, kw_only=True):
     """Percentage of the training that is complete, from 0 to 100."""
     iterations_per_second: float = 0.0
     """Recent number of iterations per second."""
+    window_iterations: int | None = None
+    """The value of stragglers.window.iterations that the aggregator uses. Older aggregators omit it."""
+    window_seconds: float | None = None
+    """The value of stragglers.window.seconds that the aggregator uses. Older aggregators omit it."""
     last_update_time: datetime | None = None
     """When these values were recorded."""

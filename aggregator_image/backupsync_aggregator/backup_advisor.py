@@ -23,13 +23,16 @@ class BackupAdvisor:
         self.choice: SplitChoice | None = None
         """The advice shown in the status; its message changes only when the advice does."""
         self._spec, self._noise_scale = spec, noise_scale
-        self._watch = StepStatsCollector(
-            spec.aggregation, max(_MIN_STEP_TIMES, spec.stragglers.window.iterations // 2)
-        )
+        self._watch = StepStatsCollector(spec.aggregation, _MIN_STEP_TIMES)
+        self.resize_window(spec.stragglers.window.iterations)
         self._last_key: tuple[object, ...] = ()
         self._described = (0, 0)
         """The N and b that `choice` describes."""
         self._due: list[SplitChosen] = []
+
+    def resize_window(self, iterations: int) -> None:
+        """Keep enough step times for windows of this many iterations."""
+        self._watch.keep(max(_MIN_STEP_TIMES, iterations // 2))
 
     def on(self, line: Line, closes_window: bool) -> None:
         """Process one trace line."""

@@ -320,6 +320,8 @@ def _problem(desired: Desired) -> str | None:
         return (
             "members: each worker must be listed once, as a (rank, attempt) pair with a rank from 0 to 1999"
         )
+    if desired.settings is not None and min(msgspec.structs.astuple(desired.settings)) <= 0:
+        return f"settings: every value must be positive, but they are {desired.settings}"
     return None
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import zmq
 
 from backupsync import reasons
-from backupsync.control_api import Desired
+from backupsync.control_api import Desired, LiveSettings
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import WireSpec
@@ -68,6 +68,7 @@ class Components:
     chosen: Callable[[], Iterable[Event]]
     """Returns the backup advisor's pending events."""
     scripts: ScriptReports
+    apply_settings: Callable[[LiveSettings], None]
     shards: ShardSupervisor | None = None
     chief: ChiefHandler | None = None
 
@@ -281,6 +282,9 @@ class EventLoop:
         self._parts.handshake.iteration = self._round.iteration
         self._parts.peers.keep_starts(members)
         self._parts.publisher.applied = desired.order
+        if desired.settings is not None:
+            self._parts.apply_settings(desired.settings)
+            self._parts.publisher.settings = desired.settings
         if self._parts.shards is not None:
             self._parts.shards.links.set_desired(desired.shards)
         if self._parts.chief is not None:
@@ -340,4 +344,5 @@ def desired_state_event(desired: Desired, *, stop: bool = False) -> DesiredState
         desired.stop or stop,
         tuple(MemberId(*pair) for pair in desired.restart),
         desired.waiting,
+        desired.settings.suspend_grace_seconds if desired.settings else None,
     )

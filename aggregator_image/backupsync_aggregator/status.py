@@ -9,7 +9,14 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, MemberStatus, Phase, VirtualStatus
+from backupsync.control_api import (
+    CONTROL_VERSION,
+    AggregatorStatus,
+    LiveSettings,
+    MemberStatus,
+    Phase,
+    VirtualStatus,
+)
 from backupsync.run_warnings import Remark, RunContext, warnings_for
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.run_warnings.counters import RankOutcomes, RunCounters
@@ -85,6 +92,7 @@ class JobIdentity:
     epoch: int
     manifest: dict[str, Any] = field(default_factory=dict)
     """With all defaults filled in."""
+    trace_limit: int | None = None
 
 
 @dataclass(frozen=True)
@@ -110,6 +118,7 @@ class StatusPublisher:
     def __init__(self, identity: JobIdentity, sources: StatusSources, mailbox: Mailbox) -> None:
         self.applied = (0, 0)
         """(term, generation) of the applied desired state."""
+        self.settings: LiveSettings | None = None
         self._identity = identity
         self._sources = sources
         self._mailbox = mailbox
@@ -189,6 +198,8 @@ class StatusPublisher:
             message=append_warnings(message, remarks) if phase == "Succeeded" else message,
             speaks=CONTROL_VERSION,
             applied=self.applied,
+            settings=self.settings,
+            trace_limit=self._identity.trace_limit,
             required=round_.required,
             backups=round_.backups,
             iteration=round_.iteration,

@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome
+from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome, LiveSettings
 from backupsync.lifecycle.pending_pods import list_pending
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import SendDesired
@@ -27,6 +27,7 @@ _FIELD_NAMES = {
     "chief": "the chief",
     "outcome": "the job's outcome",
     "continues_from": "the iteration from which it counts",
+    "settings": "stragglers.window or runPolicy.suspendGraceSeconds",
 }
 """How messages refer to the fields of the desired state."""
 
@@ -47,7 +48,18 @@ def update_desired(draft: PlanBuilder) -> None:
         restart=tuple((r.rank, r.attempt) for r in draft.status.restarts),
         waiting=_is_waiting_for_pods(draft),
         notice=_termination_notice(draft),
+        settings=_edited_settings(draft),
     )
+
+
+def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
+    """Return the spec's settings if they were edited while an aggregator that can apply them was running."""
+    agg, current = draft.aggregator, draft.status.desired
+    sent = current.settings if draft.has_responded and current is not None else None
+    if agg is None:
+        return sent
+    wanted = LiveSettings.of(draft.spec)
+    return wanted if agg.settings is not None and (sent is not None or agg.settings != wanted) else None
 
 
 def _termination_notice(draft: PlanBuilder) -> str:
@@ -79,7 +91,9 @@ def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = 
     """Ask the aggregator to suspend or stop, without changing its workers."""
     old = draft.status.desired
     if old is not None:
-        _update_desired(draft, suspend=suspend or old.suspend, stop=stop or old.stop)
+        _update_desired(
+            draft, suspend=suspend or old.suspend, stop=stop or old.stop, settings=_edited_settings(draft)
+        )
 
 
 def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:

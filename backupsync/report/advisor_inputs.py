@@ -60,6 +60,11 @@ class StepStatsCollector:
         """Whether the first iteration, which includes start-up time, is over."""
         self.reset_arrivals()
 
+    def keep(self, kept: int) -> None:
+        """Change the number of step times that are kept for each rank."""
+        self._kept = kept
+        self._times = {rank: (attempt, deque(times, kept)) for rank, (attempt, times) in self._times.items()}
+
     def reset_arrivals(self) -> None:
         """Reset the arrival statistics."""
         self._iterations, self._seconds, self._arrivals = 0, 0.0, [0.0] * self.workers

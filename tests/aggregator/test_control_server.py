@@ -42,6 +42,20 @@ def test_the_status_lists_the_supported_features_and_they_can_be_used(aggregator
     )
 
 
+def test_an_edited_window_takes_effect(start, join, desired_state):
+    aggregator = start({"training": {"iterations": 100}})
+    edited = msgspec.structs.replace(aggregator.status().settings, window_iterations=4, window_seconds=1e-6)
+    aggregator.post_desired(desired_state(generation=2, settings=edited))
+    aggregator.until_status(lambda status: status.settings == edited, "the new settings")
+    peers = [join(aggregator, rank) for rank in range(2)]
+    for peer in peers:
+        peer.ready()
+    for _ in range(9):
+        for peer in peers:
+            peer.answer(peer.assigned())
+    assert aggregator.metric("backupsync_window_id") == 2
+
+
 def test_an_older_state_is_rejected_with_the_current_generation(aggregator, desired_state):
     aggregator.post_desired(desired_state(generation=5))
     code, body = aggregator.post_desired(desired_state(generation=4))

@@ -5,7 +5,7 @@ import zmq
 from ddp_traces import ddp_job
 
 from backupsync import reasons
-from backupsync.control_api import JobOutcome
+from backupsync.control_api import JobOutcome, LiveSettings
 from backupsync.report import from_trace
 from backupsync.trace import Summary, read_trace
 from backupsync.wire import ddp_messages as wire
@@ -208,3 +208,12 @@ def test_a_job_can_end_before_any_rank_connects(serve, tmp_path, state, phase):
     aggregator.until_status(lambda status: status.phase == phase, "the end")
     assert aggregator.stop() == 0
     assert from_trace(read_trace(tmp_path / "trace.jsonl")).outcome == phase
+
+
+def test_an_edited_window_takes_effect(serve, connect):
+    aggregator = serve()
+    edited = LiveSettings(window_iterations=4, window_seconds=1e-6, suspend_grace_seconds=60)
+    aggregator.post_desired(desired(generation=2, settings=edited))
+    aggregator.until_status(lambda status: status.settings == edited, "the new settings")
+    train(aggregator, connect(aggregator), 9)
+    assert aggregator.metric("backupsync_window_id") == 2

@@ -5,7 +5,14 @@ from gitops_page import argo_health, verdict
 from msgspec import structs
 
 from backupsync.best_and_mean_metrics import Best
-from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus, PartStatus, ShardStatus
+from backupsync.control_api import (
+    AggregatorStatus,
+    ChiefStatus,
+    LiveSettings,
+    MemberStatus,
+    PartStatus,
+    ShardStatus,
+)
 from backupsync.gradient_noise import NoiseScale
 from backupsync.lifecycle.types import (
     AggregatorIntent,
@@ -58,6 +65,7 @@ MEMORY = JobStatus(
         loss=0.5, noise_scale=NoiseScale(9.5, 2.0), eta_seconds=44.0, examples=168, required=N,
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
+        settings=LiveSettings(window_iterations=60, window_seconds=120.0, suspend_grace_seconds=60.0),
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
         parts=(PartStatus(index=0, primary=0, mirror=1),),
         chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1, busy_at="train.py, line 7"),

@@ -74,7 +74,8 @@ def straggling(**changes):
         {"rank": 2, "attempt": 1, "verdict": "Healthy"},
     ]
     decisions = [{"text": "replace worker 1: busy for 0.3 s"}, {"text": "phase Running"}]
-    given = {"ranks": ranks, "decisions": decisions, "progress": {"iterationsPerSecond": 2.0}}
+    progress = {"iterationsPerSecond": 2.0, "windowIterations": 60, "windowSeconds": 120}
+    given = {"ranks": ranks, "decisions": decisions, "progress": progress}
     job = job_object("Running", **{**given, **changes})
     job["spec"]["aggregation"] = {"workers": 5, "backupWorkers": 1}  # enough peers for straggler detection
     return job
@@ -103,6 +104,20 @@ def test_straggler_events_are_listed_in_order(client, fake):
         "03:05:01 StragglerSurged: replace worker 1: busy for 0.3 s",
         "operator decision: phase Running",
     ], "no decision repeats an event"
+
+
+def test_the_window_in_use_is_shown_until_an_edit_is_applied(client, fake):
+    reported = straggling()
+    reported["spec"]["stragglers"] = {"window": {"seconds": 20, "iterations": 30, "samples": 2}}
+    fake.put(JOB, reported)
+    lines = client.explain("digits")
+    assert mentions(lines, "windows of 2 min", "60 iterations")
+    assert mentions(lines, "not confirmed", "stragglers.window")
+
+
+def test_an_older_aggregator_is_said_to_keep_its_window(client, fake):
+    fake.put(JOB, straggling(progress={"iterationsPerSecond": 2.0}))
+    assert mentions(client.explain("digits"), "older version", "stragglers.window", "suspended")
 
 
 def test_paused_remediation_is_reported(client, fake):

@@ -106,6 +106,13 @@ def test_suspension_waits_no_longer_than_its_grace_period():
     assert job.tick(1).finish == ("Suspended", "Suspended")
 
 
+def test_an_edited_grace_period_replaces_the_first():
+    job = Job(workers=2, runPolicy={"suspendGraceSeconds": 30}).start()
+    job.ask(suspend=True, suspend_grace_seconds=5)
+    assert job.tick(4).finish is None
+    assert job.tick(1).finish == ("Suspended", "Suspended")
+
+
 def test_a_refused_gradient_of_a_suspended_job_is_not_tried_again():
     job = Job(workers=2).start()
     job.ask(suspend=True)

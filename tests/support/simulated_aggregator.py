@@ -7,6 +7,7 @@ from backupsync.control_api import (
     SHARD_LOST,
     AggregatorStatus,
     Desired,
+    LiveSettings,
     MemberStatus,
     ShardStatus,
 )
@@ -26,6 +27,8 @@ class Aggregator:
         """Iteration of the newest checkpoint; None means the current iteration."""
         self.phase = "Joining"
         self.speaks = CONTROL_VERSION
+        self.settings: LiveSettings | None = None
+        self.trace_limit: int | None = None
         self.asynchronous = False
         self.remarks: tuple[Remark, ...] = ()
         self.reason = self.message = self.evaluation_problem = ""
@@ -97,6 +100,7 @@ class Aggregator:
         if desired.order <= self.desired.order:
             return
         self.desired = desired
+        self.settings = desired.settings or self.settings
         if desired.outcome is not None:
             self.phase, self.reason, self.message = structs.astuple(desired.outcome)
         self._raise_floor()
@@ -155,6 +159,8 @@ class Aggregator:
             reason=self.reason,
             message=self.message,
             speaks=self.speaks,
+            settings=self.settings,
+            trace_limit=self.trace_limit,
             applied=self.desired.order,
             required=1 if self.asynchronous else self.desired.workers,
             backups=self.desired.backup_workers,

@@ -11,7 +11,7 @@ import zmq
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch, control_token, same_rank_remedy
 from backupsync.runtime.exit_codes import Exit
@@ -67,7 +67,7 @@ class DdpService:
         self._began = self._clock.now()
         self._recorder = Recorder(trace_of(launch), metrics, windows_of(spec), earlier.counters)
         opened.callback(self._recorder.close)
-        self._status = DdpStatus(launch, self._recorder, metrics)
+        self._status = DdpStatus(launch, self._recorder, metrics, LiveSettings.of(spec))
         self._link = Link(launch.endpoint, wire, None)
         opened.callback(self._link.close, linger_ms=0)
         sender = Sender(self._link, launch.epoch, wire.chunk_bytes)
@@ -147,6 +147,9 @@ class DdpService:
         if desired.backup_workers != self._desired.backup_workers:
             self._record_size(desired)
         self._desired = desired
+        if (settings := desired.settings) is not None:
+            self._recorder.resize_windows(settings.window_iterations, settings.window_seconds)
+            self._status.settings = settings
         if self._finish() is None:  # else the last reports of the present members are still needed
             attempts = {member.rank: member.attempt for member in desired.members}
             self._server.set_members(attempts, desired.backup_workers, self._clock.now())

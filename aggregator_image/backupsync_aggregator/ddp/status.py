@@ -5,7 +5,7 @@ import math
 from collections import Counter
 from typing import Final, Literal
 
-from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, MemberStatus
+from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, LiveSettings, MemberStatus
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.run_warnings import RankOutcomes, Remark, RunContext, warnings_for
@@ -25,7 +25,10 @@ _log = logging.getLogger(__name__)
 class DdpStatus:
     """Follows the latest attempt of each worker."""
 
-    def __init__(self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics) -> None:
+    def __init__(
+        self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics, settings: LiveSettings
+    ) -> None:
+        self.settings = settings
         self.refusals = RefusalLog()
         self._launch, self._recorder, self._metrics = launch, recorder, metrics
         self._latest: dict[int, Membership] = {}
@@ -58,6 +61,8 @@ class DdpStatus:
             message=recorder.problem,
             speaks=CONTROL_VERSION,
             applied=desired.order,
+            settings=self.settings,
+            trace_limit=self._launch.trace_limit,
             required=desired.workers,
             backups=desired.backup_workers,
             iteration=server.iteration,

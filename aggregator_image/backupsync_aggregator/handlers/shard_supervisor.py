@@ -31,7 +31,11 @@ class ShardSupervisor:
         self.partition: Callable[[], Partition | None] = lambda: None
         self.loss = ""
         """Why this aggregator cannot continue; empty unless a shard is lost."""
-        self._move_seconds = spec.run_policy.suspend_grace_seconds * _MOVE_SHARE
+        self.grace_seconds = spec.run_policy.suspend_grace_seconds
+
+    @property
+    def _move_seconds(self) -> float:
+        return self.grace_seconds * _MOVE_SHARE
 
     @property
     def missing(self) -> list[int]:

@@ -28,6 +28,8 @@ class DesiredState:
     """Workers that should restart in place; listed until their start count has risen."""
     waiting: bool = False
     """Whether the missing workers cannot start yet; the backend has its own deadline for that."""
+    suspend_grace_seconds: float | None = None
+    """Replaces the spec's value, after an edit."""
 
 
 @dataclass(frozen=True, slots=True)

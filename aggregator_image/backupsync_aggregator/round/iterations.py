@@ -83,7 +83,8 @@ def check_suspension(state: State) -> None:
             evaluation_scheduler.abort(state, "the job is being suspended")
     to_come = {s.member.rank for s in state.computing() if not state.has_contributed(s.member.rank)}
     unreachable = len(state.contributions) + len(to_come) < state.quorum.goal
-    over = state.now - state.suspending_since >= state.spec.run_policy.suspend_grace_seconds
+    grace = state.desire.suspend_grace_seconds or state.spec.run_policy.suspend_grace_seconds
+    over = state.now - state.suspending_since >= grace
     if unreachable or over:
         _end_suspended(state)
 

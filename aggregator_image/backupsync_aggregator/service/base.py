@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from backupsync.control_api import LiveSettings
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import AggregatorLaunch, control_token
 from backupsync.run_warnings import RunCounters
@@ -186,9 +187,9 @@ class Service(ABC):
             self._shards,
             chief,
         )
-        publisher = StatusPublisher(
-            JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest), sources, mailbox
-        )
+        identity = JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest, launch.trace_limit)
+        publisher = StatusPublisher(identity, sources, mailbox)
+        publisher.settings = LiveSettings.of(self._spec)
         parts = Components(
             link=link,
             wake=wake,
@@ -204,6 +205,7 @@ class Service(ABC):
             publisher=publisher,
             wire=wire,
             chosen=self._advisor.due,
+            apply_settings=self._apply_settings,
             scripts=scripts,
             shards=self._shards,
             chief=chief,
@@ -229,6 +231,12 @@ class Service(ABC):
 
     def _apply_desired(self) -> None:
         self._loop.apply_desired()
+
+    def _apply_settings(self, settings: LiveSettings) -> None:
+        self._recorder.resize_windows(settings.window_iterations, settings.window_seconds)
+        self._advisor.resize_window(settings.window_iterations)
+        if self._shards is not None:
+            self._shards.grace_seconds = settings.suspend_grace_seconds
 
     def _compare_program(self, worker: str, files: Mapping[str, bytes]) -> None:
         for one in self._program.compare(worker, files):

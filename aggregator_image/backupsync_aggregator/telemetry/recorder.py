@@ -177,6 +177,10 @@ class Recorder:
         busy = self.busy.get(member)
         return median(busy) if busy else None
 
+    def resize_windows(self, iterations: int, seconds: float) -> None:
+        """Change the minimum length of the metrics windows."""
+        self._windows.resize(iterations, seconds)
+
     def evaluates(self, member: MemberId) -> None:
         """Exclude a worker from the straggler statistics while it evaluates."""
         self._windows.evaluates(member)

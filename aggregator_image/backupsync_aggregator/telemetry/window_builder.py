@@ -61,6 +61,10 @@ class WindowBuilder:
             self._evaluated(line.rank)
         return None
 
+    def resize(self, iterations: int, seconds: float) -> None:
+        """Change the minimum length of the open window and of all later ones."""
+        self._iterations, self._seconds = iterations, seconds
+
     def evaluates(self, member: MemberId) -> None:
         """Treat a worker as absent until its evaluation ends."""
         tally = self._tallies.get(member)

@@ -2746,6 +2746,17 @@ spec:
                   iterationsPerSecond:
                     description: Recent number of iterations per second.
                     type: number
+                  windowIterations:
+                    description: >-
+                      The value of stragglers.window.iterations that the aggregator uses. Older aggregators
+                      omit it.
+                    type: integer
+                    format: int64
+                  windowSeconds:
+                    description: >-
+                      The value of stragglers.window.seconds that the aggregator uses. Older aggregators
+                      omit it.
+                    type: number
                   lastUpdateTime:
                     description: When these values were recorded.
                     type: string

@@ -14,7 +14,7 @@ from backupsync.lifecycle import descriptions
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.logs import as_text, printable
 from backupsync.spec.stragglers import StragglerSpec
-from backupsync.status_fields import Chief, Member, Shard
+from backupsync.status_fields import Chief, Member, Progress, Shard
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.errors import ClusterError, Forbidden
@@ -173,12 +173,30 @@ def explain_stragglers(job: Job) -> Iterator[str]:
     if rule is not None:
         rate = job.progress.iterations_per_second if job.progress is not None else 0.0
         workers, backups = job.aggregation.workers, job.aggregation.backup_workers
+        rule, notes = _with_window_in_use(rule, job.progress)
         yield from descriptions.describe_detection(rule, workers, backups, rate, paused=job.stragglers_paused)
+        yield from notes
         if not descriptions.can_detect(rule, workers + backups):
             return
     yield from descriptions.describe_health(
         descriptions.RankHealth(m.rank, m.attempt, m.verdict, m.reason) for m in assessed
     )
+
+
+def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple[StragglerSpec, list[str]]:
+    """Return the rule with the aggregator's window, and a line if that may not be the spec's."""
+    if progress is None:
+        return rule, []
+    if progress.window_seconds is None:
+        return rule, [
+            "stragglers: the aggregator or the operator is of an older version, so an edit of "
+            "stragglers.window takes effect only when the job is suspended and resumed"
+        ]
+    used = {"iterations": progress.window_iterations, "seconds": progress.window_seconds}
+    window = rule.window.model_copy(update=used)
+    pending = (window.iterations, window.seconds) != (rule.window.iterations, rule.window.seconds)
+    notes = ["stragglers: the aggregator has not confirmed the edit of stragglers.window yet"]
+    return rule.model_copy(update={"window": window}), notes if pending else []
 
 
 def explain_pods(pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:

@@ -375,6 +375,8 @@ def _progress(status: AggregatorStatus | None, now: float) -> dict[str, Any] | N
         iterations=total,
         percent=min(100, 100 * status.iteration // total) if total else None,
         iterations_per_second=status.rate,
+        window_iterations=status.settings.window_iterations if status.settings else None,
+        window_seconds=status.settings.window_seconds if status.settings else None,
         last_update_time=datetime.fromtimestamp(int(now), UTC),
     )
     return _stored(progress, rate=f"{status.rate:.3g}/s" if math.isfinite(status.rate) else None)
