@@ -132,6 +132,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         starving=not draft.observed.pods and is_oversubscribed(samples),
         nodes_known=draft.observed.pods,
         suspect_nodes=draft.observed.suspect_nodes,
+        single_node=draft.observed.single_node,
     )
 
 

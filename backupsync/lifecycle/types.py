@@ -114,6 +114,10 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Metrics for straggler detection; None without a metrics source."""
     suspect_nodes: tuple[str, ...] = ()
     """Nodes from which stragglers of other jobs were recently moved, most suspected first."""
+    single_node: bool = False
+    """The cluster has only one node for jobs."""
+    samples_interval: float = 0.0
+    """Seconds between two queries to Prometheus; 0 for the local backend."""
     untried: bool = False
     """The backend has just started and has created nothing yet, so earlier rejections may still apply."""
 

@@ -169,7 +169,9 @@ STRAGGLER_RESTARTED = groups.STRAGGLER_EVENTS.declare(
     "The straggler is restarted in place, which is tried first while spare backups remain.",
 )
 STRAGGLER_SURGED = groups.STRAGGLER_EVENTS.declare(
-    "StragglerSurged", "A replacement starts on another node while the slow worker keeps running."
+    "StragglerSurged",
+    "A replacement starts while the slow worker keeps running. It starts on another node, unless the "
+    "cluster has only one.",
 )
 STRAGGLER_REPLACED = groups.STRAGGLER_EVENTS.declare(
     "StragglerReplaced",

@@ -176,7 +176,9 @@ def with_suspicion(history: StragglerHistory, node: str, now: float, weight: flo
 
 def avoided_nodes(job: JobView, history: StragglerHistory, node: str, now: float) -> tuple[str, ...]:
     """Return the nodes that a replacement should avoid: `node` first, then the most suspected."""
-    return suspect_nodes(history, job.suspect_nodes, now, first=node) if job.nodes_known else ()
+    if job.single_node or not job.nodes_known:
+        return ()
+    return suspect_nodes(history, job.suspect_nodes, now, first=node)
 
 
 def suspect_nodes(

@@ -50,6 +50,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     """False for processes, and if the operator may not read nodes."""
     suspect_nodes: tuple[str, ...] = ()
     """Nodes from which stragglers of other jobs were recently moved."""
+    single_node: bool = False
+    """The cluster has only one node for jobs, so a replacement cannot avoid it."""
     restarts_all: bool = False
     """Replacing a worker restarts all of them, so there is no surge replica and no restart in place."""
     no_restart: str = ""

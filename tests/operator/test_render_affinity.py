@@ -6,6 +6,7 @@ import pytest
 from pod_rendering import context_of
 
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId
+from backupsync_operator.k8s.nodes import CONTROL_PLANE, CORDON, is_single_node
 from backupsync_operator.render import pod
 from backupsync_operator.render.scheduling import avoid_nodes
 
@@ -87,3 +88,12 @@ def test_the_input_is_not_modified():
     given: dict[str, Any] = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}}}
     avoid_nodes(given, ["n1"], required=True)
     assert given == {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [ZONE]}]}}}
+
+
+@pytest.mark.parametrize(
+    ("taints", "single"),
+    [([], False), ([[]], True), ([[CONTROL_PLANE], []], True), ([[], []], False), ([[CORDON], []], False)],
+)
+def test_a_cluster_has_a_single_node_if_all_others_belong_to_the_control_plane(taints, single):
+    nodes = {f"n{i}": {"spec": {"taints": [{"key": key} for key in keys]}} for i, keys in enumerate(taints)}
+    assert is_single_node(nodes) == single

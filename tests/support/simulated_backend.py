@@ -61,6 +61,7 @@ class World:
         self.stuck: dict[tuple[str, int], tuple[str, str]] = {}
         """(role, rank) whose pods stay pending, and why."""
         self.term = 0
+        self.single_node, self.samples_interval = False, 0.0
         self.log: list[Action] = []
         self.deleted = False
         self.saved = 0
@@ -88,6 +89,8 @@ class World:
             untried=self.untried,
             term=self.term,
             samples=self.samples,
+            single_node=self.single_node,
+            samples_interval=self.samples_interval,
         )
 
     def reconcile(self, lose: Collection[int] = ()) -> Plan:

@@ -40,7 +40,7 @@ from backupsync_operator.k8s.api import Api, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import CLAIMS, JOBS, PODS, Key
-from backupsync_operator.k8s.nodes import terminating_nodes, with_notices
+from backupsync_operator.k8s.nodes import is_single_node, terminating_nodes, with_notices
 from backupsync_operator.kueue import Grant, WorkloadReconciler, affects_workload, fit_to_quota
 from backupsync_operator.prometheus import JobQuery, PrometheusPoller
 from backupsync_operator.render import Images, JobContext
@@ -202,6 +202,8 @@ class Reconciler:
             aggregator_overdue=self._pollers.overdue(record.key),
             samples=self._samples(record, job),
             suspect_nodes=self._suspects(record.key),
+            single_node=is_single_node(self._store.nodes),
+            samples_interval=self._settings.prometheus_interval_seconds,
             held=granted.turn.held,
             evicted=granted.turn.evicted,
             quota=granted.turn.capacity is not None,

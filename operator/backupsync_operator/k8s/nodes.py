@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -27,6 +28,8 @@ TERMINATION_TAINTS: Final = (
 """Taints that mean that a node will be removed, not merely that it might be."""
 CORDON: Final = "node.kubernetes.io/unschedulable"
 """The taint of a cordoned node, which is the only sign of a drain before its evictions."""
+CONTROL_PLANE: Final = "node-role.kubernetes.io/control-plane"
+"""The taint that reserves a node for the control plane."""
 Taints = Sequence[Mapping[str, Any]]
 
 
@@ -76,6 +79,12 @@ def _overdue(pod: Mapping[str, Any], now: float) -> bool:
     # A pod's deletionTimestamp is the end of its grace period (API reference, ObjectMeta).
     due = seconds_of(pod["metadata"].get("deletionTimestamp"))
     return due is not None and now > due + LATE_SECONDS
+
+
+def is_single_node(nodes: Nodes) -> bool:
+    """Whether the cluster has exactly one node that is not reserved for the control plane."""
+    for_jobs = (n for n in nodes.values() if all(taint.get("key") != CONTROL_PLANE for taint in _taints(n)))
+    return len(list(islice(for_jobs, 2))) == 1
 
 
 def notice_of(node: Mapping[str, Any] | None, keys: Sequence[str]) -> str:
