@@ -7,6 +7,7 @@ from backupsync.control_api import WAITING_FOR_CHIEF, AggregatorStatus, SplitCho
 from backupsync.lifecycle.aggregator import briefly_silent, stopped_responding
 from backupsync.lifecycle.backoff import RESET_RULE
 from backupsync.lifecycle.descriptions import format_ranks
+from backupsync.lifecycle.ineffective_settings import ineffective_settings
 from backupsync.lifecycle.pending_pods import (
     PendingPod,
     describe_pending,
@@ -52,7 +53,12 @@ def set_accepted(draft: PlanBuilder) -> None:
         draft.emit_event("Warning", reasons.MODEL_NOT_KEPT, message)
     place = f"; {draft.observed.place}" if draft.observed.place else ""
     message = f"the manifest is valid and the job was accepted{place}"
-    return draft.condition("Accepted", "True", reasons.ACCEPTED, message)
+    problems = list(ineffective_settings(draft))
+    for problem in problems:
+        if accepted is None or problem not in accepted.message:
+            draft.emit_event("Warning", reasons.SETTING_HAS_NO_EFFECT, problem)
+    reason = reasons.SETTING_HAS_NO_EFFECT if problems else reasons.ACCEPTED
+    return draft.condition("Accepted", "True", reason, "; ".join([*problems, message]))
 
 
 def is_editable(draft: PlanBuilder) -> bool:

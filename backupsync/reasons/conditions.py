@@ -47,6 +47,14 @@ CLAIM_DIFFERS = groups.ACCEPTED.declare(
     remedy="Choose one of the options in the message: match the existing PVC, expand it, or delete it along "
     "with the checkpoints of earlier jobs.",
 )
+SETTING_HAS_NO_EFFECT = groups.ACCEPTED.declare(
+    "SettingHasNoEffect",
+    "The job runs, but a setting cannot take effect. `stragglers.mode` cannot act without Prometheus, with "
+    "too few workers, with windows that are much shorter than the interval between queries, or in a DDP job "
+    "that cannot restart. An edit of `trace` applies only to the next aggregator. An event reports each.",
+    remedy="Follow the message.",
+    also=[groups.EVENTS],
+)
 CHECKPOINTS_DOOMED = groups.ACCEPTED.declare(
     "CheckpointsDoomed",
     "The job is running and stays accepted, but its PVC has been or is being deleted. Training fails as "

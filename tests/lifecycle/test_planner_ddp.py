@@ -206,6 +206,7 @@ def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
 )
 def test_otherwise_a_straggler_is_only_reported(mode, settings, guard):
     windows = begin(lambda **sizes: new_job(**sizes, **settings), {2: 1}, mode=mode)
+    assert len(windows.world.events("SettingHasNoEffect")) == (guard == "NoRestart"), "before any training"
     windows.until(lambda: "StragglerDetected" in windows.world.announced())
     assert windows.window().assessment.verdicts[2].guard == guard
     assert attempts(windows.world) == [1] * 5

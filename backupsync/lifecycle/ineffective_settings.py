@@ -1,0 +1,56 @@
+"""Finds the settings of a valid job that cannot take effect, which the condition Accepted reports."""
+
+from collections.abc import Iterator
+
+from backupsync import reasons
+from backupsync.lifecycle.ddp.workers import why_no_restart
+from backupsync.lifecycle.descriptions import can_detect
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.spec.stragglers import StragglerMode
+from backupsync.stragglers.detection import max_gap
+
+
+def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
+    """Describe each such setting. The texts hold no measurements, because each new text is an event."""
+    if not draft.status.active:
+        return
+    if (mode := draft.spec.stragglers.mode) is not StragglerMode.OBSERVE:
+        for obstacle in _obstacles_to_remediation(draft):
+            yield f"stragglers.mode {mode} cannot act on a slow worker, because {obstacle}"
+    progress, trace = draft.status.progress, draft.spec.trace
+    limit = progress.trace_limit if progress and draft.has_responded and draft.observed.pods else None
+    if limit is not None and limit != trace.limit_bytes:
+        yield (
+            f"trace.limitMebibytes is {trace.limit_mebibytes}, but the aggregator keeps the limit of "
+            f"{limit >> 20} that it started with; suspend and resume the job to apply the new one"
+        )
+
+
+def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
+    rule, total = draft.spec.stragglers, draft.spec.aggregation.total
+    if draft.spec.is_ddp and (why := why_no_restart(draft)):
+        remedy = "raise that limit" if draft.spec.program.resumes else "set it in a job whose script does"
+        yield f"all workers of a DDP job would have to restart, and {why}; {remedy}, or set mode to Observe"
+    if not can_detect(rule, total):
+        yield (
+            f"stragglers.minimumPeers ({rule.minimum_peers}) requires {rule.minimum_peers + 1} workers, and "
+            f"the job has {total}; add workers, or lower minimumPeers (the minimum is 2)"
+        )
+    metrics = draft.find_condition("MetricsAvailable")
+    if draft.observed.pods and metrics is not None and metrics.reason == reasons.NOT_CONFIGURED:
+        yield "the operator has no Prometheus; set the chart's prometheus.url, or prometheus.bundled=true"
+    if _misses_too_many_windows(draft):
+        interval = draft.observed.samples_interval
+        yield (
+            f"the operator queries Prometheus every {interval:g} s, and misses most metrics windows; raise "
+            f"stragglers.window.seconds ({rule.window.seconds:g}) to at least {interval:g}"
+        )
+
+
+def _misses_too_many_windows(draft: PlanBuilder) -> bool:
+    """Whether so many windows pass between two queries that each query resets the count of slow ones."""
+    rule, samples = draft.spec.stragglers, draft.observed.samples
+    if samples is None or not samples.window_seconds or rule.patience.with_slack == 1:
+        return False
+    seconds = max(samples.window_seconds, rule.window.seconds)
+    return seconds * (max_gap(rule) + 2) <= draft.observed.samples_interval
