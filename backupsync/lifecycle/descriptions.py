@@ -11,7 +11,7 @@ from backupsync.lifecycle.types import Action, Delete, EmitEvent, Replica, Repli
 from backupsync.runtime.crash_output import HANG_PREFIXES
 from backupsync.runtime.exit_codes import ExitKind, killed_by
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerSpec
-from backupsync.stragglers.detection import detection_latency, window_length
+from backupsync.stragglers.detection import detection_latency, window_length, windows_needed
 
 MESSAGE_LIMIT = 2000
 """Number of characters kept from the end of a termination message."""
@@ -213,7 +213,8 @@ def _describe_limits(
         f"stragglers: a worker that becomes slow is detected within {_latency(rule, seconds, slack=True)} "
         f"(the current metrics window and {patience.with_slack} more) if {slack} slow, and otherwise within "
         f"{_latency(rule, seconds, slack=False)} (the current window and {patience.without_slack} more); a "
-        f"newly started worker is assessed after {rule.warm_up_windows} windows"
+        f"new worker first warms up for {rule.warm_up_windows} windows, so one that is slow from its start "
+        f"is detected after {duration(windows_needed(rule, backups) * window_length(rule, seconds))}"
     )
 
 

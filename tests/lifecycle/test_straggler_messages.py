@@ -18,7 +18,7 @@ def describe(
 def test_the_default_detection_latency_is_described():
     first, second = describe({})
     assert mentions(first, "Observe", "2 min", "0.5 s", "60 iterations", "2 min")
-    assert mentions(second, "14 min", "6", "at most 1", "8 min", "3", "3 windows")
+    assert mentions(second, "14 min", "6", "at most 1", "8 min", "3", "3 windows", "18 min")
     assert detection_latency(StragglerSpec(), 0.5, slack=True) == 14 * 60
     assert detection_latency(StragglerSpec(), 0.5, slack=False) == 8 * 60
 

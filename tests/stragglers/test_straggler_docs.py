@@ -7,6 +7,8 @@ import pytest
 
 from backupsync.spec import StragglerSpec
 
+from .simulated_job import SimulatedJob
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "concepts" / "straggler-detection.md").read_text(encoding="utf-8")
 
@@ -20,3 +22,19 @@ def test_the_defaults_on_the_page_are_those_of_the_model():
         value = document[outer][inner] if inner else document[outer]
         scale = {" %": 0.01, " h": 3600}.get(unit, 1)
         assert value == pytest.approx(float(number) * scale), path
+
+
+def minutes_until(reason, **settings):
+    """Return the time from the first iteration to an event, for a pod that is slow from its start."""
+    job = SimulatedJob(4, 1, **settings).slow(2)
+    began = job.now
+    while reason not in job.reasons() and job.window < 100:
+        job.close()
+    return round((job.now - began) / 60)
+
+
+def test_the_time_on_the_page_is_what_a_job_with_the_defaults_takes():
+    (minutes,) = map(int, re.findall(r"\*\*(\d+) minutes\*\*", PAGE))
+    assert minutes_until("StragglerDetected") == minutes_until("StragglerRestarted") == minutes
+    assert minutes_until("StragglerSurged", restartFirst=False) == minutes
+    assert minutes_until("StragglerSurged") == 2 * minutes
