@@ -77,7 +77,7 @@ format: setup ## Format the code
 images: ## Build the three images with docker, podman or buildah (REGISTRY= pushes, TAG=, PYTHON_IMAGE=, TORCH_IMAGE=)
 	cd e2e && $(PYTHON) -m images
 
-dev-install: ## Build the images, load them into kind, minikube or our cluster, and install the chart (CONTEXT=, CUDA=1, ARGS= for helm)
+dev-install: ## Build the images, load them into kind, minikube or our cluster, and install the chart (CONTEXT=, CUDA=1, GRAFANA_IMAGE=, ARGS= for helm)
 	@cd e2e && $(PYTHON) -m images.dev_install $(ARGS)
 
 release: $(RELEASE_VENV)/.ready ## Build the wheel, sdist, chart, install.yaml and checksums into dist (REGISTRY= of the images; needs helm)

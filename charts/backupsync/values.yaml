@@ -304,6 +304,27 @@ dashboards:
   annotations:
     grafana_folder: BackupSync
 
+grafana:
+  # -- Run a small Grafana with the dashboards, to open with `kubectl port-forward`. It is read-only, has no login and
+  # stores nothing. Requires prometheus.bundled.
+  bundled: false
+  image:
+    # -- Registry and repository of the bundled Grafana's image.
+    repository: grafana/grafana
+    # -- Tag of the Grafana image.
+    tag: 12.1.0
+    # -- Image digest (sha256:...). Takes precedence over the tag.
+    digest: ""
+    # -- Pull policy for the Grafana image.
+    pullPolicy: IfNotPresent
+  # -- Resource requests and limits of the bundled Grafana.
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
+
 alerts:
   # -- Create a Prometheus Operator PrometheusRule with the alerts. The bundled Prometheus always has them.
   enabled: false

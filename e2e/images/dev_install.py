@@ -2,11 +2,13 @@
 
 The cluster is kubectl's current context, or CONTEXT. It must be a kind cluster, a minikube profile or the
 cluster of `make cluster`. Arguments are passed to helm. The variables of `make images` apply, except
-REGISTRY; CUDA=1 gives the worker torch with CUDA instead of its CPU build.
+REGISTRY; CUDA=1 gives the worker torch with CUDA instead of its CPU build. The nodes of `make cluster` reach
+no registry, so they get Grafana only if GRAFANA_IMAGE gives the full name of an image for buildah to pull.
 """
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -29,6 +31,7 @@ from images.tool import Tool, ToolError
 NAMESPACE: Final = "backupsync-system"
 _CUSTOM_TORCH: Final = ("PYTHON_IMAGE", "TORCH_IMAGE", "WORKER_BASE")
 _VALUES: Final = {"operator": "image", "aggregator": "aggregator.image", "worker": "worker.image"}
+_GRAFANA_EXAMPLE: Final = "REGISTRY/grafana/grafana:12.1.0"
 _HEARTBEAT_SECONDS: Final = 30
 
 
@@ -149,7 +152,17 @@ def load(target: Target, tool: Tool, name: str) -> None:
     target.check_loaded(name)
 
 
-def helm_command(target: Target, names: Sequence[str], arguments: Sequence[str]) -> list[str]:
+def grafana_image(environment: Mapping[str, str]) -> str:
+    """Return GRAFANA_IMAGE, which may be empty. Raises InstallError."""
+    name = environment.get("GRAFANA_IMAGE", "")
+    if name and not re.fullmatch(r"(localhost|[^/]*[.:][^/]*)/[^:@]+:[\w.-]+", name):
+        raise InstallError(f"GRAFANA_IMAGE={name} needs a registry's host and a tag: {_GRAFANA_EXAMPLE}")
+    return name
+
+
+def helm_command(
+    target: Target, names: Sequence[str], arguments: Sequence[str], grafana: str = ""
+) -> list[str]:
     """Return the command that installs or upgrades the chart with these images."""
     images = {_VALUES[role]: name for role, name in zip(building.FOLDERS, names, strict=True)}
     if target.kind == "own":  # its nodes reach no registry
@@ -157,6 +170,11 @@ def helm_command(target: Target, names: Sequence[str], arguments: Sequence[str])
     command = ["helm", "upgrade", "--install", "backupsync", str(building.REPOSITORY / "charts/backupsync")]
     command += ["--kube-context", target.context, "--namespace", NAMESPACE, "--create-namespace"]
     command += ["--wait", "--timeout", "5m", "--set", "prometheus.bundled=true"]
+    command += ["--set", "dashboards.enabled=true"]
+    if grafana or target.kind != "own":
+        command += ["--set", "grafana.bundled=true"]
+    if grafana:
+        images["grafana.image"] = grafana
     # A rebuilt image has the same tag, so the operator restarts only if its pod changes.
     command += ["--set-string", f"podAnnotations.installed-at={time.time():.0f}"]
     for value, name in images.items():
@@ -171,6 +189,7 @@ def install(arguments: Sequence[str]) -> None:
     # The project's own cluster reads images from buildah's storage.
     tool = Tool.found(os.environ.get("BUILDER") or ("buildah" if target.kind == "own" else ""))
     tool.shows_progress = True
+    grafana = grafana_image(os.environ)
     settings, sizes = build_settings(tool, os.environ)
     settings["TAG"] = settings.get("TAG") or target.tag(building.project_version())
     print(f"\nInstalling BackupSync into {target}.\n{sizes}")
@@ -181,13 +200,19 @@ def install(arguments: Sequence[str]) -> None:
         for name in names:
             with building.timed(f"load {name}"):
                 load(target, tool, name)
+        if grafana and target.kind == "own":
+            _run("buildah", "--storage-driver=overlay", "pull", "--policy=missing", grafana)
+            load(target, tool, grafana)
     with _step(f"[3/3] Installing the chart into the namespace {NAMESPACE}"):
-        _run(*helm_command(target, names, arguments))
+        _run(*helm_command(target, names, arguments, grafana))
+    if target.kind == "own" and not grafana:
+        print("\nGrafana was left out, because these nodes reach no registry. To add it, run:")
+        print(f"  make dev-install GRAFANA_IMAGE={_GRAFANA_EXAMPLE}")
     print("\nBackupSync is installed. Try it with:")
     if target.kind == "own":
         own = Cluster.here().settings
         print(f"  export KUBECONFIG={own.kubeconfig} PATH={own.bin}:$PATH")
-    print(f"  kubectl --context {target.context} apply -f examples/digits.yaml")
+    print(f"  kubectl --context {target.context} apply -f examples/slow-pod.yaml")
     print(f"  kubectl --context {target.context} get bsj --watch")
 
 

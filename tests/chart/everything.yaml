@@ -82,6 +82,10 @@ stragglers: {annotateNodes: true}
 notices: {enabled: false, cordon: false, extraTaints: [example.com/retiring]}
 kueue: {enabled: true}
 dashboards: {enabled: true, namespace: team-b, labels: {dashboards: grafana}, annotations: {folder: Training}}
+grafana:
+  bundled: true
+  image: {repository: mirror/grafana, tag: "12", pullPolicy: Always, digest: "sha256:cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}
+  resources: {limits: {memory: 2Gi}}
 alerts:
   enabled: true
   renderMode: alwaysRender

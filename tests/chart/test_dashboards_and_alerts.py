@@ -105,3 +105,25 @@ def test_the_bundled_prometheus_has_the_rules_and_restarts_when_they_change(helm
     assert yaml.safe_load(data["prometheus.yml"])["rule_files"] == ["alerts.yaml"]
     assert rules_of(yaml.safe_load(data["alerts.yaml"])["groups"]).keys() == {a["alert"] for a in ALERTS}
     assert checksum(rendered) == checksum(bundled()) != checksum(bundled(disabled=["BackupSyncJobStalled"]))
+
+
+def test_the_bundled_grafana_has_the_dashboards_and_may_query_prometheus(helm):
+    rendered = helm.template(EVERYTHING)
+    files = rendered.one("ConfigMap", "-grafana")["data"]
+    pod = rendered.one("Deployment", "-grafana")["spec"]["template"]
+    assert {item["key"] for item in pod["spec"]["volumes"][0]["configMap"]["items"]} == files.keys()
+    for name in ("job.json", "platform.json"):
+        assert json.loads(files[name]) == json.loads((CHART / "dashboards" / name).read_text())
+    (source,) = yaml.safe_load(files["datasources.yaml"])["datasources"]
+    service = rendered.one("Service", "-prometheus")["metadata"]
+    assert source["url"] == f"http://{service['name']}.{service['namespace']}.svc:9090"
+    own = rendered.one("NetworkPolicy", "-grafana")["spec"]
+    assert "ingress" not in own
+    assert own["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    (rule,) = rendered.one("NetworkPolicy", "-prometheus")["spec"]["ingress"]
+    assert {"podSelector": own["podSelector"]} in rule["from"]
+
+
+def test_the_bundled_grafana_needs_the_bundled_prometheus(helm):
+    with pytest.raises(Refused, match=r"set prometheus\.bundled=true"):
+        helm.template({"grafana": {"bundled": True}})

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 from helm import LOADER, Rendered, find
-from images.dev_install import InstallError, Target, build_settings, helm_command, target_of
+from images.dev_install import InstallError, Target, build_settings, grafana_image, helm_command, target_of
 from images.tool import Tool
 
 MINIKUBE = {"extensions": [{"name": "cluster_info", "extension": {"provider": "minikube.sigs.k8s.io"}}]}
@@ -75,3 +75,17 @@ def test_the_chart_accepts_the_values_and_uses_the_images():
     assert used == names
     assert variables["BACKUPSYNC_PROMETHEUS_URL"]
     assert operator["replicas"] == 2
+    assert objects.one("Deployment", "-grafana") and objects.one("ConfigMap", "-dashboards")
+
+
+@pytest.mark.parametrize("image", ["", "mirror.example.com:5000/grafana/grafana:12.1.0"])
+def test_nodes_without_a_registry_get_grafana_only_with_its_image(image):
+    grafana = grafana_image({"GRAFANA_IMAGE": image})
+    command = helm_command(Target("own", "e2e"), ["a:1", "b:1", "c:1"], [], grafana)
+    assert ("grafana.bundled=true" in command) == ("grafana.image.tag=12.1.0" in command[-1]) == bool(image)
+
+
+@pytest.mark.parametrize("image", ["grafana/grafana:12.1.0", "example.com/grafana"])
+def test_an_incomplete_name_of_grafanas_image_is_refused(image):
+    with pytest.raises(InstallError, match="host and a tag"):
+        grafana_image({"GRAFANA_IMAGE": image})

@@ -34,6 +34,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "backupsync.selectorLabels" $ | nindent 14 }}
+        {{- if ($.Values.grafana).bundled }}
+        - podSelector:
+            matchLabels:
+              {{- include "backupsync.grafanaSelectorLabels" $ | nindent 14 }}
+        {{- end }}
         {{- toYaml . | nindent 8 }}
       {{- end }}
 {{- end }}
