@@ -187,8 +187,8 @@ class Service(ABC):
             self._shards,
             chief,
         )
-        identity = JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest, launch.trace_limit)
-        publisher = StatusPublisher(identity, sources, mailbox)
+        job = JobIdentity(launch.job, launch.uid, launch.epoch, launch.manifest, launch.trace_limit)
+        publisher = StatusPublisher(job, sources, mailbox)
         publisher.settings = LiveSettings.of(self._spec)
         parts = Components(
             link=link,
