@@ -205,8 +205,9 @@ def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause
             "it waits for a CPU that other processes use",
         ),
     )
+    # The waits of several threads add up, so a share can exceed 1.
     candidates = [
-        (share - _median(others), cause, f"{text} for {share:.0%} of its working time")
+        (share - _median(others), cause, f"{text} for {min(share, 1):.0%} of its working time")
         for cause, share, others, text in shares
         if share is not None and share - _median(others) > CAUSE_THRESHOLD
     ]

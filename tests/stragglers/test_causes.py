@@ -24,6 +24,7 @@ CAUSES = {
     "others use its CPU, and so it computes longer": (
         {"compute_p50": 0.36, "run_queue_ratio": 0.5}, "contention", ["other processes", "50%"],
     ),
+    "several of its threads wait": ({"run_queue_ratio": 1.4}, "contention", ["100%"]),
     "both: the greater one is named": (
         {"run_queue_ratio": 0.3, "throttled_ratio": 0.6}, "throttling", ["CPU limit", "60%"],
     ),
