@@ -70,6 +70,9 @@ spec:
     optimizer: {name: SGD, lr: 0.1, momentum: 0.9}
     emaDecay: 0.99
     evaluation: {everyIterations: 100}
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    minimumPeers: 2  # lets detection work with fewer than five workers
   checkpoint:
     path: out/digits-sharded
     everyIterations: 50

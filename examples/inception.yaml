@@ -101,6 +101,9 @@ spec:
     schedule: {name: ExponentialLR, gamma: 0.99}
     emaDecay: 0.95
     evaluation: {everyIterations: 30}
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    minimumPeers: 2  # lets detection work with fewer than five workers
   checkpoint:
     path: out/inception
     # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.

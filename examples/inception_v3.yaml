@@ -81,6 +81,8 @@ spec:
     schedule: {name: StepLR, step_size: 80000, gamma: 0.94}  # 80,000 mini-batches of 32 are two epochs
     emaDecay: 0.9999
     loader: {workers: 4}
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/inception-v3
     # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.

@@ -15,6 +15,9 @@ spec:
   aggregation:
     workers: 2  # N: each step averages the gradients of at least this many workers
     backupWorkers: 1  # b: extra workers, so that up to b late workers can skip their backward pass
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts all workers to replace it
+    minimumPeers: 2  # lets detection work with fewer than five workers
   checkpoint:
     # On a cluster, this volume is the working directory of all workers. If the default StorageClass has no
     # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove program.resumes.

@@ -17,6 +17,9 @@ spec:
     seed: 1
     optimizer: {name: Adam, lr: 0.01}
     evaluation: {everyIterations: 100}
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    minimumPeers: 2  # lets detection work with fewer than five workers
   checkpoint:
     path: out
     everyIterations: 100
