@@ -3,13 +3,16 @@
 Workers are slowed by a real CFS quota, and the manifest shortens the windows (see `support/stragglers.py`).
 """
 
+from pathlib import Path
+
 import pytest
 
 from support.api import Object, name_of
+from support.cli import Cli
 from support.cpu_throttling import Throttler
 from support.fault_injection import FaultInjector
 from support.job import Job, attempt_of, rank_of, uids
-from support.manifest import prefer_node, worker_template
+from support.manifest import endless, prefer_node, worker_template
 from support.namespace import Namespace
 from support.operator import Operator
 from support.prometheus import Prometheus
@@ -75,6 +78,7 @@ def check_handover(job: Job, rank: int) -> None:
     assert before[-1] < after[0], "the old worker's gradient was accepted after its replacement took over"
 
 
+@pytest.mark.full
 def test_a_straggler_is_restarted_in_place_then_replaced_on_the_other_node(
     ns: Namespace, faults: FaultInjector, throttler: Throttler
 ) -> None:
@@ -182,3 +186,17 @@ def test_a_straggler_is_kept_until_prometheus_is_back(
     wait_until_replaced(job, slow)
     assert event_ranks(job, "StragglerSurged") == [1]
     assert worker_names(job) == [f"unseen-worker-{rank}-{2 if rank == 1 else 1}" for rank in range(4)]
+
+
+@pytest.mark.full
+def test_an_edited_window_takes_effect_in_the_running_aggregator(ns: Namespace, tmp_path: Path) -> None:
+    job = ns.start("edited", **endless(), stragglers={"window": {"seconds": 3600}})
+    job.wait_for_more()
+    before = uids(job.pods())
+
+    job.patch(stragglers={"window": {"seconds": 2, "iterations": 30, "samples": 2}})
+
+    wait_for_windows(job, 2)
+    job.wait(lambda: job.status["progress"].get("windowSeconds") == 2)
+    assert "at least 30 iterations and 2 s each" in Cli(ns, tmp_path)("explain", "edited").out
+    assert uids(job.pods()) == before

@@ -11,12 +11,16 @@ import pytest
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from backupsync.trace import Iteration
 from support.api import name_of
 from support.cli import Cli
 from support.fault_injection import FaultInjector
 from support.manifest import endless, pod_template
 from support.namespace import Namespace
 from support.s3 import S3Server, moto_server
+from support.stragglers import event_ranks, membership
+from support.trace_invariants import accepted_by, check_rounds
+from support.traces import read_traces
 from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 ROOT = Path(__file__).parents[1]
@@ -55,18 +59,42 @@ def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, 
     return done.stdout
 
 
+@pytest.mark.allow_warnings(*LOST_WORKER)
+def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace) -> None:
+    ns.api.kubectl("--namespace", ns.name, "apply", "-f", str(ROOT / "examples" / "slow-pod.yaml"))
+    job = ns.job("slow-pod")
+    job.wait_for_iteration(1, timeout=300)
+    slow = job.wait(lambda: job.worker(2))
+
+    successor = job.wait_until_replaced(slow, timeout=420)
+
+    job.wait(lambda: event_ranks(job, "StragglerReplaced") == [2])
+    workers = {f"slow-pod-worker-{rank}-{2 if rank == 2 else 1}" for rank in range(5)}
+    job.wait(lambda: set(map(name_of, job.pods("worker"))) == workers)
+    assert event_ranks(job, "StragglerDetected") == event_ranks(job, "StragglerSurged") == [2]
+    if os.environ.get("E2E_CLUSTER"):  # another cluster may have only one node
+        assert successor["spec"]["nodeName"] != slow["spec"]["nodeName"]
+    job.wait_for_more(100)
+    lines = read_traces(job)[1]
+    assert check_rounds(lines) > 0, "no iteration is missing"
+    at = membership(lines, "promoted")[2, 2]
+    before, after = (sum(isinstance(line, Iteration) for line in part) for part in (lines[:at], lines[at:]))
+    assert len(accepted_by(lines, 2, 1)) / before < 0.3 < len(accepted_by(lines, 2, 2)) / after, (
+        "the slow pod occupied the backup, and its replacement frees it"
+    )
+
+
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_WORKER)
 def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namespace, tmp_path: Path) -> None:
     page = (ROOT / "docs" / "tutorial" / "first-job-on-a-cluster.md").read_text()
-    sections = page[page.index("## Submit a project") : page.index("## See a slow pod")]
+    sections = page[page.index("## Submit a project") : page.index("## Clean up")]
     job = ns.job("spirals")
 
     run_commands(ns, sections, tmp_path, {"BACKUPSYNC_TARGET": "cluster"})
 
     assert job.status["progress"]["iteration"] == 3000
-    results = tmp_path / "spirals" / "results"
-    assert [file for file in results.rglob("*") if file.is_file()] == [results / "out" / "model.pt"]
+    assert "0.weight" in load_file(tmp_path / "spirals" / "results" / "model.safetensors")
 
 
 @pytest.mark.full

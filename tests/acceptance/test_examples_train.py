@@ -252,5 +252,5 @@ def test_a_ddp_script_learns(
 
 def test_every_example_has_a_test() -> None:
     source = Path(__file__).read_text()
-    manifests = {path.stem for path in EXAMPLES.glob("*.yaml")}
+    manifests = {path.stem for path in EXAMPLES.glob("*.yaml")} - {"slow-pod"}  # e2e/test_tutorial.py runs it
     assert manifests == set(re.findall(r'train\(\s*"(\w+)"', source) + re.findall(r'"(\w+)\.yaml"', source))

@@ -43,6 +43,7 @@ def test_a_manifest_trains_and_evaluates(jobs, name):
     spec["training"] |= {"device": "cuda", "threads": 1, **ends}
     spec["checkpoint"]["path"] = str(job.directory / "out")
     spec["runPolicy"] = {"backoffLimit": 0}
+    spec["stragglers"]["mode"] = "Observe"
     for section, changes in SMALLER.get(name, {}).items():
         spec[section] |= changes
     job.manifest.write_text(yaml.safe_dump(document))
@@ -99,5 +100,5 @@ def test_the_notebook(tmp_path, monkeypatch):
 
 
 def test_every_example_has_a_test():
-    with_manifest = {path.stem for path in EXAMPLES.glob("*.yaml")}
+    with_manifest = {path.stem.replace("-", "_") for path in EXAMPLES.glob("*.yaml")}
     assert {path.stem for path in EXAMPLES.glob("*.py")} - with_manifest <= SCRIPTS_WITH_A_CHIEF | {"embed"}

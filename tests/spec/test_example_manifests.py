@@ -7,6 +7,7 @@ import pytest
 
 from backupsync.kube.names import PROGRAM_DIRECTORY, program_name
 from backupsync.spec import parse_manifest_file
+from backupsync_client.cli.commands.init import Template, init
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 manifests = pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.yaml")), ids=lambda path: path.stem)
@@ -24,7 +25,8 @@ def test_the_program_in_the_manifest_is_the_one_beside_it(path):
     text = path.read_text()
     assert embedded(text) == text, "regenerate with `make docs`"
     (config_map,) = parse_manifest_file(text).others
-    program = path.with_name(f"{path.stem.removesuffix('_across').removesuffix('_sharded')}.py")
+    module = path.stem.removesuffix("_across").removesuffix("_sharded").replace("-", "_")
+    program = path.with_name(f"{module}.py")
     assert config_map["data"] == {program.name: program.read_text()}
 
 
@@ -38,6 +40,24 @@ def test_on_a_cluster_the_program_is_where_the_worker_looks_for_it(path):
     assert container["volumeMounts"] == [{"name": "program", "mountPath": PROGRAM_DIRECTORY}]
     assert pod["volumes"] == [{"name": "program", "configMap": {"name": config_map["metadata"]["name"]}}]
     assert config_map["metadata"]["name"] == program_name(found.job.metadata.name)
+
+
+@manifests
+def test_changing_the_mode_is_enough_to_turn_replacement_on(path):
+    assert_can_enforce(path.read_text())
+
+
+@pytest.mark.parametrize("template", Template)
+def test_the_same_holds_for_the_templates_of_init(template, tmp_path):
+    init(tmp_path, template, "first")
+    assert_can_enforce((tmp_path / "job.yaml").read_text())
+
+
+def assert_can_enforce(text):
+    spec = parse_manifest_file(text.replace("mode: Observe", "mode: Enforce")).job.spec
+    assert spec.stragglers.mode == "Enforce"
+    assert spec.aggregation.total > spec.stragglers.minimum_peers
+    assert spec.program.resumes or not spec.is_ddp
 
 
 def test_only_changed_programs_are_embedded_again(tmp_path):
