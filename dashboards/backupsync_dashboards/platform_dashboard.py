@@ -39,8 +39,8 @@ STRAGGLERS: Final = largest(EACH, "backupsync_job_stragglers", of=JOBS)
 LONGEST: Final = largest(EACH, "backupsync_worker_busy_seconds", 'quantile="0.5"', AGGREGATORS)
 ITERATION: Final = largest(EACH, "backupsync_window_iteration_seconds", 'quantile="0.5"', AGGREGATORS)
 PER_SECOND: Final = f"sum by ({EACH}) (rate({select('backupsync_iterations_total', of=AGGREGATORS)}[{RATE}]))"
-SAVED: Final = f"clamp_min({LONGEST} - {ITERATION}, 0) * {PER_SECOND}"
-"""Seconds per second that a job would have spent waiting for its slowest worker without backup workers."""
+SAVED: Final = f"clamp_min(1 - 1 / ({LONGEST} * {PER_SECOND}), 0)"
+"""The share by which a job's iterations are shorter than the steps of its slowest worker."""
 ACTIONS: Final = "backupsync_remediations_total"
 BUDGET: Final = f"min by ({EACH}) ({select('backupsync_straggler_budget_remaining', of=JOBS)})"
 RECONCILE: Final = "backupsync_operator_reconcile_seconds"
@@ -90,10 +90,10 @@ OVERVIEW: Final = PanelRow(
         ),
         number(
             "Time saved",
-            "Additional seconds per second that all jobs together would spend if they waited for every "
-            "worker. It is computed from medians, so it is an underestimate.",
-            "s",
-            f"sum({SAVED})",
+            "The share of training time that backup workers save now, compared with waiting for the slowest "
+            "worker, as a mean over the jobs. It counts only lasting slowness, so it is an underestimate.",
+            "percentunit",
+            f"avg({SAVED})",
             optional=NO_WINDOW,
             width=4,
         ),
@@ -200,7 +200,7 @@ REMEDIATIONS: Final = PanelRow(
                 Query(
                     expr=f"sum by (guard) {increase('backupsync_remediations_suppressed_total', '1h', JOBS)}",
                     legend="{{guard}}",
-                    optional=NEVER_SLOW,
+                    optional="no remediation was suppressed",
                 ),
             ),
         ),
@@ -213,10 +213,9 @@ REMEDIATIONS: Final = PanelRow(
         ),
         Panel(
             title="Time saved, by job",
-            description="Seconds per second that a job without backup workers would wait for its slowest "
-            "worker: (that worker's busy p50 - iteration p50) x iterations per second. It is computed from "
-            "medians, so it is an underestimate.",
-            unit="s",
+            description="The share of training time that backup workers save: 1 - mean iteration time / the "
+            "slowest worker's busy p50. It counts only lasting slowness, so it is an underestimate.",
+            unit="percentunit",
             queries=(Query(expr=SAVED, legend=NAMED, optional=NO_WINDOW),),
         ),
     ),
