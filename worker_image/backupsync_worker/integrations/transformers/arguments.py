@@ -103,7 +103,7 @@ def check_arguments(args: TrainingArguments) -> None:
     if hasattr(args, "num_generations") or hasattr(args, "steps_per_generation"):
         raise ProgramError(
             f"{type(args).__name__} cannot be used in a job, because its Trainer shares generated "
-            "completions between processes and steps: start this script with --ddp or torchrun"
+            "completions between processes and steps: start this script with torchrun or --ddp"
         )
     if not args.average_tokens_across_devices and args.gradient_accumulation_steps > 1:
         reason = "the job weights each micro-batch before it knows the other micro-batches of its worker"
