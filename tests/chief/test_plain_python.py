@@ -104,6 +104,24 @@ def test_a_worker_that_cannot_run_the_code_for_rank_zero_gets_rank_one(scripts, 
     assert reasons.RANK_ONE_ON_WORKERS in scripts.warnings
 
 
+PREPARATIONS = {
+    "append": "with open('data', 'a') as file: file.write('7 ' * 4)",
+    "subprocess": "os.system('echo 7 7 7 7 >> data')",
+    "differs in each process": "Path('data').write_text(f'{os.getpid() % 1000} ' * 4)",
+}
+
+
+@pytest.mark.parametrize("case", PREPARATIONS)
+def test_what_rank_zero_of_one_process_prepares_takes_effect_once(scripts, case):
+    lines = f"""me, size = int(os.getenv("RANK", 0)), int(os.getenv("WORLD_SIZE", 1))
+if me == 0:
+    {PREPARATIONS[case]}
+targets = torch.tensor([float(word) for word in Path("data").read_text().split()])"""
+    mean = scripts.train(lines + LEARN_MEAN, workers=2)
+    assert list(map(float, (scripts.job.directory / "data").read_text().split())) == pytest.approx([mean] * 4)
+    assert (reasons.RANK_ONE_ON_WORKERS in scripts.warnings) == (case != "append")
+
+
 SCHEDULES = """
 class Net(nn.Module):
     def __init__(self):

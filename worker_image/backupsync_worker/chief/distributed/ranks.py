@@ -16,9 +16,11 @@ import torch
 from torch.utils.data import get_worker_info
 
 from backupsync import reasons
+from backupsync.errors import ProgramError
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
 from backupsync_worker.chief import process
 from backupsync_worker.chief.distributed.own_generators import rank_seeds_own_generator
+from backupsync_worker.chief.files.overlay import OVERLAY
 from backupsync_worker.chief.loop.state import LOOP
 from backupsync_worker.chief.process import is_chief, notice, script_frames, script_line, world_size
 from backupsync_worker.chief.script_source import running_sources, script_contains
@@ -84,7 +86,6 @@ def report_size(size: int) -> int:
         with suppress(StoreUnavailableError):
             STORE.set(_SIZE_KEY, b"%d" % max({size, *_sizes}))
     _sizes.add(size)
-    worker_state().may_have_share = None in _causes
     return size
 
 
@@ -96,16 +97,16 @@ def rank(expression: str, *, local: bool = False) -> int:
     elif script_contains(_SELECTS_DATA) or rank_seeds_own_generator(frozenset(running_sources())):
         value, cause = 0, "the script seems to select data or seed its own generator by rank"
     elif not is_chief() and (_chief_saw_one_process() or _sizes == {1}) and not _has_failed():
-        value, cause = 0, _SINGLE
+        value, cause, OVERLAY.leave_rank_zero = 0, _SINGLE, retry_with_rank_one
     elif local and not shares_machine_with_chief():
         value, cause = index, "each pod counts as a machine"
     else:
         value, cause = int(not is_chief()), None
     _causes.add(cause)
+    worker_state().on_other_data = _on_other_data
     if cause:
         warn_of_rank(expression, cause, value)
     elif value:
-        worker_state().may_have_share = bool(_sizes)
         fact = "is 1 on every worker, so the model is wrong if the script selects or draws its data by rank"
         notice(reasons.RANK_ONE_ON_WORKERS, f"{script_line()}: {expression} {fact}", _REMEDY)
     return value
@@ -129,11 +130,18 @@ _has_failed: Final = cache(lambda: _failure_marker().exists())
 
 
 def retry_with_rank_one(failure: str) -> None:
-    """Restart a worker that may have failed in the code for rank 0, for example because that reads .grad."""
+    """Restart a worker that cannot run the code for rank 0, for example because that reads .grad."""
     if _SINGLE in _causes:
         with suppress(OSError):
-            _failure_marker().touch()
+            _failure_marker().write_text(failure)
             raise RestartRequired(f"the script {failure} as rank 0, so this worker restarts as rank 1")
+
+
+def _on_other_data(name: str) -> None:
+    retry_with_rank_one(cause := "has other data than the chief")
+    if None in _causes and _sizes and not (_has_failed() and _failure_marker().read_text() == cause):
+        fact = f"the workers' {name} differs from the chief's, and they all have rank 1"
+        raise ProgramError(f"{fact}; do not select data by rank, because the job divides it between them")
 
 
 def warn_of_rank(expression: str, cause: str, value: object = 0) -> None:

@@ -171,8 +171,13 @@ def is_importing() -> bool:
 def is_unguarded() -> bool:
     """Return whether the script itself has called the current operation, and would fail with its error."""
     frames = list(script_frames())
-    direct = all(name.startswith(("os.", "pathlib.", "backupsync")) for name in _library_callers())
-    return bool(frames) and direct and not any(map(catches_errors, frames))
+    return bool(frames) and is_direct() and not any(map(catches_errors, frames))
+
+
+def is_direct() -> bool:
+    """Return whether the script itself has called the current operation, and not a library."""
+    standard = ("os.", "pathlib.", "subprocess.", "backupsync.runtime.patches.", f"{__package__}.")
+    return all(name.startswith(standard) for name in _library_callers())
 
 
 def _library_callers() -> Iterator[str]:

@@ -53,6 +53,8 @@ class FileOverlay:
         """After a barrier, a subprocess or a step, the worker sees again what others have written."""
         self._step: Callable[[], object] = lambda: None
         self._is_local = False
+        self.leave_rank_zero: Callable[[str], None] | None = None
+        """Set while the worker repeats the chief's code for rank 0. It restarts the worker as rank 1."""
         self._changes: dict[Path, _Change] = {}
         self._names: set[str] = set()
         """The last parts of those paths, which spare most reads from resolving theirs."""
@@ -95,6 +97,8 @@ class FileOverlay:
 
     def _start_subprocess(self, original: Function, *arguments: Any, **keywords: Any) -> Any:
         if any(script_frames()) and not hooks.is_importing():
+            if self.leave_rank_zero and hooks.is_direct() and not HOOKS.in_forward:
+                self.leave_rank_zero("starts a subprocess")  # which could delete what the chief has written
             hooks.unintercepted(self._expose_copies, str(keywords.get("args") or arguments[:2][-1:]))
             self.barriers += 1
             if self._is_local and os.access(SAVED_FILES.root, os.W_OK):  # else it may lack the chief's log
@@ -143,12 +147,12 @@ class FileOverlay:
                 self._changes.pop(target, None)
                 return descriptor
         real = target.resolve()
-        if (
-            not real.is_file()
-            or flags & os.O_EXCL
-            or not self._is_protected(real)
-            or _is_harmless(real, flags)
-        ):
+        is_chiefs = real.is_file() and not flags & os.O_EXCL and self._is_protected(real)
+        repeats = is_chiefs and self.leave_rank_zero and not HOOKS.in_forward
+        if repeats and flags & os.O_APPEND and flags & os.O_WRONLY and real in SAVED_FILES:
+            return original(self._new_copy(_copies() / "appended"), flags | os.O_CREAT, mode)  # never read
+        stays_shared = is_chiefs and (flags & os.O_APPEND or real.stat().st_size > _LARGEST_COPY)
+        if not is_chiefs or (stays_shared and not flags & os.O_TRUNC):
             return original(path, flags, mode, dir_fd=dir_fd)
         copy = self._new_copy(target)
         if not flags & os.O_TRUNC:
@@ -284,9 +288,8 @@ class FileOverlay:
 
     def _note(self, path: Path, copy: Path | None) -> None:
         self._drop(path)
-        self._changes[path] = _Change(
-            copy, _modified(path), self._position(), bool(copy) and HOOKS.in_forward
-        )
+        is_scratch = bool(copy) and HOOKS.in_forward
+        self._changes[path] = _Change(copy, _modified(path), self._position(), is_scratch)
         self._names.add(path.name)
 
     def _drop(self, path: Path) -> None:
@@ -332,12 +335,11 @@ class _Entries(Iterator[os.DirEntry[Any]]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
+    def close(self, *_: object) -> None:
         """End the iteration."""
         self._entries = iter(())
+
+    __exit__ = close
 
 
 def _copies() -> Path:
@@ -350,11 +352,6 @@ def _modified(path: Path) -> int | None:
         return path.lstat().st_mtime_ns
     except OSError:
         return None
-
-
-def _is_harmless(path: Path, flags: int) -> bool:
-    """Return whether a file is opened only to append to it, or probably only to read it."""
-    return not flags & os.O_TRUNC and bool(flags & os.O_APPEND or path.stat().st_size > _LARGEST_COPY)
 
 
 OVERLAY: Final = FileOverlay()

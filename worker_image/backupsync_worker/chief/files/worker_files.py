@@ -22,8 +22,8 @@ from backupsync_worker.chief.torch_hooks import HOOKS
 from backupsync_worker.runtime.program_digests import is_user_file
 
 _WRITERS: Final = (
-    *("pathlib", "shutil", "contextlib", "gzip", "zipfile"),
-    *("numpy", "pandas", "PIL", "matplotlib", "torchvision.utils"),
+    *("pathlib.", "shutil.", "contextlib.", "gzip.", "zipfile."),
+    *("numpy.", "pandas.", "PIL.", "matplotlib.", "torchvision.utils."),
 )
 """Modules that write the files which their caller names. Other libraries write caches, which they need."""
 
@@ -106,13 +106,9 @@ def _is_script_between_steps() -> bool:
     if HOOKS.in_forward:
         return False
     frame: FrameType | None = sys._getframe(3)
-    while frame is not None and _is_writer(str(frame.f_globals.get("__name__"))):
+    while frame is not None and f"{frame.f_globals.get('__name__')}.".startswith(_WRITERS):
         frame = frame.f_back
     return frame is not None and (path := Path(frame.f_code.co_filename)).is_absolute() and is_user_file(path)
-
-
-def _is_writer(module: str) -> bool:
-    return any(module == name or module.startswith(f"{name}.") for name in _WRITERS)
 
 
 def _warn(action: str) -> None:

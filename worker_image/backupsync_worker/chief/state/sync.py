@@ -7,7 +7,7 @@ the chief changes after that place is applied before the forward pass, unless th
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from operator import attrgetter
@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from torch.utils.data import Subset
 
 from backupsync import reasons
-from backupsync.errors import ProgramError
 from backupsync_worker.chief.encoding import decode_exactly, encode_exactly
 from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.chief.process import OR_USE_DDP, is_chief, notice, script_frames
@@ -257,8 +256,7 @@ class WorkerState(State):
     def __init__(self) -> None:
         super().__init__()
         self.reason = reasons.STATE_DIFFERS
-        self.may_have_share = False
-        """Whether the script has read both a world size and rank 1."""
+        self.on_other_data: Callable[[str], None] = lambda _: None
         self._pending: set[Path] = set()
         """The attributes that may differ from their entries."""
         self._unchecked: set[Path] = set()
@@ -344,11 +342,8 @@ class WorkerState(State):
             entry = self._table.entries[path := self._unchecked.pop()]
             expected = entry.fingerprint if self._owner_of(entry) else None
             if expected and not matches(expected, fingerprint(self.attributes.get(path))):
-                if self.may_have_share and path[0] == "dataset":
-                    raise ProgramError(
-                        f"the workers' {describe(path)} differs from the chief's, and they all have rank 1; "
-                        "do not select data by rank, because the job divides it between the workers"
-                    )
+                if path[0] == "dataset":
+                    self.on_other_data(describe(path))
                 warn_of_difference(describe(path), self.reason)
 
     def _set(self, entry: Entry, data: bytes | None) -> bool:
