@@ -112,7 +112,9 @@ class NameIndex:
                 case ast.FunctionDef():
                     self.counters.update(_counters(node.body))
                     self.restarted.update(_restarted(node))
-                    self.reduced.update(_reduced(node, linecache.getlines(filename)))
+                    for one in node.body:
+                        text = "".join(linecache.getlines(filename)[one.lineno - 1 : one.end_lineno])
+                        self.reduced.update(names_of(one) if _REDUCES.search(text) else ())
                 case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
                     self.read[name].add((filename, node.lineno))
                 case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
@@ -184,8 +186,7 @@ def set_from_batch(trees: tuple[ast.Module, ...]) -> frozenset[str]:
     while reached := {function for function in functions if function.name in called}:
         functions -= reached
         for function in reached:
-            parameters = {one.arg for one in function.args.args} - {"self"}
-            found.update(_dependent(function.body, parameters, called))
+            found.update(_dependent(function.body, {a.arg for a in function.args.args} - {"self"}, called))
     return frozenset(found)
 
 
@@ -226,18 +227,13 @@ def _copied(node: ast.expr) -> Chain:
 def _counters(body: list[ast.stmt]) -> Iterator[str]:
     for statement in body:
         match statement:
-            case ast.AugAssign(target, ast.Add() | ast.Sub(), ast.Constant()) if not _is_indexed(target):
-                yield from _attribute_of(target)
+            case ast.AugAssign(target, ast.Add() | ast.Sub(), ast.Constant()):
+                if not isinstance(target, ast.Subscript) or isinstance(target.slice, ast.Constant):
+                    yield from _attribute_of(target)
             case ast.Assign([target], ast.BinOp(_, ast.Add(), ast.Constant())):
                 yield from _attribute_of(target)
             case ast.If(test, inner) if "training" in names_of(test):
                 yield from _counters(inner)
-
-
-def _reduced(function: ast.FunctionDef, lines: list[str]) -> Iterator[str]:
-    for statement in function.body:
-        if _REDUCES.search("".join(lines[statement.lineno - 1 : statement.end_lineno])):
-            yield from names_of(statement)
 
 
 def _restarted(function: ast.FunctionDef) -> Iterator[str]:
@@ -274,10 +270,6 @@ def name_of(node: ast.AST) -> Chain:
 
 def _attribute_of(node: ast.AST) -> Chain:
     return chain_of(node)[1:][-1:]
-
-
-def _is_indexed(node: ast.AST) -> bool:
-    return isinstance(node, ast.Subscript) and not isinstance(node.slice, ast.Constant)
 
 
 def names_of(node: ast.AST) -> set[str]:
@@ -327,19 +319,15 @@ def usage_of(code: CodeType) -> Usage:
             first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
             if first == code.co_firstlineno:
                 chains |= _chains(node)
-                moved = {target for inner in ast.walk(node) for target in _moved(inner)}
-                written.update(name for inner in set(ast.walk(node)) - moved for name in _written(inner))
+                changing = set(ast.walk(node))
+                for inner in ast.walk(node):
+                    match inner:  # `self.x = self.x.to(device)` keeps its value
+                        case ast.Assign([target], ast.Call(ast.Attribute(source, "to" | "cuda" | "type_as"))):
+                            changing -= {target} if chain_of(target) == chain_of(source) else set()
+                written.update(name for inner in changing for name in _written(inner))
                 lines.update((code.co_filename, line) for line in range(first, (node.end_lineno or 0) + 1))
     names = frozenset(code.co_names).union(*chains)
     return Usage(frozenset(chains), names, frozenset(written), frozenset(lines))
-
-
-def _moved(node: ast.AST) -> list[ast.expr]:
-    """Return the target of `self.x = self.x.to(device)`, which keeps its value."""
-    match node:
-        case ast.Assign([target], ast.Call(ast.Attribute(source, "to" | "cuda" | "type_as"))):
-            return [target] if chain_of(target) == chain_of(source) else []
-    return []
 
 
 def _written(node: ast.AST) -> Chain:

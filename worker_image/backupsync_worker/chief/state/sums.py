@@ -3,7 +3,7 @@
 import ast
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from dataclasses import dataclass
 from functools import cache
 from pathlib import PurePath
@@ -47,7 +47,8 @@ def encode_sums(changes: Iterable[Change]) -> bytes | None:
                     warn_of_sum(describe(change.path))
         except TypeError:
             warn_of_sum(describe(change.path))
-    return encode_exactly(updates) if updates else None
+    # A forward pass that has added nothing counts toward the mean too.
+    return encode_exactly(updates) if updates or SOURCE.added & SOURCE.reassigned else None
 
 
 def _is_number(value: Any) -> bool:
@@ -92,9 +93,8 @@ def _list_update(change: Change) -> tuple[str, Any] | None:
         if not is_activation and any(is_dense(item) and not is_simple(item) for item in new):
             raise TypeError
         return None if is_activation else ("extend", new)
-    if len(value) == len(items) and all(map(_is_number, [*value, *items])):
-        return "add", np.subtract(value, items)
-    return None
+    are_numbers = len(value) == len(items) and all(map(_is_number, [*value, *items]))
+    return ("add", np.subtract(value, items)) if are_numbers else None
 
 
 def _default(owner: Owner, key: Any) -> Any:
@@ -126,14 +126,15 @@ class Sums:
     def __init__(self, attributes: Attributes, variables: Variables) -> None:
         self._attributes, self._variables = attributes, variables
         self._sums: dict[Path, _Sum] = defaultdict(_Sum)
+        self._names: _Names = frozenset()
 
     def for_workers(self, path: Path, value: Any) -> Any:
         """Return the value that the workers get for one of the chief's attributes."""
         if (known := self._sums.get(path)) is None or known.is_table or known.shown != encode_exactly(value):
             return value
-        if type(value) in (int, list):
-            return np.asarray(known.mean, np.asarray(value).dtype).tolist()
-        return known.mean.to(value.dtype) if isinstance(value, Tensor) else known.mean
+        if type(known.total) is int or type(value) is list:
+            return np.asarray(known.mean, np.asarray(known.total).dtype).tolist()
+        return known.mean.to(known.total.dtype) if isinstance(value, Tensor) else known.mean
 
     def add(self, records: list[bytes], batches: int) -> dict[Path, str]:
         """Repeat the changes of `batches` forward passes per process. Return what was done at each path."""
@@ -141,7 +142,8 @@ class Sums:
         for record in records:
             for path, operation, value in map(decode_exactly, decode_exactly(record)):
                 updates[path, operation].append(value)
-        sums = frozenset(key for path, operation in updates if operation == "add" for key in path[1:])
+        self._names |= {key for path, operation in updates if operation == "add" for key in path[1:]}
+        processes = -(-len(records) // batches)  # the last step of an epoch may have fewer than N
         guesses: dict[str, bool] = {}
         for (path, operation), values in sorted(updates.items(), key=lambda item: item[0][1]):
             try:
@@ -149,7 +151,7 @@ class Sums:
                 members = owner.members
                 if operation == "add":
                     self._sums[path].is_table |= members is owner.value and len(values) < len(records)
-                    guesses |= self._add(owner, key, values, batches, sums)
+                    guesses |= self._add(owner, key, values, batches, processes)
                 elif operation == "extend":
                     items = members.setdefault(key, []) if isinstance(key, str) else members[key]
                     items.extend(item for value in values for item in value)
@@ -159,7 +161,7 @@ class Sums:
                     members[key] = members[total] / members[count] if is_mean else values[:batches][-1]
             except (TypeError, ValueError, LookupError, AttributeError, RuntimeError, ZeroDivisionError):
                 warn_of_sum(describe(path))  # the chief has another kind of value there
-        if guesses:
+        if guesses and world_size() > 1:
             notice(
                 reasons.SUM_COVERS_ONE_PROCESS if all(guesses.values()) else reasons.SUM_COVERS_ALL_PROCESSES,
                 f"the job guesses how the chief should combine the workers' changes: {'; '.join(guesses)}",
@@ -167,46 +169,58 @@ class Sums:
             )
         return dict(updates.keys())
 
-    def _add(self, owner: Owner, key: Any, values: list[Any], batches: int, sums: _Names) -> dict[str, bool]:
-        """Update the chief's attribute. If that takes a guess, describe it, with whether it is the mean."""
+    def _add(self, owner: Owner, key: Any, values: list[Any], batches: int, count: int) -> dict[str, bool]:
+        """Add what `count` processes have added. Describe a guess, with whether it is the mean."""
         known, before = self._sums[path := (*owner.path, key)], owner.members.get(key, _default(owner, key))
-        if known.shown != encode_exactly(before):  # the script has set it
+        is_read = bool((SOURCE.read.get(key, set()) - SOURCE.sum_lines) & self._variables.lines)
+        was_total = known.shown not in (b"", encode_exactly(known.mean))
+        if is_set := known.shown != encode_exactly(before):  # by the script, and the workers have got it
             known.total = known.mean = 0 if before is None else before
+        sent_total = is_set and was_total and is_read and torch.as_tensor(known.total).any()
         amounts = torch.stack([torch.as_tensor(value).cpu().double() for value in values])
-        known.varies |= len(torch.unique(amounts, dim=0)) > batches
-        known.is_table |= known.varies and amounts.dim() > 1 and not amounts.all()
-        total, processes = _like(sum(values), before), -(-len(values) // batches)
-        mean = total / processes if torch.as_tensor(total % processes != 0).any() else total // processes
+        known.varies |= len(torch.unique(amounts, dim=0)) > batches or len(values) % count > 0
+        known.is_table |= known.varies and amounts.dim() > 1 and not amounts.any(0).equal(amounts.all(0))
+        total = _like(sum(values), before)
+        mean = total / count if torch.as_tensor(total % count != 0).any() else total // count
         known.total, known.mean = total + known.total, mean + known.mean
-        per_step, is_guess = _is_per_step(names := owner.names(key), sums)
-        if is_guess and known.is_table:
-            per_step = is_guess = bool(per_step)
-        elif is_guess and (SOURCE.read.get(key, set()) - SOURCE.sum_lines) & self._variables.lines:
-            per_step, is_guess = True, False  # the forward pass uses it
+        per_step, is_guess = _is_per_step(names := owner.names(key), self._names)
+        if is_guess and known.is_table:  # an element that every batch changes may count steps
+            is_guess = bool(per_step or (is_read and amounts.all(0).any()))
+        elif is_guess and is_read and per_step is not False:
+            is_score = known.varies and key in SOURCE.divisors and not (amounts % 1).any()
+            per_step, is_guess = per_step or not is_score, known.varies
         elif per_step is None:  # an amount that is always the same is a step, unless it may be a batch size
             per_step = not known.varies and bool(((amounts <= 1) | (amounts % 1 > 0)).all())
+        elif not (per_step or names & SOURCE.reduced):  # a part of a ratio may also serve as a schedule
+            is_guess |= bool(sent_total or (not known.varies and (amounts == 1).all()))
         value = (known.mean if per_step else known.total) + 0  # a copy, which the script may change in place
         if isinstance(before, list):
             before[:], value = value.tolist(), before
         owner.members[key], known.shown = value, encode_exactly(value)
-        if not is_guess or processes == 1:
-            return {}
-        how = f"mean, {amounts.sum() / processes:g}" if per_step else f"total, {amounts.sum():g}"
-        return {f"{describe(path)} ({SOURCE.line_of(names)}) changes by their {how}": bool(per_step)}
+        how = f"mean, {amounts.sum() / count:g}" if per_step else f"total, {amounts.sum():g}"
+        guess = f"{describe(path)} ({SOURCE.line_of(names)}) changes by their {how}"
+        return {guess: bool(per_step)} if is_guess else {}
 
 
 @cache
 def _is_per_step(names: _Names, sums: _Names) -> tuple[bool | None, bool]:
     """Return whether the chief should get the mean, or None if that is open, and whether names decided it."""
-    is_divisor = any(names & names_of(one) for name in sums for one in SOURCE.divisors.get(name, ()))
-    copies = (copy for name in names for copy in SOURCE.copies.get(name, ()))
-    divisors = [divisor for name in (*names, *copies) for divisor in SOURCE.divisors.get(name, ())]
-    if is_divisor or any(sums & names_of(divisor) for divisor in divisors):
-        return False, False
+    ratios = [{name, *found} for name in sums for one in _divisors({name}) if (found := sums & names_of(one))]
+    linked = frozenset().union(*(ratio for ratio in ratios if ratio & names))
+    if linked - names:  # a ratio is right if both of its sums are means, or both are totals
+        return _is_per_step(names | linked, sums)
+    divisors = [divisor for divisor in _divisors(names) if not sums & names_of(divisor)]
+    totals = names & SOURCE.reduced or any(_TOTALS.search(ast.unparse(divisor)) for divisor in divisors)
+    if linked:
+        return (not totals, not names & SOURCE.reduced) if names & SOURCE.counters else (False, False)
     if names & SOURCE.counters or (names & SOURCE.reduced and not divisors):
         return not names & SOURCE.reduced, False
-    totals = names & SOURCE.reduced or any(_TOTALS.search(ast.unparse(divisor)) for divisor in divisors)
     return any(map(_is_number_of_steps, divisors)) or (False if totals else None), True
+
+
+def _divisors(names: Set[Any]) -> list[ast.expr]:
+    copies = (copy for name in names for copy in SOURCE.copies.get(name, ()))
+    return [divisor for name in (*names, *copies) for divisor in SOURCE.divisors.get(name, ())]
 
 
 def _is_number_of_steps(divisor: ast.expr) -> bool:
@@ -244,9 +258,7 @@ def check_loop_sums() -> None:
 
 def divided_by_all_examples(loop: ast.stmt, scope: ast.AST) -> tuple[str, ast.expr] | None:
     """Return a sum over the examples of `loop` and its divisor, unless the loop has counted that too."""
-    values = {
-        chain_of(node.targets[0]): node.value for node in ast.walk(scope) if isinstance(node, ast.Assign)
-    }
+    values = {chain_of(one.targets[0]): one.value for one in ast.walk(scope) if isinstance(one, ast.Assign)}
 
     def expanded(node: ast.AST) -> str:
         return " ".join(map(ast.unparse, [node, *(values[n,] for n in names_of(node) if (n,) in values)]))
