@@ -20,7 +20,6 @@ class Net(nn.Module):
         self.count, self.amount, self.vector = 0, 0, torch.zeros(3)
 
     def forward(self, x):
-        self.last = x
         {forward}
         return -self.weight * float(used)
 

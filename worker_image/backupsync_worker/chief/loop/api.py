@@ -158,7 +158,7 @@ def _micro_step(
         assert checks is not None, "the chief ran a forward pass"
         with worker_state().forward_pass(scan=training.accumulate > 1) as changes:
             loss = checks.run(forward, training)
-        return loss._replace(output=encode_sums(changes)) if changes else loss
+        return loss._replace(output=encode_sums(changes))
 
     if checks is None and current is not None and not training.stepped:
         check_loop_sums()
