@@ -121,21 +121,22 @@ def advise(
             return None
         return training.optimizer.lr * rate_factor(required, tuned_for, noise_scale, training.optimizer.name)
 
+    def progress(gradients: int) -> float:
+        return adascale_gain(gradients, machines, noise_scale) / seconds[gradients - 1]
+
+    def split(required: int) -> Split:
+        taken = max(range(required, machines + 1), key=progress) if stats.adaptive_wait else required
+        return Split(
+            workers=required,
+            backup_workers=machines - required,
+            iteration_seconds=seconds[taken - 1],
+            progress=progress(taken),
+            speed=adascale_gain(taken, machines, noise_scale) * seconds[-1] / seconds[taken - 1],
+            learning_rate=rate(required),
+        )
+
     return Advice(
-        machines=machines,
-        noise_scale=noise_scale,
-        divisions=tuple(
-            Split(
-                workers=required,
-                backup_workers=machines - required,
-                iteration_seconds=seconds[required - 1],
-                progress=adascale_gain(required, machines, noise_scale) / seconds[required - 1],
-                speed=adascale_gain(required, machines, noise_scale) * seconds[-1] / seconds[required - 1],
-                learning_rate=rate(required),
-            )
-            for required in tried
-        ),
-        fewest=fewest,
+        machines=machines, noise_scale=noise_scale, divisions=tuple(map(split, tried)), fewest=fewest
     )
 
 

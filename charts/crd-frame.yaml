@@ -335,6 +335,30 @@ spec:
                 to true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.mirrorShards
             - rule: >-
+                (has(self.spec.aggregation.adaptiveWait) && self.spec.aggregation.adaptiveWait) ==
+                (has(oldSelf.spec.aggregation.adaptiveWait) && oldSelf.spec.aggregation.adaptiveWait) ||
+                (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
+                (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+                !has(self.status.startTime) && has(self.status.conditions) &&
+                self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
+                'ManagedBy'))
+              message: >-
+                aggregation.adaptiveWait can be changed only while the job is suspended: set runPolicy.suspend
+                to true, and wait until the job's state is Suspended
+              fieldPath: .spec.aggregation.adaptiveWait
+            - rule: >-
+                (has(self.spec.aggregation.overlapForward) && self.spec.aggregation.overlapForward) ==
+                (has(oldSelf.spec.aggregation.overlapForward) && oldSelf.spec.aggregation.overlapForward) ||
+                (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
+                (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+                !has(self.status.startTime) && has(self.status.conditions) &&
+                self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason !=
+                'ManagedBy'))
+              message: >-
+                aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
+                to true, and wait until the job's state is Suspended
+              fieldPath: .spec.aggregation.overlapForward
+            - rule: >-
                 !has(self.spec.program.chief) || !self.spec.program.chief ||
                 self.spec.aggregation.workers == oldSelf.spec.aggregation.workers ||
                 (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime) ||
@@ -401,6 +425,20 @@ spec:
                     has(self.training.iterations) || has(self.training.examples) || has(self.training.epochs)
                   message: "set exactly one of iterations, examples, epochs (given: none)"
                   fieldPath: .training
+                - rule: >-
+                    !has(self.aggregation.adaptiveWait) || !self.aggregation.adaptiveWait ||
+                    !((has(self.program.chief) && self.program.chief) || (has(self.program.ddp) && self.program.ddp) ||
+                    self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                  message: >-
+                    aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or
+                    localSteps: remove adaptiveWait, or train synchronously with training.optimizer
+                - rule: >-
+                    !has(self.aggregation.overlapForward) || !self.aggregation.overlapForward ||
+                    !((has(self.program.chief) && self.program.chief) || (has(self.program.ddp) && self.program.ddp) ||
+                    self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                  message: >-
+                    aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or
+                    localSteps: remove overlapForward, or train synchronously with training.optimizer
                 - rule: "!has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)"
                   message: >-
                     aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:

@@ -128,7 +128,10 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
     rules = version["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
     paths = {rule["fieldPath"].removeprefix(".spec.") for rule in rules if "oldSelf" in rule["rule"]}
     while_suspended = {"worker", "aggregator", "shard", "chief"}
-    while_suspended |= {f"aggregation.{name}" for name in ("shards", "mirrorShards", "workers")}
+    while_suspended |= {
+        f"aggregation.{name}"
+        for name in ("shards", "mirrorShards", "adaptiveWait", "overlapForward", "workers")
+    }
     assert paths == FIXED.keys() | while_suspended | {"stragglers"}
 
 

@@ -95,6 +95,8 @@ def failover_job(ns: Namespace, safe: str, victim: str, *, chief: bool) -> Job:
             "backupWorkers": 1,
             "shards": 2,
             "mirrorShards": not chief,
+            "adaptiveWait": not chief,
+            "overlapForward": not chief,
             "wire": wire,
         },
         "worker": {"template": worker_template(one_per_node(name, "worker", nodes))},

@@ -63,6 +63,8 @@ spec:
     backupWorkers: 1
     shards: 2  # Between machines, use about one shard per machine.
     mirrorShards: true  # If a shard is lost, the other takes over, and no iteration is lost.
+    adaptiveWait: true  # Also use the backup worker's gradient if it is only just late.
+    overlapForward: true  # Start the forward pass while parameters are still arriving.
   training:
     iterations: 300
     batchSize: 32

@@ -1,6 +1,7 @@
 """The event loop: one thread that owns the sockets, feeds the round and executes its effects."""
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ from backupsync_aggregator.telemetry.clocks import Clock
 _TICK_SECONDS: Final = 0.05
 _INSTANT: Final = 0.001
 """A poll that took longer than this has blocked, so the socket was empty until it returned."""
+_SILENT_HEARTBEATS: Final = 2
 _BURST: Final = 256
 """Messages handled in a row before deadlines are checked."""
 LINGER_SECONDS: Final = 60.0
@@ -162,9 +164,10 @@ class EventLoop:
             parts.wake.clear()
 
     def _wait(self, poller: zmq.Poller) -> None:
-        """Wait for a message or a wake-up, for at most one tick."""
+        """Wait for a message or a wake-up, for at most one tick, or until the round's deadline."""
         begin = self._parts.clock.now()
-        poller.poll(int(_TICK_SECONDS * 1000))
+        left = max(0.0, (self._round.deadline or math.inf) - begin)
+        poller.poll(math.ceil(1000 * min(_TICK_SECONDS, left)))
         now = self._parts.clock.now()
         if now - begin > _INSTANT:
             self._empty_at = now
@@ -318,14 +321,16 @@ class EventLoop:
 
     def _tick(self, *, check_timeouts: bool) -> None:
         parts, now = self._parts, self._parts.clock.now()
-        if now - self._ticked < _TICK_SECONDS:
+        if now - self._ticked < _TICK_SECONDS and now < (self._round.deadline or math.inf):
             return
         self._ticked = now
         parts.link.limiter.enforce_limit()
         parts.handshake.iteration = self._round.iteration
         if check_timeouts:  # a worker with unread messages is not silent
             self._lose_unresponsive(now)
-        self.feed(Tick())
+        heard = now - _SILENT_HEARTBEATS * parts.wire.heartbeat_seconds
+        peers = parts.peers if check_timeouts and self._round.deadline is not None else ()
+        self.feed(Tick(frozenset(peer.member for peer in peers if peer.seen < heard)))
         parts.publisher.publish(self._round, now)
 
     def _lose_unresponsive(self, now: float) -> None:

@@ -47,13 +47,14 @@ class Messenger:
             self._sender.forget_version(section)
 
     def send_ticket(self, peer: Peer, effect: AssignTicket, store: ParameterStore) -> None:
-        """Send a ticket, after the layout and the parameters if needed, and expect its gradient."""
+        """Send a ticket, with the layout and the parameters if needed, and expect its gradient."""
         parameters = store.parameters
         new_layout = self.send_layout(peer, store)
         serial = store.gradients.expect(effect.member, effect.iteration, effect.ticket, peer.memory)
-        if effect.send_parameters or new_layout:
+        if sends := effect.send_parameters or new_layout:
             self._send_frozen(peer, store)
-            self._send_moving(peer, effect.iteration, store)
+            if peer.order is None:
+                self._send_moving(peer, effect.iteration, store)
         elif peer.maps and parameters.shared_memory is not None:  # it may have released its lease
             peer.leases = [Lease(parameters.shared_memory, parameters.published())]
         shared_blocks = (
@@ -76,6 +77,8 @@ class Messenger:
             state=self._state if reads_state else UNSET,
         )
         self._sender.send(peer, assign)
+        if sends and peer.order is not None:  # it starts to compute while they arrive
+            self._send_moving(peer, effect.iteration, store)
 
     def send_evaluation(self, peer: Peer, iteration: int, store: ModelStore) -> None:
         """Send the parameters to evaluate, and the request to evaluate them."""
@@ -160,5 +163,5 @@ class Messenger:
                 None if peer.version is None else iteration - peer.version
             )
             peer.version = iteration
-            for frames in delta_messages(self._epoch, iteration, len(data), versions):
+            for frames in delta_messages(self._epoch, iteration, len(data), versions, peer.order):
                 self._sender.send_frames(peer, frames)

@@ -18,9 +18,14 @@ Skips = Mapping[int, Collection[int]]
 """The indexes of the skipped passes, by rank."""
 
 
+def break_even(seconds: float, share: float) -> float:
+    """Return the time that this share of the examples is worth, in an iteration of `seconds`."""
+    return max(MIN_SECONDS, _MARGIN * share * seconds)
+
+
 def pays(saved: float, seconds: float, share: float) -> bool:
     """Whether leaving out this share of an iteration's examples lowers the time per trained example."""
-    return saved > max(MIN_SECONDS, _MARGIN * share * seconds)
+    return saved > break_even(seconds, share)
 
 
 class Pass(NamedTuple):

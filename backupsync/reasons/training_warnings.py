@@ -87,9 +87,9 @@ SHARE_TAKEN_OVER = groups.TRAINING_WARNINGS.declare(
 )
 SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(
     "SlowBatchesDiffer",
-    "Dropped or skipped mini-batches differ significantly from the applied ones, in their loss or, in a DDP "
-    "job, in their cost. Some examples, usually long texts or episodes, are underrepresented in training.",
-    remedy="Set `droppedBatches: Requeue` or `backupWorkers: 0`. In a DDP job, use the default `skipPolicy`, "
+    "Dropped or skipped mini-batches differ significantly from the applied ones, in their loss, size or "
+    "cost. Some examples, usually long texts or episodes, are underrepresented in training.",
+    remedy="Set `adaptiveWait: true` or `backupWorkers: 0`. In a DDP job, use the default `skipPolicy`, "
     "and give the workers batches of similar length.",
 )
 NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
@@ -163,6 +163,24 @@ EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     remedy="Suspend the job and set `aggregation.shards` as the message says, or let "
     "[`plan`](../how-to/choose-n-and-b.md) compare the options. If the reported Gbit/s are far below the "
     "link's speed, check the workers' links, and give the aggregator more CPUs.",
+)
+BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(
+    "BackupsWasted",
+    "The job lost over a tenth of its time per trained example by dropping gradients that were only just "
+    "late. The estimate comes from the one mini-batch in eight that is finished even if it is late.",
+    remedy="Set `aggregation.adaptiveWait: true`, or `false` to keep exactly N without this warning.",
+)
+WAITING_FOR_PARAMETERS = groups.TRAINING_WARNINGS.declare(
+    "WaitingForParameters",
+    "For over a tenth of each iteration, workers were idle while parameters arrived, and could have run "
+    "their forward pass. Jobs on one host never get this warning.",
+    remedy="Set `aggregation.overlapForward: true`, or `false` to turn this warning off.",
+)
+FORWARD_NOT_OVERLAPPED = groups.TRAINING_WARNINGS.declare(
+    "ForwardNotOverlapped",
+    "`aggregation.overlapForward` is set, but a worker waits for all parameters before its forward pass. "
+    "Training is correct. The message names the cause, such as `torch.compile`.",
+    remedy="Remove the field or the cause.",
 )
 CHECKPOINTS_SLOW = groups.TRAINING_WARNINGS.declare(
     "CheckpointsSlow",

@@ -36,6 +36,8 @@ class StepStats(Struct, frozen=True, kw_only=True):
     """Mean time of the aggregator's update, which excludes the steps of shards."""
     chief_seconds: float = 0.0
     """Mean time of the chief's steps and evaluations, which is part of `iteration_seconds`."""
+    adaptive_wait: bool = False
+    """Whether the job also waits for later gradients. The times above do not include that wait."""
 
     @property
     def busy_seconds(self) -> float:
@@ -49,6 +51,7 @@ class StepStatsCollector:
     def __init__(self, aggregation: AggregationSpec, kept: int) -> None:
         self.workers, self.machines = aggregation.workers, aggregation.total
         self.traffic: Traffic | None = None
+        self._adaptive_wait = bool(aggregation.adaptive_wait)
         self._abandons, self._kept = aggregation.abandon_late, kept
         self._times: dict[int, tuple[int, deque[float]]] = {}
         """Each rank's latest attempt and its step times; earlier attempts may have run on other machines."""
@@ -118,6 +121,7 @@ class StepStatsCollector:
             working_seconds=self._working / self._iterations,
             update_seconds=self._updating / self._iterations,
             chief_seconds=self._chief / self._iterations,
+            adaptive_wait=self._adaptive_wait,
         )
 
     def _summary(self, totals: Totals) -> None:
@@ -149,13 +153,14 @@ class StepStatsCollector:
             times.append(line.busy_seconds)
 
     def _iteration(self, line: Iteration) -> None:
-        if self._warm and len(self._running) == self.workers and line.live >= self.machines:
+        if self._warm and len(self._running) >= self.workers and line.live >= self.machines:
+            first = sorted(self._running)[: self.workers]
             self._iterations += 1
-            self._seconds += line.seconds
+            self._seconds += line.seconds - (max(self._running) - first[-1])
             self._working += self._longest
             self._updating += line.apply_seconds
             self._chief += line.chief_seconds or 0.0
-            self._arrivals = [sum(pair) for pair in zip(self._arrivals, sorted(self._running), strict=True)]
+            self._arrivals = [sum(pair) for pair in zip(self._arrivals, first, strict=True)]
         self._running, self._longest, self._warm = [], 0.0, True
 
 

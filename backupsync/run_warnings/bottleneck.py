@@ -12,6 +12,7 @@ _KEPT: Final = 100
 _MIN_ITERATIONS: Final = 20
 _MIN_EXCHANGE_SECONDS: Final = 0.05
 """Shorter exchanges may be caused by latency or by a busy node, which shards do not remove."""
+_MIN_TRANSFER_SECONDS: Final = 0.01
 _MIN_SPEEDUP: Final = 1.3
 
 
@@ -71,6 +72,23 @@ def find_slow_chief(recent: RecentIterations) -> tuple[str, str] | None:
         "give the chief more CPUs or a GPU in spec.chief.template, or make the script accumulate more "
         "mini-batches per step",
     )
+
+
+def overlap_gain(working: float, transfer: float, other: float = 0.0) -> float:
+    """Return the share of an iteration that `overlapForward` saves.
+
+    At least half of the transfer time is for the parameters, and forward takes about a third of a step.
+    """
+    if transfer < _MIN_TRANSFER_SECONDS:
+        return 0.0
+    return min(transfer / 2, working / 3) / (working + transfer + other)
+
+
+def recent_overlap_gain(recent: RecentIterations) -> float:
+    """Return the `overlap_gain` of the usual recent iteration; 0 if the job needs shards first."""
+    if len(recent.times) < _MIN_ITERATIONS or find_bottleneck(recent, pauses_often=True):
+        return 0.0
+    return median(overlap_gain(one.working, one.transfer, one.update + one.other) for one in recent.times)
 
 
 def find_bottleneck(recent: RecentIterations, *, pauses_often: bool) -> tuple[str, str] | None:

@@ -6,7 +6,7 @@ from typing import Any, Final, Self
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.run_warnings.bottleneck import find_bottleneck, find_slow_chief
+from backupsync.run_warnings.bottleneck import find_bottleneck, find_slow_chief, recent_overlap_gain
 from backupsync.run_warnings.counters import RunCounters
 from backupsync.spec.aggregation import AggregationSpec, DroppedBatches, Mode
 
@@ -31,6 +31,10 @@ _MIN_STANDARD_ERRORS: Final = 5.0
 """Standard errors at which a loss difference is significant."""
 _MIN_LOSS_FRACTION: Final = 0.05
 """Fraction of the loss at which that difference deserves a warning."""
+_AVOIDABLE: Final = 0.1
+_MIN_LATE_SAMPLES: Final = 4
+_MIN_STEP_SECONDS: Final = 0.02
+"""In shorter steps, the differences between workers are scheduling noise."""
 _OFTEN: Final = 4
 """Checkpoints and evaluations at most this many iterations apart can change the median iteration time."""
 
@@ -74,6 +78,9 @@ class RunContext(Struct, frozen=True, kw_only=True):
     synchronous: bool = True
     ddp: bool = False
     chief: bool = False
+    adaptive_wait: bool = False
+    could_set: tuple[str, ...] = ()
+    """Those of `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **known: Any) -> Self:
@@ -83,8 +90,16 @@ class RunContext(Struct, frozen=True, kw_only=True):
         reported = aggregation.get("droppedBatches")
         dropping = AggregationSpec(workers=1, dropped_batches=DroppedBatches(reported) if reported else None)
         chief = bool(spec.get("program", {}).get("chief"))
-        every_example = training.get("epochs") is not None or chief
+        adaptive_wait = bool(aggregation.get("adaptiveWait"))
+        every_example = training.get("epochs") is not None or chief or adaptive_wait
+        allowed = (
+            not chief and aggregation.get("mode") != Mode.ASYNC and aggregation.get("localSteps") in (None, 1)
+        )
+        one_process = spec.get("worker", {}).get("processes") in (None, 1)
+        fields = ("adaptiveWait", "overlapForward") if one_process else ("adaptiveWait",)
         return cls(
+            adaptive_wait=adaptive_wait,
+            could_set=tuple(name for name in fields if allowed and aggregation.get(name) is None),
             chief=chief,
             workers=aggregation.get("workers", 1),
             epochs=training.get("epochs"),
@@ -244,6 +259,8 @@ def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remar
 def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     """Warn if dropped mini-batches differ in loss from applied ones, which biases training."""
     seen, loss = counters.dropped_losses, abs(counters.loss or 0.0)
+    if context.adaptive_wait and context.requeues:
+        return  # they were all trained on later
     if seen.count < _MIN_GRADIENTS or abs(seen.mean) < max(
         _MIN_STANDARD_ERRORS * seen.error, _MIN_LOSS_FRACTION * loss
     ):
@@ -296,6 +313,28 @@ def exchange_bottleneck(counters: RunCounters, context: RunContext) -> Iterator[
         yield Remark(reasons.EXCHANGE_BOTTLENECK, *found)
 
 
+def avoidable_time(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
+    """Name the field that would have saved over a tenth of the time, unless the job has turned it off."""
+    if not context.over or min(counters.busy.values(), default=0.0) < _MIN_STEP_SECONDS:
+        return
+    dropped, gains = sum(one.dropped for one in counters.ranks.values()), counters.wait_gains
+    gain = gains.mean * dropped / (counters.accepted + dropped)
+    if "adaptiveWait" in context.could_set and gains.count >= _MIN_LATE_SAMPLES and gain > _AVOIDABLE:
+        yield Remark(
+            reasons.BACKUPS_WASTED,
+            f"waiting for the gradients that were only just late would have saved about {gain:.0%} of the "
+            "time per trained example",
+            "set aggregation.adaptiveWait: true",
+        )
+    if "overlapForward" in context.could_set and (gain := recent_overlap_gain(counters.timing)) > _AVOIDABLE:
+        yield Remark(
+            reasons.WAITING_FOR_PARAMETERS,
+            f"starting the forward pass while the parameters arrive would have saved about {gain:.0%} of the "
+            "time",
+            "set aggregation.overlapForward: true",
+        )
+
+
 def chief_bottleneck(counters: RunCounters, _: RunContext) -> Iterator[Remark]:
     """Warn if the workers mostly wait for the chief."""
     if found := find_slow_chief(counters.timing):
@@ -319,6 +358,7 @@ _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]
     undersized_updates,
     exchange_bottleneck,
     chief_bottleneck,
+    avoidable_time,
     reported_elsewhere,
     missing_evaluations,
     missing_checkpoints,

@@ -101,6 +101,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The loss of each dropped gradient minus the mean accepted loss of its iteration."""
     recent: dict[int, tuple[float, int]] = {}
     """Sum and count of the accepted losses in recent iterations."""
+    wait_gains: RunningStats = msgspec.field(default_factory=RunningStats)
+    """For late gradients that were computed to the end, what waiting for each would have gained, in
+    gradients: 1 if it was late by nothing, and 0 if the wait would have cost as much as it is worth."""
+    busy: dict[int, float] = {}
+    """The longest step among the accepted gradients of recent iterations."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
     ddp_seconds: float = 0.0
     """In a DDP job, the sum of the iteration times."""
@@ -183,6 +188,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if line.outcome == "accepted":
             outcomes.accepted += 1
             self.timing.accepted(line)
+            self.busy[line.iteration] = max(self.busy.get(line.iteration, 0.0), line.busy_seconds or 0.0)
             if line.scale < 1.0:
                 self.scaled += 1
                 self.scales += line.scale
@@ -194,6 +200,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             total, count = self.recent.get(line.iteration, (0.0, 0))
             if line.loss is not None and count:
                 self.dropped_losses.add(line.loss - total / count)
+            if line.to_the_end and line.busy_seconds and count and (busy := self.busy.get(line.iteration)):
+                self.wait_gains.add(max(0.0, 1 - count * max(0.0, line.busy_seconds / busy - 1)))
         elif line.reason == "not-finite":
             outcomes.not_finite += 1
         else:
@@ -217,6 +225,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             self.scaled_updates += 1
             self.update_scales += line.scale
         self.recent.pop(line.iteration - _LOOK_BACK, None)
+        self.busy.pop(line.iteration - _LOOK_BACK, None)
 
     def _evaluation(self, line: Evaluation) -> None:
         if line.error is None:

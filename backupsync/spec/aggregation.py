@@ -156,7 +156,8 @@ class AggregationSpec(SpecModel):
     workers: int = Field(ge=1, le=MAX_WORKERS)
     """Number of gradients averaged in each iteration (N)."""
     backup_workers: int = Field(default=0, ge=0, le=MAX_WORKERS)
-    """Number of extra workers (b). Gradients that arrive after the first N are dropped."""
+    """Number of extra workers (b). Gradients that arrive after the first N are dropped, unless
+    `adaptiveWait` waits for them."""
     shards: int | None = Field(default=None, ge=1, le=MAX_SHARDS)
     """Number of parameter server shards (S). Each holds an equal part of the parameters and of the optimizer
     state, and workers exchange tensors with all shards directly. Defaults to 1: the aggregator holds all."""
@@ -165,6 +166,13 @@ class AggregationSpec(SpecModel):
     first is lost or slow. The job then loses no iteration. Each shard holds twice the state, or three times
     while a lost shard is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults to
     false."""
+    adaptive_wait: bool | None = None
+    """Whether an update may average up to N + b gradients. After the N-th, the aggregator waits for others
+    while that lowers the time per trained example, and for mini-batches that are late because they are
+    costly. Defaults to false, which averages exactly N."""
+    overlap_forward: bool | None = None
+    """Whether a worker starts its forward pass while the parameters are still arriving. The results are the
+    same. Defaults to false."""
     choose: Choose | None = None
     """Whether to look for a better split into workers and backups. After each window (`stragglers.window`),
     Recommend reports a split that would be at least 5 % faster. Adapt moves N toward it, by one per window
@@ -185,8 +193,8 @@ class AggregationSpec(SpecModel):
     """What the job does while fewer than N workers are live."""
     dropped_batches: DroppedBatches | None = None
     """Requeue assigns the mini-batch of a dropped gradient to another worker. Discard skips it, so up to b of
-    every N + b mini-batches are never trained on. Defaults to Requeue with `epochs` and for streams, and to
-    Discard otherwise."""
+    every N + b mini-batches are never trained on. Defaults to Requeue with `epochs`, with `adaptiveWait` and
+    for streams, and to Discard otherwise."""
     max_requeues: int = Field(default=3, ge=1, le=100)
     """How many times a mini-batch is requeued after its worker was lost, before it is skipped. Requeues of
     late mini-batches do not count."""
@@ -204,7 +212,7 @@ class AggregationSpec(SpecModel):
     def requeues(self, *, every_example: bool) -> bool:
         """Return whether dropped mini-batches are requeued; `every_example` is the default."""
         if self.dropped_batches is None:
-            return every_example
+            return every_example or bool(self.adaptive_wait)
         return self.dropped_batches is DroppedBatches.REQUEUE
 
     @property

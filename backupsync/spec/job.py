@@ -142,6 +142,12 @@ class JobSpec(SpecModel):
         return bool(self.program.ddp)
 
     @property
+    def averages_gradients(self) -> bool:
+        """Whether the manifest's optimizer steps with the mean gradient of each iteration."""
+        aggregation = self.aggregation
+        return not self.script_owns_state and aggregation.mode is not Mode.ASYNC and aggregation.steps == 1
+
+    @property
     def script_owns_state(self) -> bool:
         """Whether the script runs its own optimizer and writes its own checkpoints."""
         return self.has_chief or self.is_ddp
@@ -243,6 +249,24 @@ class JobSpec(SpecModel):
             raise ValueError(
                 "aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes: "
                 f"set program.ddp to true, or remove skipPolicy (it is {self.aggregation.skip_policy})"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _adaptive_wait_fits(self) -> Self:
+        if self.aggregation.adaptive_wait and not self.averages_gradients:
+            raise ValueError(
+                "aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or "
+                "localSteps: remove adaptiveWait, or train synchronously with training.optimizer"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _overlap_forward_fits(self) -> Self:
+        if self.aggregation.overlap_forward and not self.averages_gradients:
+            raise ValueError(
+                "aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or "
+                "localSteps: remove overlapForward, or train synchronously with training.optimizer"
             )
         return self
 

@@ -125,8 +125,8 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     required: int
     """The current N."""
     accepted: int
-    """Number of gradients averaged: N, unless `note` explains why there were fewer. In a DDP job, up to
-    N + b."""
+    """Number of gradients averaged: N, unless `note` explains why there were fewer. In a DDP job and with
+    `adaptiveWait`, up to N + b."""
     live: int
     """Number of live workers."""
     seconds: float

@@ -1,4 +1,4 @@
-"""The messages of wire protocol version 8, as tagged structs.
+"""The messages of the wire protocol, as tagged structs.
 
 A message is a msgpack header and an optional payload frame of raw tensor bytes. On one host it may name
 shared memory instead. Nothing is ever unpickled. Fields added in later versions are `UNSET` when unused,
@@ -10,9 +10,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-PROTOCOL: Final = 9
+PROTOCOL: Final = 10
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -53,6 +53,8 @@ SKIPPING: Final = 8
 """First version in which the worker of a chief can skip a mini-batch."""
 FAILOVER: Final = 9
 """First version in which a worker keeps its work when a part moves to another shard."""
+OVERLAP: Final = 10
+"""First version in which a worker can choose the order of its parameters, and announce its progress."""
 
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
@@ -231,6 +233,26 @@ class Ready(Message, tag="ready", frozen=True):
     """SHA-256 of the frozen section that its program has built. Since version 4."""
 
 
+class ParameterOrder(Message, tag="parameter-order", frozen=True):
+    """Asks the aggregator or a shard to send its `moving` section in this order. Since version 10."""
+
+    total: Index
+    """Size of the section in bytes. The order does not apply to a section of another size."""
+    offsets: Annotated[tuple[Index, ...], Meta(max_length=100_000)]
+    """Where each range begins. It ends at the next higher offset."""
+
+
+class Progress(Message, tag="progress", frozen=True):
+    """The worker has loaded its mini-batch, or knows when it will finish. Since version 10."""
+
+    iteration: Index
+    ticket: Index
+    size: Index = 0
+    """The tensor elements in the mini-batch; 0 if unknown."""
+    remaining: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    """Expected seconds until COMMIT; None when the mini-batch has just been loaded."""
+
+
 class Chunk(Message, tag="chunk", frozen=True):
     """Part of a gradient (payload: bytes from `offset` of the flat gradient in the wire dtype)."""
 
@@ -333,6 +355,8 @@ class Abandoned(Message, tag="abandoned", frozen=True):
     timing: Timing = Timing()
     unreadable: Detail | UnsetType = UNSET
     """The error that the dataset raised. Since version 3."""
+    repeat: bool | UnsetType = UNSET
+    """The worker asks for the same ticket again, to compute it without overlap. Since version 10."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):
@@ -472,6 +496,8 @@ class Parameters(Message, tag="parameters", frozen=True):
     """`change`: the payload is an Int8 delta from the previous iteration. `own`: there is no payload, because
     the worker's frozen section equals the job's. Since version 4. `bfloat16`: the payload is a bfloat16
     delta. Since version 6."""
+    index: Index | UnsetType = UNSET
+    """After PARAMETER-ORDER, the number of the chunk within its section, from 0. Since version 10."""
 
 
 class Layout(Message, tag="layout", frozen=True):
@@ -575,6 +601,8 @@ FromWorker = (
     | Initial
     | InitialDone
     | Ready
+    | ParameterOrder
+    | Progress
     | Chunk
     | Buffers
     | Commit

@@ -21,6 +21,7 @@ from backupsync.wire.messages import (
     Mac,
     Message,
     Nonce,
+    ParameterOrder,
     Parameters,
     Refused,
     Short,
@@ -372,7 +373,7 @@ class ForPart(Message, tag="for-part", frozen=True):
     message: PartMessage
 
 
-WorkerToShard = Attach | GradientChunk
+WorkerToShard = Attach | GradientChunk | ParameterOrder
 ShardToWorker = Attached | Parameters | Leave | Refused
 ShardToAggregator = ShardHello | ShardProof | Report | MirrorReport | Reply
 AggregatorToShard = Challenge | ShardWelcome | Refused | Leave | Commands | ForPart

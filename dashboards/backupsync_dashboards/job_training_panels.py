@@ -30,6 +30,7 @@ from backupsync_dashboards.query_helpers import (
 LIVE: Final = total("backupsync_workers", 'state="Live"')
 NEEDED: Final = one("backupsync_required_gradients")
 BACKUPS: Final = one("backupsync_backup_workers")
+ACCEPTED: Final = rate("backupsync_gradients_total", 'outcome="accepted"')
 WRITTEN: Final = one("backupsync_checkpoint_last_success_timestamp_seconds")
 
 OVERVIEW: Final = PanelRow(
@@ -173,6 +174,21 @@ ITERATIONS: Final = PanelRow(
             width=8,
             dashed=("N",),
             colours=(("noise scale", BLUE), ("N", GREY)),
+        ),
+        Panel(
+            title="Gradients per update",
+            description="An update has N gradients by default. With adaptiveWait and in a DDP job, it has "
+            "N + b while no worker is slow.",
+            unit="none",
+            queries=(
+                Query(expr=f"{ACCEPTED} / ({rate('backupsync_iterations_total')} > 0)", legend="gradients"),
+                Query(expr=NEEDED, legend="N"),
+                Query(expr=f"{NEEDED} + {BACKUPS}", legend="N + b"),
+            ),
+            width=24,
+            decimals=1,
+            dashed=("N", "N + b"),
+            colours=(("gradients", BLUE), ("N.*", GREY)),
         ),
     ),
 )

@@ -84,7 +84,7 @@ SLOW: Final = PanelRow(
         Panel(
             title="Share of iterations that accepted a worker's gradient",
             description="In the latest window. Equally fast workers are accepted in N / (N + b) of the "
-            "iterations, or in nearly all in a DDP job.",
+            "iterations, or in nearly all with adaptiveWait and in a DDP job.",
             unit="percentunit",
             queries=(
                 Query(expr=per_worker("backupsync_worker_accepted_ratio"), legend=MEMBER),

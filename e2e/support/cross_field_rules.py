@@ -71,6 +71,12 @@ CROSS_FIELD = {
         {"program": {"entrypoint": None, "module": "a"}}, {"program": {"ddp": False}}
     ),
     "resumes without DDP": Case({"program": {"resumes": True}}, {"program": {"resumes": False}}),
+    "an adaptive wait with DDP": Case(
+        WITH_DDP | {"aggregation": {"adaptiveWait": True}}, {"aggregation": {"adaptiveWait": True}}
+    ),
+    "an overlap with local steps": Case(
+        {"aggregation": {"overlapForward": True, "localSteps": 2}}, {"aggregation": {"overlapForward": True}}
+    ),
     "a skip policy without DDP": Case(
         {"aggregation": {"skipPolicy": "Throughput"}},
         WITH_DDP | {"aggregation": {"skipPolicy": "IterationTime"}},

@@ -8,6 +8,7 @@ from backupsync.kube import names
 from backupsync.reasons import groups
 
 BUSY_MACHINE: Final = (
+    reasons.BACKUPS_WASTED,
     reasons.BUFFER_BROADCAST_WAITS,
     reasons.CHECKPOINTS_SLOW,
     reasons.CHIEF_BOTTLENECK,
@@ -22,6 +23,7 @@ BUSY_MACHINE: Final = (
     reasons.SLOW_BATCHES_DIFFER,
     reasons.STRAGGLER_DETECTED,
     reasons.STRAGGLERS_JOB_WIDE,
+    reasons.WAITING_FOR_PARAMETERS,
     reasons.WORKERS_NEVER_ACCEPTED,
 )
 """Warnings about measured speed, which can be true of any job whose pods compete for two cores."""

@@ -247,6 +247,33 @@ def test_shards_get_mirrors_unless_the_job_declines_them_or_has_a_chief(trace, t
     assert "aggregator" in placement and ("chief" in placement) == ("chief" in job)
 
 
+@pytest.mark.parametrize(
+    ("job", "value"),
+    [
+        ({}, True),
+        ({"aggregation": {"adaptiveWait": False, "overlapForward": False}}, False),
+        ({"chief": True}, None),
+    ],
+)
+def test_the_wait_and_the_overlap_are_recommended_where_a_job_can_use_them(trace, tmp_path, job, value):
+    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), **job)
+    on_a_network = pasted(call("--trace", run, "--link", 10, "--machines", 8), tmp_path / "job.yaml")
+    assert on_a_network.spec.aggregation.overlap_forward is value
+    with_a_slow_rank = call("--trace", trace(**job)).stdout
+    assert ("--set aggregation.adaptiveWait=true" in with_a_slow_rank) == bool(value)
+    assert "overlapForward" not in with_a_slow_rank
+
+
+def test_a_job_that_waits_for_its_backups_is_not_told_to_give_them_up(trace):
+    def healthy(line):
+        if not isinstance(line, Gradient):
+            return line
+        return structs.replace(line, outcome="accepted", reason=None, busy_seconds=0.1, arrival_seconds=0.1)
+
+    printed = call("--trace", trace(healthy, aggregation={"adaptiveWait": True})).stdout
+    assert "adaptiveWait uses all gradients" in printed and "backupWorkers" not in printed
+
+
 def test_shards_and_local_steps_for_more_machines_are_in_one_line(trace, tmp_path):
     run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True))
     job = pasted(call("--trace", run, "--link", 0.1, "--machines", 8), tmp_path / "job.yaml")

@@ -13,6 +13,8 @@ ROWS = {
     "dropout-tied-weights-and-clipping": ("gpt2", {"accumulate": 2, "clipNorm": 0.1}),
     "frozen-weights": ("lora", {"emaDecay": 0.9}),
     "a-model-that-modifies-itself": ("restless", {}),
+    "copies-during-forward": ("gpt2", {"overlaps": True, "shards": 2}),
+    "a-write-during-the-copies": ("late_write", {"overlaps": True}),
     "shards": ("restless", {"shards": 3}),
 }
 

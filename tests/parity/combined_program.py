@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import torch
+from held_back import hold_back_parameters
 from torch import nn
 
 import backupsync
@@ -49,8 +50,10 @@ def measure(model, batch, weighted):
 
 
 class Combined:
-    def __init__(self, weighted=False, compiled=None, gate=None, log_after_push=False):
+    def __init__(self, weighted=False, compiled=None, gate=None, log_after_push=False, held_back=False):
         """`gate`: a count of forward passes, and a file that must exist before training goes beyond it."""
+        if held_back:
+            hold_back_parameters()
         self.weighted, self.compiled, self.gate, self.log_after_push = (
             weighted,
             compiled,

@@ -19,13 +19,18 @@ ROUNDED = 2e-6
 
 
 def check_row(job: ThreadedJob, architecture: str, options: dict[str, Any]) -> None:
-    """`workers`, `backups`, `shards` and `within` configure the check; other options go into `training`."""
-    own = {"workers": 1, "backups": 0, "shards": 1, "within": 0.0}
+    """The options in `own` configure the check; other options go into `training`."""
+    own = {"workers": 1, "backups": 0, "shards": 1, "within": 0.0, "overlaps": False}
     training = {key: value for key, value in options.items() if key not in own}
     own |= options
+    overlap = {"overlapForward": True, "wire": {"transport": "Tcp"}} if own["overlaps"] else {}
     job.write(
-        program={"entrypoint": "parity_zoo:Zoo", "args": {"architecture": architecture}},
-        aggregation={"workers": own["workers"], "backupWorkers": own["backups"], "shards": own["shards"]},
+        program={
+            "entrypoint": "parity_zoo:Zoo",
+            "args": {"architecture": architecture, "held_back": own["overlaps"]},
+        },
+        aggregation={"workers": own["workers"], "backupWorkers": own["backups"], "shards": own["shards"]}
+        | overlap,
         training=training | {"iterations": ITERATIONS, "batchSize": BATCH},
         checkpoint={"path": str(job.directory / "out")},
         runPolicy={"backoffLimit": 0},

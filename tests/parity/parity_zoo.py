@@ -5,9 +5,12 @@ An architecture is one function: `images` get (image, class), `text` gets token 
 
 import copy
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import torch
+from held_back import hold_back_parameters
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -32,7 +35,9 @@ def architecture(kind: str) -> Callable[[Make], Make]:
 class Zoo(Program):
     """Train the architecture of this name."""
 
-    def __init__(self, architecture: str) -> None:
+    def __init__(self, architecture: str, held_back: bool = False) -> None:
+        if held_back:
+            hold_back_parameters()
         self.kind, self.make = ARCHITECTURES[architecture]
 
     def model(self) -> nn.Module:
@@ -93,6 +98,80 @@ class Restless(nn.Module):
 @architecture("images")
 def restless():
     return Restless()
+
+
+# ---- parameters that are read outside their modules --------------------------------------------------------
+
+
+class ReadsAhead(nn.Module):
+    """Scales its input by what `read` makes of the last layer's weight, before any layer has run."""
+
+    def __init__(self, read: Any = None) -> None:
+        super().__init__()
+        layers = nn.Flatten(), nn.Linear(48, 64), nn.Tanh(), nn.Linear(64, 64), nn.Linear(64, CLASSES)
+        self.layers, self.read, self.calls = nn.Sequential(nn.AvgPool2d(8), *layers), read, 0
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        self.calls += self.training
+        return self.layers(images * (self.read(self, self.layers[-1].weight) if self.training else 1))
+
+
+class InThread(ReadsAhead):
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return _in_thread(lambda: self.layers(images))
+
+
+def _in_thread(function: Any) -> Any:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()
+
+
+def _kept_view(model: nn.Module, weight: torch.Tensor) -> float:
+    if model.calls == 1:
+        model.view = weight.detach().numpy()
+    return float(model.view.sum())
+
+
+def _rejects_nan(model: nn.Module, weight: torch.Tensor) -> float:
+    return int(100 * _kept_view(model, weight)) / 100
+
+
+@torch.no_grad()
+def _teacher(*_: Any) -> torch.Tensor:
+    """The fast path of a model in eval mode, which is no part of the trained one, rounds differently."""
+    layer = nn.TransformerEncoderLayer(32, 2, 32, batch_first=True).eval()
+    return layer(torch.randn(2, 9, 32)).pow(3).mean()
+
+
+def _late_write(model: nn.Module, weight: torch.Tensor) -> float:
+    if model.calls == 6:
+        weight.data.mul_(0.5)
+    return 1.0
+
+
+def _reads_ahead(name: str) -> nn.Module:
+    if name == "teacher":
+        return ReadsAhead(_teacher)
+    if name == "compiled":
+        return ReadsAhead(torch.compile(lambda _, weight: weight.sum(), backend="eager"))
+    return InThread() if name == "all_in_thread" else ReadsAhead(READS[name])
+
+
+HIDDEN_READS = {
+    "kept_view": _kept_view,
+    "rejects_nan": _rejects_nan,
+    "read_in_thread": lambda _, weight: _in_thread(weight.sum),
+}
+READS = HIDDEN_READS | {
+    "penalty_first": lambda model, _: sum(one.square().mean() for one in model.parameters()),
+    "numpy_read": lambda _, weight: float(weight.detach().numpy().sum()),
+    "late_read": lambda model, weight: weight.tolist()[0][0] if model.calls > 5 else 1.0,
+    "late_vmap": lambda model, weight: torch.vmap(torch.sum)(weight).mean() if model.calls > 5 else 1.0,
+    "late_write": _late_write,
+}
+UNGUARDED = {"compiled": "torch.compile", "teacher": "fast path", "all_in_thread": "another thread"}
+"""The cause that each one's warning names."""
+ARCHITECTURES |= {name: ("images", partial(_reads_ahead, name)) for name in (*READS, *UNGUARDED)}
 
 
 # ---- images ------------------------------------------------------------------------------------------------

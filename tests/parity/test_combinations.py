@@ -59,6 +59,15 @@ FACTORS = {
     },
     "loss": {"": {}, "weighted": {"program.args.weighted": True}},
     "shards": {"": {}, "shards": {"aggregation.shards": 2}},
+    "wait": {"": {}, "adaptiveWait": {"aggregation.adaptiveWait": True}},
+    "overlap": {
+        "": {},
+        "overlapForward": {
+            "aggregation.overlapForward": True,
+            "aggregation.wire.transport": "Tcp",
+            "program.args.held_back": True,
+        },
+    },
     "average": {"": {}, "ema": {"training.emaDecay": 0.9}},
 }
 
@@ -114,6 +123,8 @@ def test_the_rows_cover_every_pair_but_those_that_are_refused():
     covered = {pair for row in ROWS for pair in combinations(row.items(), 2)}
     assert pairs - covered == {
         (("compression", name), ("bfloat16", "bfloat16_wire")) for name in ("Int8", "BFloat16")
+    } | {
+        (("steps", "localSteps"), cell) for cell in (("wait", "adaptiveWait"), ("overlap", "overlapForward"))
     }
 
 
@@ -147,7 +158,10 @@ def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     assert job.report["final"]["held_out"] == pytest.approx(
         loop.evaluations[ITERATIONS]["held_out"], rel=within
     )
-    assert {remark["reason"] for remark in job.report["remarks"]} <= {"CompiledKeys", "DataNeverApplied"}
+    possible = {"CompiledKeys", "DataNeverApplied"}
+    if row["overlap"] and (row["processes"] or row["compile"]):
+        possible.add("ForwardNotOverlapped")
+    assert {remark["reason"] for remark in job.report["remarks"]} <= possible
 
 
 def train(job, spec):

@@ -23,6 +23,7 @@ class Ledger:
 
     def __init__(self, spec: JobSpec, origin: Origin, desire: DesiredState) -> None:
         self._async = spec.aggregation.mode is Mode.ASYNC
+        self._adaptive = spec.aggregation.adaptive_wait
         self._epoch = origin.epoch
         self.iteration = origin.iteration
         self.examples = origin.examples
@@ -149,8 +150,8 @@ class Ledger:
             assert (line.required, line.accepted) == (1, 1)
         else:
             assert line.required in self.required, "N must be the last announced value"
-            assert line.accepted <= line.required
-            assert (line.note is None) == (line.accepted == line.required), (
+            assert line.accepted <= line.required or self._adaptive
+            assert (line.note is None) == (line.accepted >= line.required), (
                 "an update has a note exactly when k < N"
             )
         self.iteration += 1

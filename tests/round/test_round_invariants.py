@@ -35,13 +35,17 @@ class HostileWorld(RuleBasedStateMachine):
         evaluates=st.integers(0, 2),
         origin=st.sampled_from([Origin(), Origin(iteration=3, examples=24, next_ticket=9, returned=(4, 7))]),
         everyone=st.booleans(),
+        waits=st.booleans(),
     )
-    def begin(self, mode, workers, backups, policy, requeue, ends, batches, evaluates, origin, everyone):
+    def begin(
+        self, mode, workers, backups, policy, requeue, ends, batches, evaluates, origin, everyone, waits
+    ):
         backups = backups if mode == "BackupSync" else 0
         aggregation = {
             "belowQuorum": {"policy": policy, "deadlineSeconds": 20},
             "droppedBatches": requeue,
             "nonFiniteLimit": 4,
+            "adaptiveWait": waits and mode != "Async",
         }
         if mode == "Async":
             aggregation["maxStaleness"] = 3
@@ -128,6 +132,13 @@ class HostileWorld(RuleBasedStateMachine):
     @rule(data=st.data())
     def abandon(self, data):
         self.job.abandon(data.draw(st.sampled_from(sorted(self.job.assignments))))
+
+    @precondition(lambda self: self.computing())
+    @rule(size=st.integers(0, 2), remaining=st.sampled_from([None, 0.0, 1.0, 100.0]))
+    def announce(self, size, remaining):
+        for who in self.computing():
+            own = self.job.assignments[who]
+            self.job.on(events.Progress(who, own.iteration, own.ticket, size * who.rank, remaining))
 
     @precondition(lambda self: self.computing() and self.job.now > 30)
     @rule(data=st.data())

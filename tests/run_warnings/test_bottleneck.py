@@ -117,3 +117,34 @@ def test_shards_do_not_shorten_the_chiefs_time():
 
 def test_an_occasional_evaluation_of_the_chief_is_no_bottleneck():
     assert warning(run(3, counters=run(chief=0.01), chief=600.0)) == ""
+
+
+def at_the_end(counters, **spec):
+    return [each.message for each in warnings_for(counters, RunContext.of({"spec": spec}, over=True))]
+
+
+def test_the_summary_names_overlap_forward_if_it_would_save_a_tenth():
+    idle = run(compute=1.0, transfer=0.4, shards=8)
+    (message,) = at_the_end(idle)
+    assert mentions(message, "14%", "aggregation.overlapForward: true")
+    assert not at_the_end(run(compute=1.0, transfer=0.2, shards=8))
+    assert not at_the_end(idle, program={"chief": True})
+    for fields in ({"overlapForward": True}, {"overlapForward": False}, {"localSteps": 4}):
+        assert not at_the_end(idle, aggregation=fields)
+
+
+@pytest.mark.parametrize(("workers", "late", "saved"), [(7, 1.01, "12%"), (7, 2.0, None), (20, 1.0, None)])
+def test_the_summary_names_adaptive_wait_if_it_would_save_a_tenth(workers, late, saved):
+    counters = RunCounters()
+    for iteration in range(40):
+        line = Gradient(at=0, iteration=iteration, rank=0, attempt=1, ticket=0, outcome="accepted", loss=1.0)
+        for _ in range(workers):
+            counters.take(structs.replace(line, busy_seconds=1.0))
+        ends = iteration % 8 == 0
+        counters.take(
+            structs.replace(line, outcome="dropped", to_the_end=ends, busy_seconds=late if ends else 1.0)
+        )
+    assert [mentions(one, saved, "adaptiveWait: true") for one in at_the_end(counters)] == [True] * bool(
+        saved
+    )
+    assert not at_the_end(counters, aggregation={"adaptiveWait": True})

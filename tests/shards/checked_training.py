@@ -46,7 +46,8 @@ class CheckedTraining(Program):
         return Tensors(rank, adapter=self._adapter)
 
     def loss(self, model, rank, step):
-        assert same(model.state_dict(), self.versions[step.iteration], self._tolerance), (
+        right = same(model.state_dict(), self.versions[step.iteration], self._tolerance)
+        assert right or self.job.steps[rank].current_task("loss").over, (
             f"worker {rank} computes on other parameters than those of iteration {step.iteration}"
         )
         plan = self.plans[rank].popleft() if self.plans[rank] else ""
@@ -111,7 +112,7 @@ class CheckedTraining(Program):
         assert all(chunk.isfinite().all() for chunk in chunks), "a gradient with a NaN was accepted"
 
     def _apply(self, update: Apply) -> None:
-        assert len(update.contributions) == self.job.desired.workers
+        assert len(update.contributions) == self.job.desired.workers + update.extra
         if (schema := self.job.store.parameters.schema).hash != self._reference.schema.hash:
             self._reference = migrate_roles(self._reference, schema)
         gradients = []

@@ -35,15 +35,17 @@ class HostileNetwork(RuleBasedStateMachine):
         compression=st.sampled_from([None, "BFloat16"]),
         clip=st.sampled_from([None, 20.0]),
         evaluates=st.sampled_from([2, 1000]),
+        faster=st.booleans(),
         seed=st.integers(0, 2**32),
     )
-    def begin(self, backups, adapter, compression, clip, evaluates, seed):
+    def begin(self, backups, adapter, compression, clip, evaluates, faster, seed):
         self.training = CheckedTraining(
             adapter=adapter,
             shards=SHARDS,
             workers=3 - backups,
             backups=backups,
             mirrors=self.mirrors,
+            fields={"adaptiveWait": faster, "overlapForward": faster},
             wire={"compression": compression},
             training={"clipMeanNorm": clip, "emaDecay": 0.9, "evaluation": {"everyIterations": evaluates}},
             checkpoint={"everyIterations": 3, "best": {"metric": "loss", "direction": "Minimize"}},

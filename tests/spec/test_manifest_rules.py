@@ -187,3 +187,12 @@ def test_keywords_of_optimizer_groups_and_schedule_pass_through(valid):
     assert optimizer.lr == 0.001
     assert optimizer.keywords == {"weight_decay": 0.01, "betas": [0.9, 0.95]}
     assert optimizer.groups[0].overrides == {"weight_decay": 0}
+
+
+@pytest.mark.parametrize("field", ["adaptiveWait", "overlapForward"])
+@pytest.mark.parametrize("kind", ["chief", "ddp", "Async", "localSteps"])
+def test_the_fields_for_mean_gradients_are_refused_in_other_jobs(field, kind, problems, absent):
+    script = {"spec.program": {"script": "train.py", kind: True}, "spec.training": absent}
+    others = {"Async": {f"{A}.mode": "Async", f"{A}.backupWorkers": 0}, "localSteps": {f"{A}.localSteps": 2}}
+    (problem,) = problems(others.get(kind, script) | {f"{A}.{field}": True})
+    assert mentions(problem, f"aggregation.{field}", kind, f"remove {field}")

@@ -73,7 +73,16 @@ class ShardedJob:
     """Real replicas, which start in their first turn."""
 
     def __init__(
-        self, program=None, *, shards=3, workers=2, backups=0, wire=None, mirrors=None, **sections
+        self,
+        program=None,
+        *,
+        shards=3,
+        workers=2,
+        backups=0,
+        wire=None,
+        mirrors=None,
+        fields=None,
+        **sections,
     ) -> None:
         self.program, self.network = program or Program(), Network()
         self._folder, self._patches = tempfile.TemporaryDirectory(), pytest.MonkeyPatch()
@@ -87,7 +96,7 @@ class ShardedJob:
             "mirrorShards": mirrors,
         }
         aggregation |= {"wire": {"chunkBytes": 4096, "transport": "Tcp"} | timing | (wire or {})}
-        aggregation |= {"belowQuorum": {"deadlineSeconds": 80_000}, "nonFiniteLimit": 100}
+        aggregation |= {"belowQuorum": {"deadlineSeconds": 80_000}, "nonFiniteLimit": 100} | (fields or {})
         self.job = job_with(aggregation, sections)
         self.spec, self.attempts = self.job.spec, dict.fromkeys(range(shards), 1)
         self.desired = Desired(
@@ -104,6 +113,7 @@ class ShardedJob:
         self.servers: dict[str, ShardServer] = {}
         self.signals: dict[str, SimpleNamespace] = {}
         self.models: dict[int, nn.Module] = {}
+        self.steps: dict[int, StepRunner] = {}
         self.metrics: dict[int, WorkerMetrics] = {}
         self.on_service = lambda _: None
         self.epoch, self._starts, self.service = 0, Counter(), None
@@ -275,6 +285,7 @@ class ShardedJob:
 
             loop = WorkerLoop(launch, spec, member, flat, Evaluator(flat, evaluate, spec), None)
             steps = StepRunner(spec, member, flat, loop, LoggedValues(member.notice, metrics.logged))
+            stack.callback(steps.leave_step)
             member.join(ModelInfo(flat.schema, flat.initial, lambda: None, flat.frozen()))
             try:
                 self._train(steps, model, launch.rank)
@@ -283,6 +294,7 @@ class ShardedJob:
         return loop.exit_code
 
     def _train(self, steps: StepRunner, model: nn.Module, rank: int) -> None:
+        self.steps[rank] = steps
         while (step := steps.begin_step()) is not None:
             if (loss := self.program.loss(model, rank, step)) is None:
                 steps.interrupt()

@@ -7,7 +7,7 @@ from msgspec.msgpack import Decoder
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import TensorEntry
 
-from .wire_examples import FROM_AGGREGATOR
+from .wire_examples import EVERY
 
 NONCE, MAC = bytes(range(32)), bytes(range(32, 64))
 TENSOR = TensorEntry("trainable.head.weight", "float32", (3, 4), "buffer")
@@ -70,7 +70,7 @@ SHARD_MESSAGES = {name: message for messages in BY_DECODER.values() for name, me
 DECODERS = {name: decoder for decoder, messages in BY_DECODER.items() for name in messages}
 
 for decoder, messages in BY_DECODER.items():
-    known = map(type, (*messages.values(), *FROM_AGGREGATOR.values()))
+    known = map(type, (*messages.values(), *EVERY.values()))
     assert set(get_args(decoder.type)) <= set(known), "every message needs an example"
 assert set(map(type, COMMANDS + CHIEF_COMMANDS)) == set(get_args(shard.Command)), (
     "every command needs an example"

@@ -42,6 +42,7 @@ from backupsync_worker.session import Session, current, join
 from backupsync_worker.tensors.device_selection import GpuUnusableError, set_up_device
 from backupsync_worker.tensors.model_checks import to_training
 from backupsync_worker.tensors.seeding import seed_script
+from backupsync_worker.training.forward_overlap import ForwardAbandoned
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 _RESERVED_CODES: Final = (Exit.RESTART, Exit.FENCED)
@@ -162,7 +163,14 @@ def train(session: Session, program: Program) -> None:
     evaluate, collate = getattr(program, "evaluate", None), getattr(program, "collate", None)
     model = session.attach(model, dataset, evaluate, collate)
     for _ in session:
-        session.push(*loss_and_weight(program.loss(model, session.batch())))
+        try:
+            session.push(*loss_and_weight(program.loss(model, session.batch())))
+        except ForwardAbandoned:
+            continue
+        except Exception:  # perhaps from the NaN in a parameter that had not arrived
+            if not session.steps.may_have_read_early:
+                raise
+            session.steps.repeat_without_overlap()
 
 
 def _prepare_script(launch: WorkerLaunch, spec: ProgramSpec) -> Path:
@@ -230,7 +238,13 @@ def _exit_code_for_error(error: BaseException) -> int:
     session = current()
     works = session is not None and (session.computed or (session.succeeded and session.checks.has_pushed))
     code = Exit.CRASHED if works or not may_recur(error) else Exit.BROKEN
-    return _fail(code, f"the program raised {type(error).__name__}", error)
+    message = f"the program raised {type(error).__name__}"
+    if session is not None and session.attached and session.steps.may_have_read_early:
+        message += (
+            " while parameters were still arriving; if it reads them outside torch operations, it has found "
+            "NaN, and aggregation.overlapForward must be removed"
+        )
+    return _fail(code, message, error)
 
 
 def _program_line(error: BaseException) -> str:

@@ -352,7 +352,7 @@ class Session:
         if not self.closed:
             self.closed = True
             if self._steps is not None:
-                self._steps.exit_autocast()
+                self._steps.leave_step()
             self.checks.close()
             if self._loop is not None:
                 self._loop.close()

@@ -52,6 +52,8 @@ class Dispatcher:
             wire.InitialDone: lambda peer, message, _: handshake.on_initial_done(peer, message),
             wire.ProgramDigests: lambda peer, message, _: handshake.on_program(peer, message),
             wire.Ready: self._on_ready,
+            wire.ParameterOrder: self._on_order,
+            wire.Progress: self._on_progress,
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
             wire.Commit: self._on_commit,
@@ -156,6 +158,14 @@ class Dispatcher:
         else:
             peer.ready = message
 
+    def _on_order(self, peer: Peer, message: wire.ParameterOrder, _: Buffer | None) -> None:
+        peer.order = message
+
+    def _on_progress(self, peer: Peer, message: wire.Progress, _: Buffer | None) -> None:
+        self._feed(
+            events.Progress(peer.member, message.iteration, message.ticket, message.size, message.remaining)
+        )
+
     def _on_chunk(self, peer: Peer, message: wire.Chunk | wire.Buffers, payload: Buffer | None) -> None:
         self._gradients(peer).put(peer.member, message, payload)
 
@@ -185,8 +195,10 @@ class Dispatcher:
         peer.answered(returns=False)
         self._gradients(peer).abandon(peer.member, message.iteration, message.ticket)
         self._answered(peer, message)
-        why = message.unreadable or ""
-        self._feed(events.BatchAbandoned(peer.member, message.iteration, message.ticket, message.timing, why))
+        why, repeat = message.unreadable or "", message.repeat is True
+        self._feed(
+            events.BatchAbandoned(peer.member, message.iteration, message.ticket, message.timing, why, repeat)
+        )
 
     def _answered(self, peer: Peer, message: wire.Commit | wire.Abandoned) -> None:
         self._executor.busy.answered(peer.member, message.ticket, message.timing, *self._span)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import zmq
 
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import Hello, Ready
+from backupsync.wire.messages import Hello, ParameterOrder, Ready
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
@@ -45,6 +45,8 @@ class Peer:
     """SHA-256 of the frozen section that the worker already has."""
     version: int | None = None
     """Iteration of the quantized parameters that it was last sent."""
+    order: ParameterOrder | None = None
+    """The order in which the worker wants its parameters, if it computes while they arrive."""
     memory: SharedMemory | None = None
     """Shared memory for its gradients; None if it must send them."""
     maps: bool = False

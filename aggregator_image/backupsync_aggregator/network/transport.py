@@ -2,14 +2,17 @@
 
 import contextlib
 import socket
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import urlsplit
 
 import zmq
+from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import WireSpec
@@ -17,6 +20,7 @@ from backupsync.wire.frames import Buffer, encode, largest_message
 from backupsync.wire.messages import (
     WEIGHTS_CHUNK_BYTES,
     FromAggregator,
+    ParameterOrder,
     Parameters,
     Refused,
     WeightsChunk,
@@ -188,7 +192,8 @@ class Sender:
         self._link = link
         self._epoch = epoch
         self._chunk_bytes = chunk_bytes
-        self._version: dict[Section, tuple[int, list[list[Part]]]] = {}
+        self._version: dict[Section, tuple[object, list[list[Part]]]] = {}
+        """The messages of each section that was sent last, after their iteration and order."""
 
     def send(self, peer: Peer, message: FromAggregator) -> None:
         """Send one message to a peer."""
@@ -200,7 +205,11 @@ class Sender:
 
     def send_section(self, peer: Peer, section: Section, iteration: int, data: memoryview) -> None:
         """Send a section of the parameters in chunks, without copying it."""
-        for frames in self._frames(section, iteration, data):
+        order = peer.order if section == "moving" else None
+        if section not in self._version or self._version[section][0] != (iteration, order):
+            messages = section_messages(self._epoch, section, iteration, data, self._chunk_bytes, order)
+            self._version[section] = (iteration, order), messages
+        for frames in self._version[section][1]:
             self.send_frames(peer, frames)
 
     def send_weights(self, route: bytes, header: WeightsHeader, tensors: Sequence[memoryview]) -> None:
@@ -232,37 +241,63 @@ class Sender:
         except PeerUnreachable as error:
             self.lose(peer, str(error))
 
-    def _frames(self, section: Section, iteration: int, data: memoryview) -> list[list[Part]]:
-        """Return the messages of one version, cached for all workers."""
-        known = self._version.get(section)
-        if known and known[0] == iteration:
-            return known[1]
-        self._version[section] = (
-            iteration,
-            section_messages(self._epoch, section, iteration, data, self._chunk_bytes),
-        )
-        return self._version[section][1]
-
 
 def section_messages(
-    epoch: int, section: Section, iteration: int, data: memoryview, chunk_bytes: int
+    epoch: int,
+    section: Section,
+    iteration: int,
+    data: memoryview,
+    chunk_bytes: int,
+    order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
     """Encode a section of the parameters in chunks, without copying it."""
-    return [
-        [
-            *encode(Parameters(epoch, iteration, section, offset, len(data))),
-            zmq.Frame(data[offset : offset + size]),
-        ]
-        for offset, size in chunks(len(data), chunk_bytes)
+    total = len(data)
+    wanted = order.offsets if order is not None and order.total == total else ()
+    cuts = sorted({0, total, *(offset for offset in wanted if offset < total)})
+    pieces = [
+        SentChunk(begin + offset, data[begin + offset : begin + offset + size])
+        for begin, end in pairwise(cuts)
+        for offset, size in chunks(end - begin, chunk_bytes)
     ]
+    return _encode(Parameters(epoch, iteration, section, 0, total), pieces, order)
 
 
 def delta_messages(
-    epoch: int, iteration: int, total: int, versions: Sequence[Sequence[SentChunk]]
+    epoch: int,
+    iteration: int,
+    total: int,
+    versions: Sequence[Sequence[SentChunk]],
+    order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
     """Encode consecutive compressed versions of the `moving` section, of which the last is `iteration`."""
     return [
-        [*encode(Parameters(epoch, number, "moving", offset, total, form=form)), zmq.Frame(data)]
+        message
         for number, version in enumerate(versions, iteration - len(versions) + 1)
-        for offset, data, form in version
+        for message in _encode(Parameters(epoch, number, "moving", 0, total), version, order)
     ]
+
+
+def _encode(
+    header: Parameters, pieces: Sequence[SentChunk], order: ParameterOrder | None
+) -> list[list[Part]]:
+    if order is not None and order.total == header.total:
+        pieces = _in_order(pieces, order)
+    return [
+        [
+            *encode(structs.replace(header, offset=offset, form=form, index=index if order else UNSET)),
+            zmq.Frame(data),
+        ]
+        for index, (offset, data, form) in enumerate(pieces)
+    ]
+
+
+def _in_order(pieces: Sequence[SentChunk], order: ParameterOrder) -> list[SentChunk]:
+    """Sort consecutive chunks so that each comes as early as any range that it overlaps."""
+    turn = {0: 0} | {offset: index for index, offset in enumerate(order.offsets)}
+    starts, ends = sorted(turn), dict(pairwise([*(piece.offset for piece in pieces), order.total]))
+
+    def first_turn(piece: SentChunk) -> int:
+        first, last = bisect_right(starts, piece.offset) - 1, bisect_left(starts, ends[piece.offset])
+        return min(turn[start] for start in starts[first:last])
+
+    return sorted(pieces, key=first_turn)

@@ -1,7 +1,7 @@
 """Assigns tickets to workers, and takes back the tickets of workers that have left."""
 
 from backupsync.wire.messages import Outcome, Reason
-from backupsync_aggregator.round import evaluation_scheduler
+from backupsync_aggregator.round import adaptive_wait, evaluation_scheduler
 from backupsync_aggregator.round.effects import AssignTicket, SendOutcome
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.tickets import runs_to_the_end
@@ -89,6 +89,7 @@ def may_compute(state: State, worker: WorkerState) -> bool:
         and not worker.evaluating
         and not state.has_contributed(worker.member.rank)
         and _needs_another_rank(state, worker)
+        and not adaptive_wait.is_too_late_to_start(state)
     )
 
 
@@ -128,7 +129,7 @@ def requeue_late(state: State) -> None:
         return
     for worker in state.computing():
         if worker.assignment is not None and not worker.assignment.requeued:
-            state.tickets.dropped(worker.assignment.ticket, worker.member.rank)
+            state.drop_ticket(worker.assignment.ticket, worker)
             worker.assignment = worker.assignment._replace(requeued=True)
 
 

@@ -83,6 +83,8 @@ class Apply:
     """In a replay: whether the traced aggregator let Int8 blocks span tensors."""
     prepared: bool = False
     """Whether `Prepare` has succeeded for it."""
+    extra: int = 0
+    """The number of contributions after the N-th."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,6 +69,17 @@ class MemberReady:
 
 
 @dataclass(frozen=True, slots=True)
+class Progress:
+    """A worker has loaded a mini-batch of `size` elements, or expects to finish in `remaining` seconds."""
+
+    member: MemberId
+    iteration: int
+    ticket: int
+    size: int = 0
+    remaining: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Committed:
     """A worker committed a gradient, and the parameter store has checked it."""
 
@@ -108,6 +119,8 @@ class BatchAbandoned:
     """The time spent on it, by the worker's clock."""
     unreadable: str = ""
     """The dataset's error, if that was the cause."""
+    repeat: bool = False
+    """Whether the worker asks for the same ticket again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +207,9 @@ class ChiefFinished:
 class Tick:
     """Time has passed, so deadlines must be checked."""
 
+    silent: frozenset[MemberId] = frozenset()
+    """The workers that have missed a heartbeat."""
+
 
 Event = (
     DesiredState
@@ -201,6 +217,7 @@ Event = (
     | MemberJoined
     | MemberLeft
     | MemberReady
+    | Progress
     | Committed
     | Prepared
     | GradientResent

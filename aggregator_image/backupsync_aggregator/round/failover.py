@@ -49,7 +49,7 @@ def on_resent(state: State, event: events.GradientResent) -> None:
 
 def _take_back(state: State, accepted: Acceptance, *, resending: bool) -> None:
     worker, assignment, commit, _ = accepted
-    del state.accepted_ranks[worker.member.rank]
+    del state.accepted_ranks[worker.member.rank], state.arrivals[worker.member]
     state.losses.pop(worker.member, None)
     worker.accepted -= 1
     if resending and worker.live:

@@ -63,6 +63,10 @@ def on_abandoned(state: State, event: events.BatchAbandoned) -> None:
     worker.assignment = None
     if event.unreadable:
         _count_unreadable(state, worker, assignment, event.unreadable)
+    elif event.repeat and not assignment.requeued:
+        worker.count_dropped()
+        release_reserved(state, worker)
+        worker.reserved = assignment.ticket
     elif state.is_async or assignment.iteration == state.iteration:
         _take_back(state, worker, assignment)
     else:
@@ -171,6 +175,7 @@ def _accept(
         )
     )
     state.accepted_ranks[worker.member.rank] = worker.member
+    state.arrivals[member] = state.now, assignment
     if math.isfinite(commit.loss):
         state.losses[member] = commit.loss, commit.examples if weight is None else weight
     check_batch_size(state, commit)
@@ -194,7 +199,7 @@ def _drop(state: State, worker: WorkerState, assignment: Assignment, commit: Com
 def _count_dropped(state: State, worker: WorkerState, assignment: Assignment) -> None:
     worker.count_dropped()
     if not assignment.requeued:
-        state.tickets.dropped(assignment.ticket, worker.member.rank)
+        state.drop_ticket(assignment.ticket, worker)
     state.needs_assignment = state.needs_assignment or state.tickets.scarce
 
 
@@ -221,7 +226,7 @@ def _refuse(
     worker.refused += 1
     worker.last_outcome = Outcome.REFUSED.value
     if reason is Reason.INCOMPLETE:
-        state.tickets.dropped(assignment.ticket, worker.member.rank)
+        state.drop_ticket(assignment.ticket, worker)
     else:
         state.tickets.done(assignment.ticket)  # the mini-batch itself may be the cause
     state.emit(SendOutcome(worker.member, *assignment[:2], Outcome.REFUSED, reason=reason))

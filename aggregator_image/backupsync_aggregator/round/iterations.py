@@ -2,7 +2,7 @@
 
 from backupsync import reasons
 from backupsync.trace import Resized
-from backupsync_aggregator.round import evaluation_scheduler
+from backupsync_aggregator.round import adaptive_wait, evaluation_scheduler
 from backupsync_aggregator.round.assignment import requeue_late
 from backupsync_aggregator.round.effects import Apply, NotifyStale
 from backupsync_aggregator.round.quorum import QuorumChange
@@ -13,25 +13,31 @@ from backupsync_aggregator.round.worker_state import WorkerState
 
 
 def is_complete(state: State) -> bool:
-    """Whether the current iteration has enough gradients."""
-    return state.begun and state.conclusion is None and len(state.contributions) >= state.quorum.goal
+    """Whether the current iteration has enough gradients, and waits for no more."""
+    enough = state.begun and state.conclusion is None and len(state.contributions) >= state.quorum.goal
+    return enough and not adaptive_wait.waits(state)
 
 
 def complete(state: State) -> None:
     """Emit the update, notify the late workers and advance to the next iteration."""
     contributions = tuple(state.contributions)
+    extra = max(0, len(contributions) - state.quorum.nominal)
     state.record_accepted()
-    state.emit(Apply(state.iteration, contributions, state.examples, prepared=state.prepares))
+    state.emit(Apply(state.iteration, contributions, state.examples, prepared=state.prepares, extra=extra))
     state.record(line := iteration_line(state, contributions))
     state.after_update(line.loss)
     if state.spec.aggregation.abandon_late and not state.is_async:
         for worker in state.computing():
             state.emit(NotifyStale(worker.member, state.iteration))
     requeue_late(state)
+    adaptive_wait.note_late_workers(state)
+    state.extra_gradients += extra
     state.iteration += 1
     state.examples += sum(c.examples for c in contributions)
     state.iteration_began = state.now
     state.contributions.clear()
+    state.arrivals.clear()
+    state.announcements = 0
     state.losses.clear()
     state.accepted_ranks.clear()
     _between_iterations(state)

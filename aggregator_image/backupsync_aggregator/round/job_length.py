@@ -120,7 +120,11 @@ def examples_total(state: State) -> int | None:
 
 
 def _examples_per_iteration(state: State) -> float:
-    return float(state.quorum.required * state.spec.ticket_size)
+    return _gradients_per_iteration(state) * state.spec.ticket_size
+
+
+def _gradients_per_iteration(state: State) -> float:
+    return state.quorum.required + state.extra_gradients / max(1, state.iteration - state.origin.iteration)
 
 
 def _tickets_left(state: State) -> int | None:
@@ -133,7 +137,7 @@ def _tickets_per_iteration(state: State) -> float:
     """Return the tickets used per update: N, or up to N + b if dropped mini-batches are discarded."""
     done = state.iteration - state.origin.iteration
     if state.tickets.requeues or done < 1:
-        return float(state.quorum.required)
+        return _gradients_per_iteration(state)
     used = state.tickets.next - state.origin.next_ticket + len(state.origin.returned)
     used -= len(state.unfinished_tickets())
     return max(float(state.quorum.required), used / done)

@@ -37,6 +37,7 @@ class ReplayRound:
     # A replay drops no gradient and allocates no ticket.
     backups = next_ticket = 0
     returned: tuple[int, ...] = ()
+    deadline = None
 
     def __init__(
         self,
@@ -264,7 +265,10 @@ class ReplayRound:
         parts = [self._done.pop(gradient.rank) for gradient in sorted(update, key=lambda g: g.place or 0)]
         normalize = self._lines[self.iteration].normalized is True
         shared = not any(gradient.protocol for gradient in update)
-        self._effects.append(Apply(self.iteration, tuple(parts), self.examples, normalize, shared))
+        extra = max(0, len(parts) - self._lines[self.iteration].required)
+        self._effects.append(
+            Apply(self.iteration, tuple(parts), self.examples, normalize, shared, extra=extra)
+        )
         line = msgspec.structs.replace(
             self._lines[self.iteration], at=self._now, seconds=self._now - self.iteration_began
         )

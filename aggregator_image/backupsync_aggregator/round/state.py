@@ -199,6 +199,15 @@ class State:
         self.iteration_began = now
         self.contributions: list[Contribution] = []
         """The accepted gradients of the current iteration, by place."""
+        self.arrivals: dict[MemberId, tuple[float, Assignment]] = {}
+        """When each of them was accepted, and its assignment."""
+        self.deadline: float | None = None
+        """While the iteration has N gradients and waits for more, when it stops waiting."""
+        self.silent: frozenset[MemberId] = frozenset()
+        self.announcements = 0
+        """How many finishes have been announced in the current iteration."""
+        self.extra_gradients = 0
+        """The gradients after the N-th that this aggregator has applied."""
         self.prepares = False
         """Whether shards can fail over, so that an iteration completes only once its mean is safe."""
         self.unrecorded: list[Acceptance] = []
@@ -284,6 +293,10 @@ class State:
                 detail=detail,
             )
         )
+
+    def drop_ticket(self, ticket: int, worker: WorkerState) -> None:
+        """Requeue or discard a ticket that the worker was late with."""
+        self.tickets.dropped(ticket, worker.member.rank, self.roster.live, by_slow_worker=worker.is_slow)
 
     def has_contributed(self, rank: int) -> bool:
         """Whether the rank has an accepted gradient in the current iteration."""

@@ -4,8 +4,8 @@ It implements algorithm 4 of Chen et al., "Revisiting Distributed Synchronous SG
 the current iteration, drop the others, and update once there are N. It also decides what the paper leaves
 open: membership, refusals, dropped mini-batches, lost workers and the end of the data.
 
-One handler applies each event, and `_settle` then derives the consequences. Except between iterations, the
-cost of an event does not depend on the number of workers.
+One handler applies each event, and `_settle` then derives the consequences. Until an iteration has N
+gradients, the cost of an event does not depend on the number of workers.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,6 +15,7 @@ from backupsync import reasons
 from backupsync.control_api import Phase
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import (
+    adaptive_wait,
     assignment,
     chief,
     events,
@@ -55,7 +56,7 @@ class Round:
         state = self._state
         if state.finish is not None:
             return self._dismiss_latecomer(event)
-        state.now = now
+        state.now, state.deadline = now, None
         state.effects = []
         _HANDLERS[type(event)](state, event)
         _settle(state)
@@ -82,6 +83,11 @@ class Round:
     def iteration_began(self) -> float:
         """When the current iteration started."""
         return self._state.iteration_began
+
+    @property
+    def deadline(self) -> float | None:
+        """When the round needs a `Tick`, to stop waiting for gradients after the N-th."""
+        return self._state.deadline
 
     @property
     def required(self) -> int:
@@ -218,8 +224,9 @@ def _chosen(state: State, event: events.SplitChosen) -> None:
         state.chosen, state.needs_check = event.workers, True
 
 
-def _tick(state: State, _: events.Tick) -> None:
-    state.needs_check = True
+def _tick(state: State, event: events.Tick) -> None:
+    state.needs_check, state.silent = True, event.silent
+    state.needs_assignment = state.needs_assignment or state.announcements > 0
 
 
 def _noticed(state: State, event: events.ProgramWarning) -> None:
@@ -232,6 +239,7 @@ _HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     events.MemberJoined: membership.on_joined,
     events.MemberLeft: membership.on_left,
     events.MemberReady: _ready,
+    events.Progress: adaptive_wait.on_progress,
     events.Committed: gradient_outcomes.on_committed,
     events.Prepared: failover.on_prepared,
     events.GradientResent: failover.on_resent,

@@ -35,6 +35,8 @@ class TicketAllocator:
         """The number of workers lost while computing each ticket."""
         self._late: dict[int, set[int]] = {}
         """The ranks that were late with each requeued ticket."""
+        self.drops: dict[int, int] = {}
+        """For each of these tickets, how often it was late on a worker that is not always late."""
         self.scarce = False
         """Set once a request found no ticket; from then on none is reserved in advance."""
 
@@ -54,7 +56,7 @@ class TicketAllocator:
 
     def restart(self, first: int) -> None:
         """Continue at this ticket, and discard the requeued ones."""
-        self.next, self._returned, self._losses, self._late = first, [], {}, {}
+        self.next, self._returned, self._losses, self._late, self.drops = first, [], {}, {}, {}
 
     def end_at(self, limit: int) -> None:
         """Set the total number of tickets, and discard the requeued ones beyond it."""
@@ -128,10 +130,13 @@ class TicketAllocator:
             tried.clear()
         return self.record_loss(ticket, requeued=requeued)
 
-    def dropped(self, ticket: int, rank: int) -> None:
-        """Requeue or discard the ticket of a gradient that `rank` delivered late."""
+    def dropped(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
+        """Requeue or discard the ticket of a gradient that `rank`, one of `ranks`, delivered late."""
         if self.requeues:
-            self._late.setdefault(ticket, set()).add(rank)
+            late = self._late.get(ticket, set()) | {rank}
+            # A costly mini-batch is late on every rank, and must not wait for the end of the data.
+            self._late[ticket] = {rank} if 0 < ranks <= len(late) else late
+            self.drops[ticket] = self.drops.get(ticket, 0) + (not by_slow_worker)
             self.give_back(ticket)
         else:
             self.done(ticket)
@@ -140,3 +145,4 @@ class TicketAllocator:
         """Forget a ticket that will not be requeued."""
         self._losses.pop(ticket, None)
         self._late.pop(ticket, None)
+        self.drops.pop(ticket, None)

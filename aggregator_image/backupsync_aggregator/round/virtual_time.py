@@ -19,7 +19,7 @@ from backupsync.control_api import DesiredMember
 from backupsync.inject import Injector, Profile, local_node
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import Outcome, Reason, Timing
-from backupsync_aggregator.round import events
+from backupsync_aggregator.round import adaptive_wait, events
 from backupsync_aggregator.round.effects import (
     Apply,
     AssignTicket,
@@ -44,6 +44,8 @@ class Task:
 
     request: AssignTicket | Evaluate
     answer: Answer | None = None
+    size: int = 0
+    """The tensor elements in its mini-batch, if the process has reported them."""
 
 
 @dataclass(slots=True)
@@ -106,6 +108,11 @@ class ProcessPool:
         if process.worker is not None and process.worker.member == event.member and process.doing is None:
             process.ready, process.worker.holds = True, event.holds
 
+    def progressed(self, event: events.Progress) -> None:
+        """Note the size of a mini-batch. The process's real times mean nothing."""
+        if (task := self._all[event.member.rank].doing) is not None:
+            task.size = event.size or task.size
+
     def answered(self, answer: Answer, iteration: int) -> None:
         """Store an answer with its task."""
         process = self._all[answer.member.rank]
@@ -166,6 +173,7 @@ class _RunningTask:
     task: Task
     since: float
     seconds: float
+    paused: bool = False
     abandoned: bool = False
     notified: bool = False
     """Whether its process has been sent the outcome."""
@@ -193,6 +201,10 @@ class VirtualRound(Round):
         self._computed_by: dict[MemberId, MemberId] = {}
         """The process that holds each accepted gradient of the current iteration."""
         self._out: list[Effect] = []
+
+    @property
+    def deadline(self) -> None:
+        """No deadline is in real time."""
 
     def on(self, event: events.Event, now: float) -> list[Effect]:
         """Handle an event from a process or the backend; return the effects in order."""
@@ -222,6 +234,8 @@ class VirtualRound(Round):
             case events.ProgramFinished() | events.ProgramWarning():
                 self._begin(None)
                 self._feed(replace(event, member=MemberId(0, 1)))
+            case events.Progress():
+                self.processes.progressed(event)
             case events.Tick():
                 pass
             case _ if isinstance(event, Answer):
@@ -247,7 +261,13 @@ class VirtualRound(Round):
         while self._new:  # reaching the end of the data takes no time
             if isinstance((running := self._new.pop()).task.answer, events.DataExhausted):
                 self._expect(running, self.now)
+            else:
+                self._announce(running)
         at, _, running = self._due[0]
+        if (deadline := self._state.deadline) is not None and deadline < at:
+            self.now = deadline
+            self._feed(events.Tick())
+            return True
         request, answer = running.task.request, running.task.answer
         over = self.phase == "Evaluating" and isinstance(request, AssignTicket)
         if over or self._running.get(request.member) is not running:
@@ -261,6 +281,14 @@ class VirtualRound(Round):
         self.now = at
         self._deliver(running, None if running.abandoned else answer)
         return True
+
+    def _announce(self, running: _RunningTask) -> None:
+        """Note when a ticket will finish. A paused worker counts as one whose loader stalls."""
+        if isinstance(request := running.task.request, AssignTicket):
+            loaded = events.Progress(request.member, request.iteration, request.ticket, running.task.size)
+            if not running.paused:
+                adaptive_wait.on_progress(self._state, loaded)
+            adaptive_wait.on_progress(self._state, replace(loaded, remaining=running.seconds))
 
     def _deliver(self, running: _RunningTask, answer: Answer | None) -> None:
         """Deliver a virtual worker's answer, or abandon its task if it is None, and make the worker ready."""
@@ -284,7 +312,9 @@ class VirtualRound(Round):
             match effect:
                 case AssignTicket(member, iteration, ticket):
                     count = self._state.spec.aggregation.steps
-                    self._start(effect, self._injectors[member.rank].steps(iteration, ticket, count).due(0.0))
+                    step = self._injectors[member.rank].steps(iteration, ticket, count)
+                    self._start(effect, step.due(0.0))
+                    self._running[member].paused = step.extra_seconds > 0
                 case Evaluate():
                     self._start(effect, 0.0)
                 case NotifyStale(member):

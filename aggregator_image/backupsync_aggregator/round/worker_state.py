@@ -23,6 +23,11 @@ class Assignment(NamedTuple):
     """Whether the ticket was already requeued because its iteration completed without it."""
     commit: Commit | None = None
     """Its COMMIT, while the worker sends part of an accepted gradient again."""
+    loaded: float | None = None
+    """With `adaptiveWait`, when the worker had its mini-batch."""
+    size: int = 0
+    finish: float | None = None
+    """When the worker expects to finish."""
 
 
 class AssignmentView(NamedTuple):
@@ -74,6 +79,16 @@ class WorkerState:
     refused: int = 0
     commits: int = 0
     last_outcome: str | None = None
+    late_in_a_row: int = 0
+    """With `adaptiveWait`, its consecutive gradients that came too late to lower the time per example."""
+    awaited_in: int = -1
+    """The last iteration that waited for it because of its announcement."""
+    waits_in_vain: int = 0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether its lateness stays with the worker, whatever its mini-batch."""
+        return self.late_in_a_row >= 3
 
     @property
     def exhausted(self) -> bool:

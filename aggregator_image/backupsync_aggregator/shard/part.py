@@ -79,6 +79,8 @@ class PartServer:
         self._steps: list[shard.StepResult] = []
         self._encoded: dict[tuple[object, ...], Sequence[Sequence[Part]]] = {}
         """The messages of each section that the current batch of commands has sent."""
+        self._unsent: dict[int, list[Sequence[Part]]] = {}
+        """The parameters for each connection whose worker computes while they arrive."""
         self._batching, self._averaged = ReportBatching(), 0
 
     @property
@@ -106,7 +108,10 @@ class PartServer:
                 self._awaited, self._means = None, {n: mean for n, mean in self._means.items() if n > number}
             if self._awaited is not None and isinstance(self.backlog[0][0], shard.Step):
                 break
+            if not isinstance(self.backlog[0][0], shard.SendParameters | shard.Discard):
+                self._send_in_turns()
             self._run(*self.backlog.popleft())
+        self._send_in_turns()
         self._encoded.clear()
 
     def seconds_until_report(self) -> float:
@@ -276,10 +281,11 @@ class PartServer:
         section, iteration = command.section, command.iteration
         quantized = model.quantized if section == "moving" and not command.exact else None
         behind = None if quantized is None or connection.version is None else iteration - connection.version
-        key = (section, iteration, command.exact, behind)
+        order = connection.order if section == "moving" else None
+        key = (section, iteration, command.exact, behind, order)
         if key not in self._encoded and quantized is not None:
             self._encoded[key] = delta_messages(
-                self._shard.epoch, iteration, len(model.published()), quantized.versions(behind)
+                self._shard.epoch, iteration, len(model.published()), quantized.versions(behind), order
             )
         elif key not in self._encoded:
             if section == "ema":
@@ -287,8 +293,18 @@ class PartServer:
             else:
                 data = model.published() if section == "moving" else model.frozen_section()
             self._encoded[key] = section_messages(
-                self._shard.epoch, section, iteration, data, self._shard.wire.chunk_bytes
+                self._shard.epoch, section, iteration, data, self._shard.wire.chunk_bytes, order
             )
         if quantized is not None:
             connection.version = iteration
-        self._workers.send(connection, self._encoded[key])
+        if order is None and command.connection not in self._unsent:
+            self._workers.send(connection, self._encoded[key])
+        else:
+            self._unsent.setdefault(command.connection, []).extend(self._encoded[key])
+
+    def _send_in_turns(self) -> None:
+        """Send every worker its first chunk before any gets its second, so that all can start early."""
+        for turn in range(max(map(len, self._unsent.values()), default=0)):
+            for number, messages in self._unsent.items():
+                self._workers.send(self._workers.connection(number), messages[turn : turn + 1])
+        self._unsent.clear()

@@ -13,7 +13,7 @@ from backupsync.spec import WireSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, matches
 from backupsync.wire.frames import Buffer, Rejected, decode, encode, largest_message
-from backupsync.wire.messages import Leave, RefusalCode, Refused
+from backupsync.wire.messages import Leave, ParameterOrder, RefusalCode, Refused
 from backupsync.wire.quantization import decode_gradient
 from backupsync_aggregator.network.reassembly import detached
 from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
@@ -35,6 +35,8 @@ class Connection:
     """Messages that wait for the worker to attach."""
     version: int | None = None
     """Iteration of the compressed parameters that it was last sent."""
+    order: ParameterOrder | None = None
+    """The order in which the worker wants its parameters, if it computes while they arrive."""
     discarded: int = -1
     """The highest serial that the aggregator has discarded."""
     closing: bool = False
@@ -133,8 +135,11 @@ class WorkerServer:
         if (route := self._connections.pop(number).route) is not None:
             del self._attached[route]
 
-    def put(self, route: bytes, chunk: shard.GradientChunk, payload: Buffer) -> None:
-        """Store a chunk, unless its gradient has been discarded. Raises Rejected."""
+    def put(self, route: bytes, chunk: shard.GradientChunk | ParameterOrder, payload: Buffer) -> None:
+        """Store a worker's order, or a chunk unless its gradient has been discarded. Raises Rejected."""
+        if isinstance(chunk, ParameterOrder):
+            self._attached[route].order = chunk
+            return
         if chunk.serial <= self._attached[route].discarded:
             return
         try:

@@ -95,6 +95,7 @@ class InProcessStore(OptimizerStore):
             self._threads,
             normalize=update.normalize,
             shared_blocks=update.shared_blocks,
+            extra=update.extra,
         )
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 

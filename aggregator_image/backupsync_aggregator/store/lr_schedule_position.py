@@ -30,6 +30,7 @@ class SchedulePosition:
         self._workers: int | None = saved.get("workers")
         self._gradients: int | None = saved.get("gradients")
         self._worth: float | None = saved.get("worth")
+        self._extra_examples: int = saved.get("extra_examples", 0)
         self._noise = msgspec.convert(saved.get("noise", {}), NoiseMeter)
         self._examples: int = progress.get("examples", 0)
         self._replayed = Path(replay_file) if replay_file else None
@@ -43,6 +44,7 @@ class SchedulePosition:
         if self._gradients is None:
             self._gradients = math.ceil(self._examples / training.batch_size)
         store.rate.noise, store.rate.examples = self._noise, self._examples
+        store.rate.extra_examples = self._extra_examples
         store.rate.worth = self._worth or self._gradients / store.spec.reference_workers
         if self._replayed is not None:
             paces = paces_of(read_trace(self._replayed))
@@ -78,5 +80,6 @@ class SchedulePosition:
             "workers": self._workers,
             "gradients": self._rate.gradients if self._rate else 0,
             "worth": self._rate.worth if self._rate else 0.0,
+            "extra_examples": self._rate.extra_examples if self._rate else 0,
             "noise": msgspec.to_builtins(self._noise),
         }

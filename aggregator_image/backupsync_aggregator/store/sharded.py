@@ -121,11 +121,11 @@ class ShardedStore(OptimizerStore):
         elif measure:
             self._probe = _NoiseProbe(model.updates, gradients)
         sizes = [gradient.examples for gradient in gradients]
-        plan = plan_update(self.spec, self.rate, sizes, update.examples_before, norm)
+        plan = plan_update(self.spec, self.rate, sizes, update.examples_before, norm, update.extra)
         for position, value in written.items():
             entry = model.schema.trainable[position]
             model.state.scatter(Writer(parts), f"written.{entry.name}", entry, value)
-        delay = self._report_delay(len(gradients))
+        delay = self._report_delay(len(gradients) - update.extra)
         parts.links.command(
             shard.Step(model.updates, plan.groups, plan.scale, self._probe is not None, delay)
         )

@@ -6,7 +6,8 @@ schedule follows the applied gradients, so with more workers each update takes a
 
 The schedule is a torch scheduler on a shadow optimizer with the real optimizer's groups. Its state depends
 only on the step count, so checkpoints need not store it. Scaling follows the number of accepted gradients,
-never N + b (Chen et al., appendix A.2: 0.045·N).
+never N + b (Chen et al., appendix A.2: 0.045·N). The gradients that `adaptiveWait` adds after the N-th
+depend on timing, so they count only as progress through a job that ends by epochs or examples.
 """
 
 import inspect
@@ -92,6 +93,8 @@ class LearningRate:
         self._ahead: dict[tuple[int | None, int], list[dict[str, Any]]] = {}
         """Schedule values for local steps, by length and step; cached because rewinding is slow."""
         self.examples = 0
+        self.extra_examples = 0
+        """In a job that ends by iterations, the examples after the N-th gradients, which warmup ignores."""
         self._training = training
         self._reference = reference_workers
         self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
@@ -109,24 +112,27 @@ class LearningRate:
         self._paces, self.updates, self.gradients = paces, updates, gradients
         self._local = ()
 
-    def applied(self, gradients: int, sizes: Sequence[int] = ()) -> None:
-        """Count an update; `sizes` holds the batch size of each gradient."""
+    def applied(self, gradients: int, sizes: Sequence[int] = (), extra: int = 0) -> None:
+        """Count an update; `sizes` holds the batch size of each gradient, of which the last are `extra`."""
         training = self._training
         self.updates += 1
         self.examples += sum(sizes)
+        if extra and training.iterations is not None:
+            self.extra_examples += sum(sizes[-extra:])
         # An epoch's last ticket is short. It counts in full if the job's length is known in tickets.
         if self._local_steps == 1 or (training.epochs is not None and self._schedule.uses_job_length):
             self.gradients += gradients * self._local_steps
         else:
             self.gradients += sum(math.ceil(size / training.batch_size) for size in sizes)
         self._local = ()
-        self.worth += adascale_gain(gradients, self._reference, self.noise.guess)
+        self.worth += adascale_gain(gradients - extra, self._reference, self.noise.guess)
 
     def at(self, examples: int, accepted: int) -> Rates:
         """Return the rates of the next update, after `examples`, for a mean of `accepted` gradients."""
         pace = self._pace()
         self._schedule.advance(self._steps(pace, examples), pace.steps if pace else None)
-        factors = (self._warmup(examples) * self._scaling(accepted, name) for name in self._classes)
+        warmup = self._warmup(examples - self.extra_examples)
+        factors = (warmup * self._scaling(accepted, name) for name in self._classes)
         groups = zip(self._schedule.groups(), factors, strict=True)
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 

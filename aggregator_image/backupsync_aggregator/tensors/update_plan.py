@@ -57,14 +57,19 @@ def record_noise(
 
 
 def plan_update(
-    spec: JobSpec, rate: LearningRate, sizes: Sequence[int], examples_before: int, norm: float | None
+    spec: JobSpec,
+    rate: LearningRate,
+    sizes: Sequence[int],
+    examples_before: int,
+    norm: float | None,
+    extra: int = 0,
 ) -> UpdatePlan:
     """Plan the update from gradients with these batch `sizes`, and advance the schedule past it."""
     if spec.aggregation.steps > 1:  # the workers have applied the schedule and clipped
         plan = UpdatePlan(Rates(rate.local()[-1]).base)
     else:
-        rates, largest = rate.at(examples_before, len(sizes)), spec.training.clip_mean_norm
+        rates, largest = rate.at(examples_before, len(sizes) - extra), spec.training.clip_mean_norm
         scale = 1.0 if largest is None or norm is None else min(1.0, largest / (norm + _EPSILON))
         plan = UpdatePlan(rates.base, rates.groups, scale)
-    rate.applied(len(sizes), sizes)
+    rate.applied(len(sizes), sizes, extra)
     return plan

@@ -302,6 +302,26 @@ spec:
             to true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.mirrorShards
         - rule: >-
+            (has(self.spec.aggregation.adaptiveWait) && self.spec.aggregation.adaptiveWait) == (has(oldSelf.spec.aggregation.adaptiveWait)
+            && oldSelf.spec.aggregation.adaptiveWait) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
+            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.adaptiveWait can be changed only while the job is suspended: set runPolicy.suspend
+            to true, and wait until the job's state is Suspended
+          fieldPath: .spec.aggregation.adaptiveWait
+        - rule: >-
+            (has(self.spec.aggregation.overlapForward) && self.spec.aggregation.overlapForward) == (has(oldSelf.spec.aggregation.overlapForward)
+            && oldSelf.spec.aggregation.overlapForward) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
+            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            aggregation.overlapForward can be changed only while the job is suspended: set runPolicy.suspend
+            to true, and wait until the job's state is Suspended
+          fieldPath: .spec.aggregation.overlapForward
+        - rule: >-
             !has(self.spec.program.chief) || !self.spec.program.chief || self.spec.aggregation.workers
             == oldSelf.spec.aggregation.workers || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
             || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
@@ -368,6 +388,20 @@ spec:
                 || has(self.training.epochs)
               message: 'set exactly one of iterations, examples, epochs (given: none)'
               fieldPath: .training
+            - rule: >-
+                !has(self.aggregation.adaptiveWait) || !self.aggregation.adaptiveWait || !((has(self.program.chief)
+                && self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
+                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+              message: >-
+                aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or
+                localSteps: remove adaptiveWait, or train synchronously with training.optimizer
+            - rule: >-
+                !has(self.aggregation.overlapForward) || !self.aggregation.overlapForward || !((has(self.program.chief)
+                && self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
+                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+              message: >-
+                aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async
+                or localSteps: remove overlapForward, or train synchronously with training.optimizer
             - rule: >-
                 !has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)
               message: >-
@@ -1080,7 +1114,8 @@ spec:
                     maximum: 1000
                   backupWorkers:
                     description: >-
-                      Number of extra workers (b). Gradients that arrive after the first N are dropped.
+                      Number of extra workers (b). Gradients that arrive after the first N are dropped,
+                      unless `adaptiveWait` waits for them.
                     type: integer
                     minimum: 0
                     maximum: 1000
@@ -1099,6 +1134,18 @@ spec:
                       takes over if the first is lost or slow. The job then loses no iteration. Each shard
                       holds twice the state, or three times while a lost shard is replaced. A job with
                       a chief needs no mirrors, and ignores this field. Defaults to false.
+                    type: boolean
+                  adaptiveWait:
+                    description: >-
+                      Whether an update may average up to N + b gradients. After the N-th, the aggregator
+                      waits for others while that lowers the time per trained example, and for mini-batches
+                      that are late because they are costly. Defaults to false, which averages exactly
+                      N.
+                    type: boolean
+                  overlapForward:
+                    description: >-
+                      Whether a worker starts its forward pass while the parameters are still arriving.
+                      The results are the same. Defaults to false.
                     type: boolean
                   choose:
                     description: >-
@@ -1224,7 +1271,7 @@ spec:
                     description: >-
                       Requeue assigns the mini-batch of a dropped gradient to another worker. Discard
                       skips it, so up to b of every N + b mini-batches are never trained on. Defaults
-                      to Requeue with `epochs` and for streams, and to Discard otherwise.
+                      to Requeue with `epochs`, with `adaptiveWait` and for streams, and to Discard otherwise.
                     type: string
                     enum:
                     - Discard

@@ -223,7 +223,8 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
     kept = {name: value for name, value in spec.items() if name not in _IRRELEVANT}
     kept["aggregation"] = {k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _SCHEDULING}
     kept["aggregation"]["shards"] = given.aggregation.shards or 1
-    kept["aggregation"].pop("mirrorShards", None)
+    for name in ("mirrorShards", "adaptiveWait", "overlapForward"):
+        kept["aggregation"].pop(name, None)
     kept["training"] = {k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom")}
     kept["worker"] = {"processes": given.worker.process_count}
     return kept

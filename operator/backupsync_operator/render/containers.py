@@ -188,6 +188,9 @@ def _manifest(context: JobContext) -> dict[str, Any]:
         spec["aggregation"]["shards"] = context.shards
     if not context.job.spec.has_mirrors:
         spec["aggregation"].pop("mirrorShards", None)
+    for name in ("adaptiveWait", "overlapForward"):
+        if not spec["aggregation"].get(name):
+            spec["aggregation"].pop(name, None)
     for name in ("volumeClaimTemplate", "from", "runDirectory"):
         spec["checkpoint"].pop(name, None)
     del spec["trace"]  # passed in the launch configuration instead

@@ -1,4 +1,4 @@
-"""Collects the aggregator's messages on one connection and reassembles parameters from chunks.
+"""Collects the aggregator's messages on one connection, including the chunks of its parameters.
 
 It does no I/O. Messages that are repeated, out of order or from another epoch are ignored.
 """
@@ -24,8 +24,8 @@ from backupsync.wire.messages import (
     Verdict,
 )
 from backupsync.wire.partition import Partition, Piece
-from backupsync.wire.quantization import apply_delta
 from backupsync.wire.schema import Schema
+from backupsync_worker.connection.sections import AGGREGATOR, ArrivingSection, Section
 
 SectionName = Literal["moving", "frozen", "ema"]
 _LAYOUTS: Final[dict[SectionName, Literal["moving", "frozen"]]] = {
@@ -33,53 +33,6 @@ _LAYOUTS: Final[dict[SectionName, Literal["moving", "frozen"]]] = {
     "frozen": "frozen",
     "ema": "moving",
 }
-
-
-class Section:
-    """Reassembles one flat section of the model from chunks that arrive in order."""
-
-    def __init__(self, expected: int) -> None:
-        self._expected = expected
-        self._parts: list[Buffer] = []
-        self._before: list[Buffer] = []
-        """The previous iteration's chunks, which incoming deltas are applied to."""
-        self._filled = 0
-        self._arriving = -1
-        self.iteration = -1
-        """The iteration of the complete section, or -1 if there is none."""
-
-    def take(self, message: Parameters, payload: Buffer) -> None:
-        """Add a chunk, or ignore it if it does not continue the incoming section."""
-        delta = message.form if message.form in ("change", "bfloat16") else None
-        size = 0 if delta else len(payload)
-        if message.total != self._expected or message.offset + size > message.total:
-            return
-        if message.offset == 0:
-            follows = delta and message.iteration == self.iteration + 1
-            self._before = list(self._parts) if follows else []
-            self._begin(message.iteration)
-        if message.iteration != self._arriving or message.offset != self._filled:
-            return
-        if delta:
-            if not self._before:
-                return
-            payload = apply_delta(self._before.pop(0), payload, delta)
-        self._parts.append(payload)
-        self._filled += len(payload)
-        if self._filled == message.total:
-            self.iteration, self._arriving = message.iteration, -1
-
-    def parts_of(self, iteration: int) -> Sequence[Buffer] | None:
-        """Return the chunks of `iteration` in order, or None if they are incomplete."""
-        return self._parts if self.iteration == iteration and iteration >= 0 else None
-
-    def forget(self) -> None:
-        """Release the chunks."""
-        self._begin(-1)
-
-    def _begin(self, iteration: int) -> None:
-        self.iteration = -1
-        self._arriving, self._filled, self._parts = iteration, 0, []
 
 
 class Inbox:
@@ -94,6 +47,8 @@ class Inbox:
         self._stale = -1
         self.assign: Assign | None = None
         """The ticket to compute next."""
+        self.overlaps: int | None = None
+        """The iteration whose forward pass has begun, until all its parameters have arrived."""
         self.evaluate: Evaluate | None = None
         self.aborted = -1
         """The newest iteration whose evaluation was cancelled."""
@@ -105,6 +60,8 @@ class Inbox:
         """Whether the last complete gradient of this worker was dropped or refused."""
 
     def _expect(self, moving_bytes: int, frozen_bytes: int) -> None:
+        self.ordered = False
+        """Whether the senders know the order in which the worker wants these parameters."""
         self._sections = {
             "moving": Section(moving_bytes),
             "frozen": Section(frozen_bytes),
@@ -119,6 +76,13 @@ class Inbox:
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
         """Return the chunks of section `name` for `iteration`, or None if they are incomplete."""
         return self._sections[name].parts_of(iteration)
+
+    def arriving(self, iteration: int) -> ArrivingSection | None:
+        """Return the parameters of `iteration`, once their first chunk has come from every sender."""
+        version = self._sections["moving"].version
+        if version.iteration != iteration:
+            return None
+        return ArrivingSection({AGGREGATOR: version}, [Piece(AGGREGATOR, 0, version.total)])
 
     def forget(self, name: SectionName) -> None:
         """Release a section that is no longer needed."""
@@ -230,6 +194,15 @@ class ShardedInbox(Inbox):
             )
         return found if name == "frozen" else [*found, *(super().section(name, iteration) or ())]
 
+    def arriving(self, iteration: int) -> ArrivingSection | None:
+        """Return the parameters of `iteration`, once their first chunk has come from every sender."""
+        if {section.version.iteration for section in self._sources("moving")} != {iteration}:
+            return None
+        versions = {index: section.version for index, section in self._parts["moving"].items()}
+        buffers = self._sections["moving"].version
+        pieces = [*self._pieces["moving"], Piece(AGGREGATOR, 0, buffers.total)]
+        return ArrivingSection(versions | {AGGREGATOR: buffers}, pieces)
+
     def forget(self, name: SectionName) -> None:
         """Release a section that is no longer needed."""
         for section in self._sources(name):
@@ -243,6 +216,7 @@ class ShardedInbox(Inbox):
         """Update the state with one message from the aggregator."""
         if isinstance(message, ShardMoved) and self._parts:
             self.moves.append((message, self._awaits(message.shard)))
+            self.ordered = False
         if not isinstance(message, Shards):
             super().take(message, payload)
             return
@@ -269,7 +243,7 @@ class ShardedInbox(Inbox):
     def _awaits(self, index: int) -> bool:
         """Whether parameters that a shard was told to send have yet to arrive."""
         requested: dict[SectionName, int | None] = {
-            "moving": self.assign.iteration if self.assign else None,
+            "moving": self.assign.iteration if self.assign else self.overlaps,
             "ema": self.evaluate.iteration if self.evaluate else None,
             "frozen": None if super().frozen() else 0,
         }

@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from mmap import mmap
@@ -47,6 +47,7 @@ from backupsync.wire.messages import (
     Layout,
     Noticed,
     Outcome,
+    ParameterOrder,
     Parameters,
     ProgramDigests,
     Ready,
@@ -62,6 +63,7 @@ from backupsync.wire.shared_memory import ReadOnlyMapping
 from backupsync.zmq_client import ConnectionLost, Link
 from backupsync_worker.connection.inbox import Inbox
 from backupsync_worker.connection.join import FetchedWeights, Joiner
+from backupsync_worker.connection.sections import AGGREGATOR
 from backupsync_worker.connection.shared_memory import SharedMemoryMappings
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
@@ -262,6 +264,11 @@ class Membership:
     def send(self, message: FromWorker, payload: Buffer | None = None) -> None:
         """Send `message`. Raises ConnectionLost."""
         self._connected().send(message, payload)
+
+    def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
+        """Tell each sender in which order to send the parameters from now on. Raises ConnectionLost."""
+        self.inbox.ordered = True
+        self.send(orders[AGGREGATOR])
 
     def send_gradient(self, assign: Assign, schema: Schema, offset: int, data: memoryview) -> None:
         """Send a chunk of a gradient that is laid out as `schema`. Raises ConnectionLost."""

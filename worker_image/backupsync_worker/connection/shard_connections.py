@@ -53,11 +53,11 @@ class ShardConnections:
             self._poller.register(one, zmq.POLLIN)
             self.sockets[one] = index
 
-    def send(self, index: int, chunk: shard.GradientChunk, payload: Buffer) -> None:
-        """Send a chunk. `receive` reports a failure."""
+    def send(self, index: int, message: shard.WorkerToShard, payload: Buffer | None = None) -> None:
+        """Send a message. `receive` reports a failure."""
         try:
             if index not in self._failures:
-                self.links[index].send(chunk, payload)
+                self.links[index].send(message, payload)
         except ConnectionLost as error:
             self.fail(index, str(error))
 

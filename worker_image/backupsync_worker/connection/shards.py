@@ -8,7 +8,7 @@ and is given new connections to all shards.
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -29,6 +29,7 @@ from backupsync.wire.messages import (
     FromAggregator,
     Heartbeat,
     Leave,
+    ParameterOrder,
     Parameters,
     Shards,
     ShardUnreachable,
@@ -113,6 +114,13 @@ class ShardedMembership(Membership):
             self._last_ready = 0.0
         else:
             super().ready(at_once=at_once)
+
+    def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
+        """Tell the shards. The aggregator sends only buffers, which are all needed first."""
+        if self._shards is not None:
+            self.inbox.ordered = True
+            for index in orders.keys() & self._shards.links.keys():
+                self._shards.send(index, orders[index])
 
     def quantizes(self, assign: Assign) -> bool:  # noqa: ARG002
         """Whether gradients are sent in Int8; shards know only its current encoding."""

@@ -100,6 +100,10 @@ class ChangeTracker:
         if section == "moving":
             self._post_push.restore(self._flat)
 
+    def on_late_load(self, *, written: bool) -> None:
+        """Record that the parameters are complete now, and whether forward may have written any."""
+        self._watched.complete_load(written=written)
+
     def before_ticket(self) -> None:
         """Warn about parameters that the program has frozen permanently, which other workers cannot know."""
         trainable = self._flat.trainable

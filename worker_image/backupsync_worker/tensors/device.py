@@ -56,6 +56,14 @@ def pinned(data: Any, device: torch.device) -> Any:
         return _apply(lambda one: _pin(one) if _can_pin(one) else one, data)
 
 
+def count_elements(data: Any) -> int:
+    """Return the number of elements of all tensors in nested tuples, lists and mappings."""
+    if isinstance(data, Tensor):
+        return data.numel()
+    parts = data.values() if isinstance(data, Mapping) else data if isinstance(data, tuple | list) else ()
+    return sum(map(count_elements, parts))
+
+
 def _can_pin(value: object) -> bool:
     return type(value) is Tensor and value.is_cpu and value.layout == torch.strided and not value.is_nested
 

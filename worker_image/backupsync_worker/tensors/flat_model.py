@@ -115,17 +115,24 @@ class FlatModel(ModelLayout):
                 f"the worker received {len(source)} bytes of model weights (the '{section}' group of "
                 f"tensors), but expected {expected} bytes"
             )
-        if section == "moving" and self._outdated is not None:
+        mapped = None
+        if section == "moving" and isinstance(chunks[0], ReadOnlyMapping):
+            self._release_outdated()
+            mapped = self._map(chunks[0])
+        self.load_slots(source, slots if mapped is None else mapped.unmapped_slots(), section)
+
+    def _release_outdated(self) -> None:
+        if self._outdated is not None:
             self._outdated.release()
             self._outdated = None
-        mapped = (
-            self._map(chunks[0]) if section == "moving" and isinstance(chunks[0], ReadOnlyMapping) else None
-        )
-        to_copy = [
-            (slot, tensor)
-            for slot in (slots if mapped is None else mapped.unmapped_slots())
-            for tensor in self._reshaped(slot)
-        ]
+
+    def load_slots(
+        self, source: ChunkedArray[Bytes], slots: Iterable[Slot], section: Section = "moving"
+    ) -> None:
+        """Load a section, but copy only these tensors, which must include all that the program writes."""
+        if section == "moving":
+            self._release_outdated()
+        to_copy = [(slot, tensor) for slot in slots for tensor in self._reshaped(slot)]
         plain = all(tensor.is_cpu and tensor.is_contiguous() for _, tensor in to_copy)
         if plain:
             self._fill(section, source, to_copy)

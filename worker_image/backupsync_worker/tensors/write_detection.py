@@ -214,6 +214,13 @@ class WatchedParameters:
         self.detectors[section].snapshot()
         self._fingerprints[section] = self._checksums(section) if section == "frozen" or self.thorough else {}
 
+    def complete_load(self, *, written: bool) -> None:
+        """Watch the `moving` section anew, as parts of it were loaded after `load`."""
+        self.detectors["moving"].snapshot()
+        self._fingerprints["moving"] = {}
+        if written:
+            self._unchecked.add("moving")
+
     def frozen_is_intact(self) -> bool:
         """Whether the frozen parameters on GPUs still have the checksums of the values that were loaded."""
         return self._checksums("frozen").items() <= self._fingerprints["frozen"].items()

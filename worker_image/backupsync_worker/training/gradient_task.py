@@ -1,9 +1,11 @@
 """Computes and sends the gradient for one ticket."""
 
 import math
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from msgspec import UNSET, UnsetType
@@ -23,6 +25,7 @@ from backupsync.wire.messages import (
     Assign,
     Commit,
     Exhausted,
+    Progress,
 )
 from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
@@ -39,11 +42,13 @@ from backupsync_worker.tensors.accumulation import (
     clip_scale,
     skip_unless_finite,
 )
+from backupsync_worker.tensors.device import count_elements
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.loss_weights import WeightedMean
 from backupsync_worker.training.slowness_injection import delay_after_backward, delay_before_backward
+from backupsync_worker.training.step_progress import FinishEstimate
 
 JOB_ERRORS = (BackupSyncError, RestartRequired, Abandon, Stopped, ConnectionLost)
 """The exceptions that do not come from the program's own forward or backward pass."""
@@ -76,6 +81,12 @@ class GradientTask:
         self.can_skip = spec.has_chief and member.protocol >= SKIPPING
         self.backward_failed = False
         """The current micro-batch must be skipped, because its backward pass has raised an error."""
+        self.overlapped = False
+        """Forward began before all parameters were loaded."""
+        self.repeats = False
+        """The worker has asked for the ticket again, to compute it without overlap."""
+        self.estimate: FinishEstimate | None = None
+        """Set if the aggregator wants to know when the gradient will be complete."""
         self.watch = Stopwatch()
         self.batches: list[MicroBatch] | None = None
         """The mini-batch, or None until it is read."""
@@ -107,6 +118,42 @@ class GradientTask:
     def taken(self) -> bool:
         """Whether the program has requested the mini-batch's data."""
         return self._taken > 0
+
+    @property
+    def size(self) -> int:
+        """The tensor elements in the mini-batch; 0 if the program loads it itself."""
+        return count_elements([one.data for one in self.batches or ()])
+
+    def announce_start(self) -> None:
+        """Tell the aggregator that the mini-batch is loaded. An injected pause counts as a stalled loader."""
+        stalls = self._injected is not None and self._injected.extra_seconds > 0
+        if self.estimate is not None and not stalls:
+            with suppress(ConnectionLost):  # the next check notices that
+                self._member.send(Progress(self.assign.iteration, self.assign.ticket, self.size))
+
+    def _announce_finish(self, estimate: FinishEstimate) -> None:
+        self._flat.synchronize()
+        remaining = estimate.remaining(self.watch.compute, self._pushed, self.count)
+        if self._injected is not None:
+            remaining = max(0.0, self._injected.due(self.watch.elapsed + remaining) - self.watch.elapsed)
+        self._member.send(Progress(self.assign.iteration, self.assign.ticket, remaining=remaining))
+
+    def await_parameters(self, arrived: Callable[[], bool]) -> bool:
+        """Receive until `arrived`, which is not timed as computing. False if the ticket was given up."""
+
+        def receive() -> bool:
+            self._member.poll()
+            while not arrived():
+                if self._member.inbox.leave is not None:
+                    raise Abandon
+                self._member.wait(1.0)
+                self._member.poll()
+            return True
+
+        began = time.monotonic()
+        result = not self.over and self._guarded(receive)
+        self.watch.began += time.monotonic() - began
+        return result
 
     def begin(self, flat: FlatModel) -> None:
         """Prepare the model and the random number generators for the first forward pass."""
@@ -215,6 +262,10 @@ class GradientTask:
         self._restore_gradients()
         self._pushed += 1
         last = self._pushed == self.count
+        if self.overlapped and self._pushed == 1 and weight != 0 and skip_unless_finite(loss):
+            self._repeat()
+        if self.estimate is not None and self._pushed == math.ceil(self.count / 3):
+            self._announce_finish(self.estimate)
         if last:
             self._delay(before_backward=True)
         self._backward(loss, weight, last=last)
@@ -223,9 +274,23 @@ class GradientTask:
             return False
         self._delay(before_backward=False)
         computed = self._accumulation.finish_if_empty() or self._accumulation.finish()
+        if self.overlapped and not computed.finite:
+            self._repeat()
+        if self.estimate is not None and not self.watch.injected:
+            self.estimate.finished(self.watch.compute)
         self._member.enter("push")
         self._commit(computed, returns)
         return True
+
+    def repeat(self) -> None:
+        """Give up the ticket and ask for it again, because the overlap may have spoiled its result."""
+        if not self.over:
+            self._guarded(self._repeat)
+
+    def _repeat(self) -> NoReturn:
+        self.repeats = True
+        self._member.inbox.allow_reassignment()
+        raise Abandon
 
     def _micro_batch(self, index: int) -> tuple[int, float]:
         """Return the number of examples in a micro-batch, and their share of its mini-batch."""
@@ -379,7 +444,9 @@ class GradientTask:
             self._member.lose(error)
 
     def _abandon_message(self) -> Abandoned | Exhausted:
-        return Abandoned(self.assign.iteration, self.assign.ticket, self.watch.timing())
+        return Abandoned(
+            self.assign.iteration, self.assign.ticket, self.watch.timing(), repeat=self.repeats or UNSET
+        )
 
     def _discard(self) -> None:
         self.over, self._stashed = True, []

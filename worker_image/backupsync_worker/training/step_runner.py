@@ -57,7 +57,7 @@ class StepRunner:
         """The newest ticket's task, which outlives an interrupted loop."""
         self._continues = False
         """The last step ended normally, and its ticket has more micro-batches."""
-        self._autocast = ExitStack()
+        self._autocast, self._overlap = ExitStack(), ExitStack()
         self._weighted: bool | None = None
         self._weights = WeightValidator()
 
@@ -67,6 +67,8 @@ class StepRunner:
         if task is None:
             return None
         self._autocast.enter_context(self._loop.setup.autocast())
+        if self._loop.overlap is not None:
+            self._loop.overlap.guard(self._overlap)
         self._task, self._continues = task, False
         self._logged.begin_pass(first=not task.pushed)
         self.step = Iteration(task.assign.iteration, task.assign.ticket, task.pushed)
@@ -109,7 +111,11 @@ class StepRunner:
             raise ProgramError(
                 "push() was called again after the gradient was sent; add up the losses and push their sum"
             )
+        if self._loop.overlap is not None:
+            self._loop.overlap.end_forward(self._overlap)
         if task.over:
+            if task.repeats:
+                self._send_ready(custom_loop=False)
             return
         self.exit_autocast()
         checked = None if isinstance(loss, Skip) else self._check_weight(weight)
@@ -118,11 +124,22 @@ class StepRunner:
         elif task.over:
             self._send_ready(custom_loop=self._changes.custom_loop)
 
+    @property
+    def may_have_read_early(self) -> bool:
+        """Whether the newest ticket's forward pass began on incomplete parameters, and has not ended."""
+        return self._task is not None and self._task.overlapped and not (self._task.pushed or self._task.over)
+
+    def repeat_without_overlap(self) -> None:
+        """Give up the current step, whose ticket then comes again."""
+        self.leave_step()
+        self.current_task("repeat").repeat()
+        self._send_ready(custom_loop=False)
+
     def end_step(self) -> None:
         """End the step. Raises ProgramError if it had no backward, or changed the model afterwards."""
         task = self.current_task("end_step")
         assert self.step is not None
-        self.exit_autocast()
+        self.leave_step()
         try:
             if task.failed is not None:
                 raise task.failed
@@ -154,7 +171,7 @@ class StepRunner:
 
     def wait_for_end(self) -> None:
         """Abandon any unfinished ticket, and wait for the job to end unless it has more work."""
-        self.exit_autocast()
+        self.leave_step()
         self._abandon()
         with suppress(LeftEarly):
             self._loop.wait_for_end()
@@ -169,9 +186,14 @@ class StepRunner:
         """Leave the step's autocast context, if it is still active."""
         self._autocast.close()
 
+    def leave_step(self) -> None:
+        """Leave all contexts of the step. The model then has all its parameters."""
+        self.exit_autocast()
+        self._overlap.close()
+
     def _next_task(self) -> GradientTask | None:
         """Resume a ticket that was interrupted halfway, or wait for a new one."""
-        self.exit_autocast()
+        self.leave_step()
         if not self._loop.finishing:
             self._changes.check_after_push()  # catches writes between two loops
             if self._task is not None and not self._task.over and self._task.pushed:
@@ -181,7 +203,7 @@ class StepRunner:
         return self._loop.next()
 
     def _release(self, task: GradientTask) -> None:
-        self.exit_autocast()
+        self.leave_step()
         self._logged.end_pass()
         self.step = None
         task.leave()

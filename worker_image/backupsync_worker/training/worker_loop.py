@@ -18,6 +18,7 @@ from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
     FINISHING,
     LOCAL_PARAMETERS,
+    OVERLAP,
     UNREADABLE,
     Abandoned,
     Assign,
@@ -39,9 +40,11 @@ from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerState
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
+from backupsync_worker.training.forward_overlap import ForwardOverlap
 from backupsync_worker.training.gradient_task import GradientTask
 from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
+from backupsync_worker.training.step_progress import DiscardedSizes, FinishEstimate
 from backupsync_worker.training.ticket_setup import TicketSetup
 
 _MAX_REASON: Final = 2000
@@ -116,6 +119,13 @@ class WorkerLoop:
             if self._steps == 1
             else partial(LocalStepsTask, optimizer_state=self._optimizer_state)
         )
+        overlaps, processes = spec.aggregation.overlap_forward, spec.worker.process_count
+        self.overlap = ForwardOverlap(member, flat, processes) if overlaps else None
+        self._estimate = FinishEstimate()
+        requeues = spec.aggregation.requeues(every_example=spec.training.epochs is not None)
+        self._sizes = DiscardedSizes(member.notice) if spec.averages_gradients and not requeues else None
+        self._last_batch = (-1, 0)
+        """The ticket and the size of the mini-batch that was read last."""
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._frozen_key: tuple[int, bytes] | None = None
@@ -194,10 +204,15 @@ class WorkerLoop:
         self._member.enter("data")
         if self._spec.aggregation.requeues(every_example=True):
             self._batches.lost(self._member.unapplied)
+        if self._sizes is not None:
+            self._sizes.add(self._last_batch[1], dropped=self._last_batch[0] in self._member.unapplied)
         self._member.unapplied.clear()
         with task.watch.measure("data"), shared_loader_seed():
             task.batches = self._batches.get(task.assign.ticket, task.assign.next_ticket)
         task.source = self._batches
+        task.announce_start()
+        if self._sizes is not None and self.batches_per_epoch:  # a stream's mini-batches are requeued
+            self._last_batch = task.assign.ticket, task.size
         self._member.enter("compute")
 
     def close(self) -> None:
@@ -287,7 +302,7 @@ class WorkerLoop:
         self.setup.check(assign)
         if self._left_loop:
             raise LeftEarly
-        return self._load(assign.iteration)
+        return self._load(assign.iteration, self.overlap)
 
     def _leave(self, leave: Leave) -> None:
         _log.info(
@@ -321,7 +336,7 @@ class WorkerLoop:
             )
         return not missing
 
-    def _load(self, iteration: int) -> bool:
+    def _load(self, iteration: int, overlap: ForwardOverlap | None = None) -> bool:
         """Load the parameters of `iteration` into the model. Returns False if they are incomplete."""
         inbox, schema = self._member.inbox, self._job_schema()
         if schema.hash != self._flat.schema.hash:
@@ -331,8 +346,11 @@ class WorkerLoop:
         if frozen is not None and self._frozen_key != connection:
             self.setup.load("frozen", frozen)
             self._frozen_key = connection
-        moving = inbox.section("moving", iteration)
-        if moving is None or (schema.section_bytes(schema.frozen) and self._frozen_key != connection):
+        if schema.section_bytes(schema.frozen) and self._frozen_key != connection:
+            return False
+        if overlap is not None and overlap.can_start(iteration):
+            return True
+        if (moving := inbox.section("moving", iteration)) is None:
             return False
         # Reload even within the same iteration, because the program may have changed its parameters.
         self.setup.load("moving", moving)
@@ -346,8 +364,12 @@ class WorkerLoop:
         self._seen_iteration = assign.iteration
         injected = self._pacer.begin(assign.iteration, assign.ticket)
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
+        if self._spec.aggregation.adaptive_wait and self._member.protocol >= OVERLAP:
+            task.estimate = self._estimate
         if self._dataset is not None and not self.read(task):
             return None
+        if self.overlap is not None:
+            self.overlap.begin(task)
         self.setup.begin(task)
         return task
 

@@ -9,6 +9,7 @@ from typing import Final
 from backupsync.backup_advisor import MIN_SPEEDUP, Advice, LocalStepsAdvice, Split, exchange_seconds
 from backupsync.gradient_noise import MAX_NOISE_SCALE
 from backupsync.report.advisor_inputs import TraceStats
+from backupsync.run_warnings.bottleneck import overlap_gain
 from backupsync.shard_advisor import ShardAdvice
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec
 from backupsync_client.cli.commands.plan_advice import Network
@@ -47,6 +48,8 @@ def format_advice(advice: Advice, seen: TraceStats) -> Iterator[str]:
         yield f"\nThe link is slow enough for {advice.compression}, which sends a quarter as many bytes."
     if _planned_shards(advice, seen) > 1:
         yield from _failover(seen.job.spec)
+    for field, effect in _faster_iterations(advice, seen).items():
+        yield f"\nWith {field}, {effect}. The times above omit this."
     if options := _options(advice, seen):
         yield f"\n  {options}"
 
@@ -71,11 +74,15 @@ def _splits(advice: Advice, seen: TraceStats) -> Iterator[str]:
         yield f"    … and {left} more splits; use -o json to list them all"
     if advice.best is not no_backups:
         yield f"\n{advice.against(no_backups)}.".replace(": ", ":\n")
+    elif seen.stats.adaptive_wait:
+        yield "\nNo worker is slow enough to be worth dropping, so adaptiveWait uses all gradients."
     else:
         yield (
             "\nBackup workers do not help here: the time saved by not waiting for slow workers does not "
             "make up for their dropped gradients."
         )
+        if seen.job.spec.averages_gradients:
+            yield "With aggregation.adaptiveWait, they would cost nothing, and still cover a lost worker."
     if current is advice.best:
         yield "The job already uses this split into workers and backup workers: keep N and b."
     elif current is best:
@@ -149,6 +156,22 @@ def _failover(spec: JobSpec) -> Iterator[str]:
     yield f"\nIf the workers run on spot machines, keep {stable} on a stable node, with a nodeSelector."
 
 
+def _faster_iterations(advice: Advice, seen: TraceStats) -> dict[str, str]:
+    """Return the unset fields that would help the planned job, each with its effect."""
+    spec, best, found = seen.job.spec, recommended(advice, seen), dict[str, str]()
+    if not spec.averages_gradients or (advice.exchanging and advice.exchanging.local_steps > 1):
+        return found
+    if spec.aggregation.adaptive_wait is None and best.backup_workers:
+        found["aggregation.adaptiveWait"] = "backup workers cost nothing while no worker is slow"
+    unset = spec.aggregation.overlap_forward is None and spec.worker.process_count == 1
+    if unset and advice.sharding is not None:
+        times = advice.sharding.recommended
+        gain = overlap_gain(times.iteration_seconds - times.exchange_seconds, times.exchange_seconds)
+        if 1 + gain >= MIN_SPEEDUP:
+            found["aggregation.overlapForward"] = f"an iteration takes about {gain:.0%} less time"
+    return found
+
+
 def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
     """Return the fields for this number of shards, with mirrors unless the job has turned them off."""
     fields: dict[str, object] = {}
@@ -187,6 +210,7 @@ def _options(advice: Advice, seen: TraceStats) -> str:
     """Return the options that apply all recommendations together, or "" if nothing should change."""
     spec, best, current = seen.job.spec, recommended(advice, seen), _running(advice, seen)
     fields = _shard_fields(_planned_shards(advice, seen), spec)
+    fields |= dict.fromkeys(_faster_iterations(advice, seen), "true")
     if advice.compression is not None:
         fields["aggregation.wire.compression"] = advice.compression
     steps = advice.exchanging.local_steps if advice.exchanging else spec.aggregation.steps
@@ -236,6 +260,8 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     }
     fields: dict[str, object] = {"aggregation.localSteps": steps}
     fields |= {name: math.ceil(count * before / steps) for name, count in counts.items() if count}
+    if spec.aggregation.adaptive_wait or spec.aggregation.overlap_forward:
+        fields |= {"aggregation.adaptiveWait": "null", "aggregation.overlapForward": "null"}
     if training.ema_decay:
         fields["training.emaDecay"] = f"{max(0.01, training.ema_decay ** (steps / before)):.8g}"
     if steps == 1 and spec.aggregation.outer_optimizer is not None:

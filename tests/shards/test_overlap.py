@@ -1,0 +1,101 @@
+"""A forward pass that runs while its parameters arrive, and loses a shard halfway."""
+
+import sys
+
+import pytest
+import torch
+from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from torch import nn
+
+from backupsync.trace import Gradient
+from backupsync.wire.messages import Parameters
+
+from .checked_training import same
+
+USED = (3, 1, 2, 0)
+
+
+@pytest.fixture(autouse=True)
+def _nothing_compiled():
+    """The workers are threads of this process, in which another test may have used torch.compile."""
+    if dynamo := sys.modules.get("torch._dynamo.utils"):
+        dynamo.counters.clear()
+
+
+class Layers(Program):
+    """Uses its layers in another order than it defines them. Every mini-batch has the same gradient."""
+
+    def __init__(self):
+        self.after_first_layer = lambda _: None
+        self.seen = {}
+
+    def model(self, rank):
+        values = torch.randn(4, 600, generator=torch.Generator().manual_seed(0))
+        return nn.ParameterList([one.clone() for one in values])
+
+    def loss(self, model, rank, step):
+        loss = 0
+        for index in USED:
+            loss = loss + model[index].square().sum()
+            self.seen.setdefault((step.iteration, index), set()).add(model[index][300].item())
+            if index == USED[0]:
+                self.after_first_layer(step)
+        return loss
+
+    def evaluate(self, model, iteration):
+        return 0.0
+
+
+def layers_job(compression=None, *, overlaps=True):
+    settings = {"wire": {"compression": compression}, "training": {"iterations": 9}}
+    return ShardedJob(Layers(), workers=1, mirrors=True, fields={"overlapForward": overlaps}, **settings)
+
+
+def stop_in_forward(job):
+    """Deliver only the first chunk of shard 1, so that the worker waits for it after the first layer."""
+    ends, inside = (job.shard(1), "worker 0"), []
+    job.start().train(5)
+    job.network.delayed = {ends}
+    job.program.after_first_layer = inside.append
+    job.network.run_for(0.2)
+    (client,) = (one for one in job.network.clients if one.down.ends == ends)
+    sent = [client._decode([bytes(frame) for frame in frames])[0] for frames in client.down.messages]
+    assert not inside
+    client.down.deliver()
+    job.network.run_for(0.2)
+    assert [step.iteration for step in inside] == [job.iteration]
+    return [one for one in sent if isinstance(one, Parameters)]
+
+
+@pytest.mark.parametrize("compression", [None, "Int8"])
+def test_parameters_are_sent_in_the_order_of_their_first_use(compression):
+    with layers_job(compression) as job:
+        offsets = [one.offset for one in stop_in_forward(job)]
+        assert tuple(map(sorted(offsets).index, offsets)) == USED
+
+
+@pytest.mark.parametrize("compression", [None, "Int8"])
+@pytest.mark.parametrize("fault", ["killed", "frozen", "worker cut off"])
+def test_a_failover_in_the_middle_of_forward_changes_no_bit(fault, compression):
+    with layers_job(compression, overlaps=False) as plain:
+        plain.start().finish()
+    with layers_job(compression) as job:
+        stop_in_forward(job)
+        if fault == "worker cut off":
+            job.network.cut("worker 0", AGGREGATOR)
+            job.network.run_for(0.2)
+        else:
+            (job.network.kill if fault == "killed" else job.freeze)(job.shard(1))
+        job.network.delayed.clear()
+        job.finish()
+        assert [line.outcome for line in job.lines(Gradient)].count("dropped") == 1
+    assert same(job.models[0].state_dict(), plain.models[0].state_dict(), 0)
+    assert job.program.seen == plain.program.seen
+
+
+def test_a_script_that_is_stopped_in_forward_keeps_trained_values_in_its_model():
+    with layers_job() as job:
+        stop_in_forward(job)
+        job.desire(stop=True)
+        job.exit_code("worker 0")
+    assert all(one.isfinite().all() and one.all() for one in job.models[0])

@@ -1,0 +1,179 @@
+"""Reassembles the flat sections of the model from chunks, and reads a section that is still arriving."""
+
+from bisect import bisect_right, insort
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Final
+
+import numpy as np
+from msgspec import UNSET
+
+from backupsync.wire.chunked_array import ChunkedArray
+from backupsync.wire.frames import Buffer
+from backupsync.wire.messages import ParameterOrder, Parameters
+from backupsync.wire.partition import Piece
+from backupsync.wire.quantization import apply_delta
+from backupsync.wire.schema import ALIGNMENT, Slot
+
+AGGREGATOR: Final = -1
+"""Stands for the aggregator among the numbers of the shards."""
+_Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
+
+
+class Version:
+    """The chunks of one iteration from one sender. Each takes the place of the previous iteration's."""
+
+    def __init__(self, iteration: int, total: int, previous: "Version | None" = None) -> None:
+        self.iteration, self.total, self.previous = iteration, total, previous
+        self.chunks: dict[int, Buffer] = {}
+        """By offset."""
+        self.offsets: list[int] = []
+        self.filled = 0
+
+    @property
+    def complete(self) -> bool:
+        """Whether all chunks have arrived."""
+        return self.filled == self.total
+
+    def add(self, offset: int, chunk: Buffer) -> None:
+        """Add a chunk that overlaps no other."""
+        insort(self.offsets, offset)
+        self.chunks[offset] = chunk
+        self.filled += len(chunk)
+        if self.complete:
+            self.previous = None
+        elif self.previous is not None and len(self.previous.chunks.get(offset, b"")) == len(chunk):
+            self.previous.chunks.pop(offset, None)
+
+    def copy(self) -> "Version":
+        """Return a version with the same chunks, from which some may be removed."""
+        other = Version(self.iteration, self.total)
+        other.chunks, other.offsets = dict(self.chunks), self.offsets
+        return other
+
+    def read(self, begin: int, end: int, *, or_previous: bool = False) -> list[memoryview] | None:
+        """Return these bytes, or None if any is missing."""
+        found = []
+        while begin < end:
+            view = self._from(begin)
+            if not view and or_previous and self.previous is not None:
+                view = self.previous._from(begin)
+            if not view:
+                return None
+            found.append(view[: end - begin])
+            begin += len(view)
+        return found
+
+    def _from(self, begin: int) -> memoryview | None:
+        if not (index := bisect_right(self.offsets, begin)):
+            return None
+        offset = self.offsets[index - 1]
+        return memoryview(self.chunks.get(offset, b""))[begin - offset :]
+
+
+class Section:
+    """Reassembles one flat section from chunks that are numbered, or else arrive in the order of offsets."""
+
+    def __init__(self, expected: int) -> None:
+        self.version = Version(-1, expected)
+        """The newest one, which may be incomplete."""
+
+    @property
+    def iteration(self) -> int:
+        """The iteration of the complete section, or -1 if there is none."""
+        return self.version.iteration if self.version.complete else -1
+
+    def take(self, message: Parameters, payload: Buffer) -> None:
+        """Add a chunk, or ignore it if it does not continue the incoming section."""
+        delta = message.form if message.form in ("change", "bfloat16") else None
+        size, numbered = 0 if delta else len(payload), message.index is not UNSET
+        if message.total != self.version.total or message.offset + size > message.total:
+            return
+        position = message.index if numbered else message.offset
+        if position == 0:
+            keeps = self.iteration >= 0 and (numbered or delta)
+            self.version = Version(message.iteration, message.total, self.version.copy() if keeps else None)
+        version, previous = self.version, self.version.previous
+        expected = len(version.chunks) if numbered else version.filled
+        if (message.iteration, position) != (version.iteration, expected):
+            return
+        if delta:
+            follows = previous is not None and message.iteration == previous.iteration + 1
+            if previous is None or not follows or message.offset not in previous.chunks:
+                return
+            payload = apply_delta(previous.chunks[message.offset], payload, delta)
+        version.add(message.offset, payload)
+
+    def parts_of(self, iteration: int) -> Sequence[Buffer] | None:
+        """Return the chunks of `iteration` in order, or None if they are incomplete."""
+        if self.iteration != iteration or iteration < 0:
+            return None
+        return [self.version.chunks[offset] for offset in self.version.offsets]
+
+    def forget(self) -> None:
+        """Release the chunks."""
+        self.version = Version(-1, self.version.total)
+
+
+class ArrivingSection(ChunkedArray[_Bytes]):
+    """One iteration's `moving` section, made of these pieces. Bytes that have not arrived read as zeros."""
+
+    def __init__(self, versions: Mapping[int, Version], pieces: Sequence[Piece]) -> None:
+        super().__init__(())
+        self._versions, self._pieces = versions, pieces
+        self._cuts = list(accumulate((piece.size for piece in pieces), initial=0))
+        self.or_previous = False
+        """Whether missing bytes read as those that the worker received before."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether everything has arrived."""
+        return all(version.complete for version in self._versions.values())
+
+    def has(self, ranges: Iterable[Piece]) -> bool:
+        """Whether these ranges of the senders' sections have arrived."""
+        return all(self._read(one) is not None for one in ranges)
+
+    def ranges_of(self, slots: Iterable[Slot]) -> list[Piece]:
+        """Return where these tensors are in the senders' sections, with neighbours joined."""
+        pieces = (one for slot in slots for one in self._locate(slot.offset, slot.offset + slot.size))
+        joined: list[Piece] = []
+        for shard, offset, size in sorted(pieces):
+            if (
+                joined
+                and (last := joined[-1]).shard == shard
+                and offset < last.offset + last.size + ALIGNMENT
+            ):
+                joined[-1] = last._replace(size=offset + size - last.offset)
+            else:
+                joined.append(Piece(shard, offset, size))
+        return joined
+
+    def orders(self, ranges: Sequence[Piece]) -> dict[int, ParameterOrder]:
+        """Return the message that asks each sender to send its ranges in this order."""
+        return {
+            sender: ParameterOrder(version.total, tuple(one.offset for one in ranges if one.shard == sender))
+            for sender, version in self._versions.items()
+        }
+
+    def between(self, begin: int, end: int) -> Sequence[tuple[int, int, _Bytes]]:
+        """Return (start, stop, view) for each piece of the range [begin, end)."""
+        found = []
+        for piece in self._locate(begin, end):
+            for view in self._read(piece) or [memoryview(bytes(piece.size))]:
+                found.append((begin, begin + len(view), np.frombuffer(view, np.uint8)))
+                begin += len(view)
+        return found
+
+    def _read(self, piece: Piece) -> list[memoryview] | None:
+        if piece.shard is None:
+            return None
+        version = self._versions[piece.shard]
+        return version.read(piece.offset, piece.offset + piece.size, or_previous=self.or_previous)
+
+    def _locate(self, begin: int, end: int) -> Iterator[Piece]:
+        index = bisect_right(self._cuts, begin) - 1
+        while begin < end:
+            piece, stop = self._pieces[index], min(self._cuts[index + 1], end)
+            yield Piece(piece.shard, piece.offset + begin - self._cuts[index], stop - begin)
+            begin, index = stop, index + 1

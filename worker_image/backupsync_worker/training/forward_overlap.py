@@ -1,0 +1,257 @@
+"""`aggregation.overlapForward`: runs a ticket's first forward pass while its parameters are still arriving.
+
+A worker's first forward pass shows whether the program compiles anything, and its second in which order it
+uses the parameters. Those that it was not seen to use may be read in other ways, so forward waits for them.
+"""
+
+import sys
+from contextlib import ExitStack
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from backupsync import reasons
+from backupsync.wire.messages import OVERLAP
+from backupsync.wire.partition import Piece
+from backupsync.wire.schema import Slot
+from backupsync.zmq_client import ConnectionLost
+from backupsync_worker.connection.membership import Membership
+from backupsync_worker.connection.sections import ArrivingSection
+from backupsync_worker.runtime.signals_and_restart import Stopped
+from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.lazy_parameters import Bucket, FirstUseGuard, in_buckets, storage_of
+from backupsync_worker.tensors.write_detection import WriteDetector
+from backupsync_worker.training.gradient_task import GradientTask
+
+
+class ForwardAbandoned(BaseException):
+    """Ends a `Program`'s forward pass, because the rest of its parameters cannot arrive."""
+
+
+class _Plan(NamedTuple):
+    """The order in which the tensors of one layout are loaded."""
+
+    layout: bytes
+    slots: list[list[Slot]]
+    """Those that forward waits for, and then those of each bucket."""
+    buckets: list[Bucket]
+    detector: WriteDetector
+    """Watches the parameters that are in no bucket."""
+
+
+class ForwardOverlap:
+    """Loads the parameters of each ticket as its forward pass needs them."""
+
+    def __init__(self, member: Membership, flat: FlatModel, processes: int) -> None:
+        assert flat.changes is not None
+        self._member, self._flat, self._changes = member, flat, flat.changes
+        self._enabled, self._has_run = True, False
+        self._plan: _Plan | None = None
+        self._ranges: list[list[Piece]] = []
+        """Where the senders have the tensors of `_Plan.slots`."""
+        self._ordered_after = 0
+        """The last iteration that was sent before the senders knew the order."""
+        self._arriving: ArrivingSection | None = None
+        self._loaded = 0
+        """The number of buckets that have the current ticket's values."""
+        self._task: GradientTask | None = None
+        self._repeats: int | None = None
+        """The ticket whose result was not finite, while it is computed again without overlap."""
+        self._guard: FirstUseGuard | None = None
+        self._used: list[int | None] = []
+        if processes > 1:
+            self._disable("each worker has several processes", "run one worker per GPU")
+        elif any(isinstance(one, torch.jit.ScriptModule) for one in flat.model.modules()):
+            self._disable("the model uses TorchScript", "use the model without torch.jit")
+
+    def can_start(self, iteration: int) -> bool:
+        """Whether forward can begin on incomplete parameters. Raises ConnectionLost."""
+        self._review()
+        self._arriving, plan, inbox = None, self._plan, self._member.inbox
+        if not self._enabled or plan is None or plan.layout != self._flat.schema.hash:
+            self._plan = None
+            return False
+        if (arriving := inbox.arriving(iteration)) is None:
+            return False
+        if not inbox.ordered:
+            self._ranges = [arriving.ranges_of(slots) for slots in plan.slots]
+            self._member.request_order(arriving.orders([one for ranges in self._ranges for one in ranges]))
+            self._ordered_after = iteration
+        copies_overlap = self._flat.device.type == "cuda"
+        wanted = (copies_overlap or not arriving.complete) and self._repeats is None
+        if wanted and iteration > self._ordered_after and arriving.has(self._ranges[0]):
+            self._arriving = arriving
+        return self._arriving is not None
+
+    def begin(self, task: GradientTask) -> None:
+        """Load what forward needs first, and clear the rest."""
+        self._task, self._guard = task, None
+        if self._arriving is not None and (plan := self._plan) is not None:
+            self._flat.load_slots(self._arriving, plan.slots[0])
+            plan.detector.snapshot()
+            last = {storage: at for at, bucket in enumerate(plan.buckets, 1) for storage in bucket.clear()}
+            self._guard = FirstUseGuard(last, partial(self._on_use, last))
+            self._loaded, task.overlapped, self._member.inbox.overlaps = 0, True, task.assign.iteration
+        elif self._enabled and self._plan is None and self._has_run:
+            self._used = []
+            self._guard = FirstUseGuard(self._by_storage(), self._used.append)
+
+    def guard(self, step: ExitStack) -> None:
+        """Guard the ticket's first forward pass, at most until `step` is closed."""
+        if self._guard is not None:
+            step.callback(self._finish_loading)
+            step.enter_context(self._guard)
+
+    def end_forward(self, step: ExitStack) -> None:
+        """Load the parameters that forward has not used, or plan the order after the pass that showed it."""
+        guard, self._guard = self._guard, None
+        self._has_run = self._member.protocol >= OVERLAP and self._member.gradient_memory is None
+        if guard is None or self._task is None:
+            return
+        guard.unused.clear()
+        if guard.is_innermost:
+            step.close()
+        self._finish_loading()
+        if guard.changed_attention:
+            self._disable(
+                "an nn.MultiheadAttention runs in eval mode, and would not use its fast path",
+                "call torch.backends.mha.set_fastpath_enabled(False)",
+            )
+            self._task.repeat()
+        elif self._plan is None:
+            self._plan_order()
+
+    def _on_use(self, last_bucket: dict[int, int], storage: int | None) -> None:
+        assert self._plan is not None and self._guard is not None
+        count = len(self._plan.buckets) if storage is None else last_bucket[storage]
+        if not self._load(count):
+            self._guard.unused.clear()
+            if not self._changes.custom_loop:
+                raise ForwardAbandoned
+            self._load_missing(self._fetch_again())
+
+    def _fetch_again(self) -> ArrivingSection | None:
+        """Reconnect and wait for the next ticket's parameters. None if the worker has other things to do.
+
+        A script's loop cannot be interrupted, and may print its loss or save its model before `push`.
+        """
+        member = self._member
+        while member.inbox.leave is None:
+            try:
+                member.check_stop()
+                if not member.joined:
+                    member.join_again()
+                member.ready()
+                member.poll()
+                layout = member.inbox.schema or self._flat.first_schema
+                if member.inbox.evaluate is not None or layout.hash != self._flat.schema.hash:
+                    break
+                if member.inbox.holds >= 0:
+                    return member.inbox.arriving(member.inbox.holds)
+                member.wait(1.0)
+            except ConnectionLost as error:
+                member.lose(error)
+            except Stopped:
+                break
+        return None
+
+    def _load(self, count: int) -> bool:
+        """Wait for the first `count` buckets. Returns False if the ticket had to be given up."""
+        assert self._plan is not None and self._task is not None
+        ahead = min(count + 1, len(self._plan.buckets))  # a GPU copies the next one while it computes
+        arrived = self._loaded >= ahead or self._task.await_parameters(
+            lambda: self._load_arrived(ahead) >= count
+        )
+        for bucket in self._plan.buckets[: min(count, self._loaded)]:
+            bucket.use()
+        return arrived
+
+    def _load_arrived(self, limit: int) -> int:
+        assert self._plan is not None and self._arriving is not None
+        while self._loaded < limit and self._arriving.has(self._ranges[self._loaded + 1]):
+            self._plan.buckets[self._loaded].load(self._arriving)
+            self._loaded += 1
+        return self._loaded
+
+    def _load_missing(self, source: ArrivingSection | None = None) -> None:
+        """Complete the model of a ticket that was given up, by default with the last values received."""
+        assert self._plan is not None and self._arriving is not None
+        self._arriving.or_previous = True
+        for bucket in self._plan.buckets[self._loaded :]:
+            bucket.load(source or self._arriving)
+        self._loaded = len(self._plan.buckets)
+        self._load(self._loaded)
+
+    def _finish_loading(self) -> None:
+        if self._arriving is None or (plan := self._plan) is None:
+            return
+        if not self._load(len(plan.buckets)):
+            self._load_missing()
+        written = bool(plan.detector.written()) or any(bucket.was_written() for bucket in plan.buckets)
+        self._changes.on_late_load(written=written)
+        self._arriving = self._member.inbox.overlaps = None
+
+    def _by_storage(self) -> dict[int, list[Slot]]:
+        """Return the parameters that may be loaded late: plain ones, which only the optimizer changes."""
+        found: dict[int, list[Slot]] = {}
+        for slot in self._trainable():
+            parameter = self._flat.parameter(slot.entry.name)
+            if type(parameter) is nn.Parameter and (storage := storage_of(parameter)):
+                found.setdefault(storage, []).append(slot)
+        return found
+
+    def _trainable(self) -> list[Slot]:
+        return [slot for slot in self._flat.schema.moving if slot.entry.role == "trainable"]
+
+    def _plan_order(self) -> None:
+        flat, by_storage = self._flat, self._by_storage()
+        used = [slot for storage in self._used for slot in by_storage.get(storage or 0, ())]
+        tensors = {slot: flat.parameter(slot.entry.name) for slot in self._trainable()}
+        if 4 * sum(slot.size for slot in used) <= sum(slot.size for slot in tensors):
+            self._disable(
+                "most parameters are unused, or are read by a CUDA graph, an extension or another thread",
+                "use the parameters in torch operations of the training thread",
+            )
+            return
+        gpus = {tensor.device for tensor in tensors.values() if tensor.is_cuda}
+        streams = {device: torch.cuda.Stream(device) for device in gpus}  # type: ignore[no-untyped-call]
+        groups, late = in_buckets(used), set(used)
+        self._plan = _Plan(
+            flat.schema.hash,
+            [[slot for slot in flat.schema.moving if slot not in late], *groups],
+            [Bucket(((slot, tensors[slot]) for slot in slots), streams) for slots in groups],
+            WriteDetector({slot.entry.name: tensor for slot, tensor in tensors.items() if slot not in late}),
+        )
+        self._member.inbox.ordered = False
+
+    def _review(self) -> None:
+        """Stop overlapping if the last ticket has shown that the guard does not suit the program."""
+        task, self._task = self._task, None
+        if task is None or not self._has_run:
+            return
+        if task.repeats and not task.taken:
+            self._disable(
+                "a result was not finite, and a mini-batch from the script's own loader cannot be computed "
+                "again to find out why; it was left out",
+                "read the data with session.batch()",
+            )
+        elif task.assign.ticket == self._repeats and task.whole and task.finite:
+            self._disable(
+                "the program read a parameter before it had arrived, outside the torch operations of the "
+                "training thread; that mini-batch was computed again",
+                "do not read parameters in scripted functions, in other threads, or through kept NumPy views",
+            )
+        self._repeats = task.assign.ticket if task.repeats else None
+        if (dynamo := sys.modules.get("torch._dynamo.utils")) and dynamo.counters["stats"]["unique_graphs"]:
+            self._disable("the program uses torch.compile", "run it without torch.compile")
+
+    def _disable(self, cause: str, remedy: str) -> None:
+        if self._enabled:
+            self._enabled = False
+            self._member.notice(
+                reasons.FORWARD_NOT_OVERLAPPED,
+                f"the forward pass waits for all parameters, because {cause}",
+                f"training is correct; remove aggregation.overlapForward, or {remedy}",
+            )
