@@ -27,6 +27,7 @@ from figures import (
     local_steps,
     lost_machines,
     mirrored_shards,
+    overlap,
     pattern_times,
     peak_memory,
     planner_throughput,
@@ -68,6 +69,9 @@ BENCHMARKS: Final = {
     "tail": Benchmark(straggler_speedup.measure, 5.5),
     "patterns": Benchmark(pattern_times.measure, 17, root=True),
     "shards": Benchmark(shard_links.measure, 25, root=True),
+    "overlap-gain": Benchmark(overlap.measure_gain, 3, root=True),
+    "overlap-loss": Benchmark(overlap.measure_loss, 5, root=True),
+    "overlap-memory": Benchmark(overlap.measure_memory, 3, root=True),
     "mirror-cost": Benchmark(mirrored_shards.measure_cost, 4, root=True),
     "mirror-slow-link": Benchmark(mirrored_shards.measure_slow_link, 12, root=True),
     "mirror-memory": Benchmark(mirrored_shards.measure_memory, 2, root=True),
@@ -99,7 +103,8 @@ BENCHMARKS: Final = {
     "planner": Benchmark(planner_throughput.measure, 1, always=False),
 }
 GROUPS: Final = {
-    group: [name for name in BENCHMARKS if name.startswith(f"{group}-")] for group in ("ddp", "mirror")
+    group: [name for name in BENCHMARKS if name.startswith(f"{group}-")]
+    for group in ("ddp", "mirror", "overlap")
 }
 ROWS: Final = {"patterns": PATTERNS, "shards": shard_links.ROWS}
 ALIASES: Final = {"ddp-healthy": "equal", "ddp-straggler": "one-2.36"}
@@ -181,7 +186,7 @@ def main() -> int:
         default=[],
         help="run only these benchmarks",
     )
-    parser.add_argument("--minutes", type=float, help="total time budget (default: 145, or 245 with --full)")
+    parser.add_argument("--minutes", type=float, help="total time budget (default: 155, or 255 with --full)")
     parser.add_argument("--repeats", type=int, default=Config._field_defaults["repeats"])
     parser.add_argument("--million", type=int, default=25, help="model size in millions of parameters")
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 4, 8])
@@ -203,7 +208,7 @@ def main() -> int:
     args = parser.parse_args()
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    minutes = args.minutes or (245.0 if args.full else 145.0)
+    minutes = args.minutes or (255.0 if args.full else 155.0)
     config = Config(out, args.repeats, minutes * 60, args.million, tuple(args.workers))
     chosen, chosen_rows = select(args.figures, args.rows)
     config = config._replace(rows=chosen_rows, against=args.against, congestion=args.congestion)

@@ -22,6 +22,7 @@ from baselines import recovering_baselines
 from harness import network_namespaces as network
 from harness.interleaving import POLL_SECONDS, TIMEOUT_SECONDS, endless
 from harness.measurement import Config, Row, row, write
+from harness.pattern_sides import BOTH_FIELDS
 from harness.side_processes import Call, Process, kill, spawn
 from msgspec.structs import replace
 
@@ -139,14 +140,15 @@ class BaselineRun(Run):
 
 
 class MirroredRun(Run):
-    """A job with mirrors. Like the operator, it announces each replacement to the aggregator."""
+    """A job with mirrors and both fields. Like the operator, it announces each replacement."""
 
     output = network.TRACE
 
     def __init__(self, directory: Path, first: int) -> None:
         super().__init__(directory, first)
         self._client = AggregatorClient(HTTP_PORT, control_token(network.write_key(directory)))
-        manifest = endless(*paced_job(SCALE, mirrors=True))
+        program, aggregation = paced_job(SCALE, mirrors=True)
+        manifest = endless(program, aggregation | BOTH_FIELDS)
         *self._placed, (_, server) = network.place_job(
             manifest, aggregator_machine=first, first_machine=first
         )

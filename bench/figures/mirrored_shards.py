@@ -62,7 +62,8 @@ def _job(scale: Scale, *, mirrors: bool) -> Start:
 
 
 @contextmanager
-def _trained(start: Start, iterations: int) -> Iterator[Side]:
+def trained(start: Start, iterations: int) -> Iterator[Side]:
+    """Yield a side once it has completed this many iterations."""
     with tempfile.TemporaryDirectory(prefix="backupsync-bench-") as name, start(Path(name)) as side:
 
         def completed() -> list[Timing]:
@@ -75,7 +76,7 @@ def _trained(start: Start, iterations: int) -> Iterator[Side]:
 
 
 def _seconds(start: Start, iterations: int) -> list[float]:
-    with _trained(start, iterations) as side:
+    with trained(start, iterations) as side:
         return [timing.seconds for timing in side.timings()[:iterations]]
 
 
@@ -118,7 +119,7 @@ def measure_slow_link(config: Config) -> list[Row]:
 def _shard_peaks(parameters: int) -> dict[str, float]:
     scale, peaks = FAST._replace(parameters=parameters, gigabits=MEMORY_GIGABITS), {}
     for name in (PLAIN, MIRRORS):
-        with _trained(_job(scale, mirrors=name == MIRRORS), SERIES) as side:
+        with trained(_job(scale, mirrors=name == MIRRORS), SERIES) as side:
             peaks[name] = max(map(peak_bytes, side.pids[MACHINES : 2 * MACHINES]))
     return peaks
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from harness import network_namespaces as network
 from harness import pattern_sides
 from harness.measurement import Config, Row, write
-from harness.pattern_sides import BASELINE, DDP_MODE, SIDES, History
+from harness.pattern_sides import BASELINE, BOTH, DDP_MODE, SIDES, History
 from programs.pattern_script import Batch, Workload
 from programs.slowness_patterns import ALL_PATTERNS, PATTERNS, Pattern, Setup
 
@@ -73,6 +73,8 @@ def side_rows(
     for what, value, unit, goal in measures:
         name, trials = f"{side}: {what}, {pattern.title}", [value(block) for block in blocks]
         peer, own_goal = BASELINE if unit == "ratio" else "", goal if side == DDP_MODE else ""
+        if (side, what) == (BOTH, PER_EXAMPLE):
+            own_goal = pattern.server_goal
         rows[what] = Row(name, unit, own_goal, value(whole), min(trials), max(trials), peer)
     return rows
 

@@ -5,14 +5,13 @@ Pausing a job would distort the step times from which it decides, so each side h
 
 import json
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import psutil
-from figures import slow_networks
 from programs import pattern_script
 from programs.pattern_script import BATCH, START, Batch, Workload, log_file, read_batches
 
@@ -20,6 +19,7 @@ from backupsync.trace import Gradient, Iteration, Line, read_trace
 from harness import network_namespaces as network
 from harness.interleaving import Side, Start, endless
 from harness.local_runs import BENCH
+from harness.side_processes import Call
 
 POLL_SECONDS: Final = 1.0
 """Reading the logs more often would take CPU time from the sides."""
@@ -36,10 +36,13 @@ class Variant(NamedTuple):
 
 BASELINE: Final = "plain DDP"
 DDP_MODE: Final = "DDP mode"
+BOTH: Final = "8 shards, both fields"
+BOTH_FIELDS: Final[dict[str, Any]] = {"adaptiveWait": True, "overlapForward": True}
 SIDES: Final = {
     BASELINE: Variant(ddp=True, aggregation=None),
     DDP_MODE: Variant(ddp=True, aggregation={}),
     "8 shards": Variant(ddp=False, aggregation={"shards": 8}),
+    BOTH: Variant(ddp=False, aggregation={"shards": 8} | BOTH_FIELDS),
 }
 """Each entry gets its own machines, rows and columns."""
 
@@ -64,19 +67,31 @@ def manifest(variant: Variant, work: Workload, directory: Path) -> dict[str, Any
     return endless(program, aggregation | {"wire": wire}, batchSize=BATCH)
 
 
+def ddp_calls(train: Callable[..., None], arguments: tuple[Any, ...], ranks: int, first: int) -> list[Call]:
+    """Return the ranks of plain DDP, on the machines from `first` on."""
+    shared = {
+        "MASTER_ADDR": network.address(first),
+        "MASTER_PORT": str(network.PORT),
+        "WORLD_SIZE": str(ranks),
+    }
+    calls = (network.on_machine(first + rank, train, arguments) for rank in range(ranks))
+    return [
+        one._replace(variables={**one.variables, **shared, "RANK": str(rank)})
+        for rank, one in enumerate(calls)
+    ]
+
+
+def job_calls(job: dict[str, Any], first: int) -> list[Call]:
+    """Return a job's processes, on the machines from `first` on. The aggregator shares that machine."""
+    placed = network.place_job(job, aggregator_machine=first, first_machine=first)
+    return [network.on_machine(machine, network.run_launch, (launch,)) for machine, launch in placed]
+
+
 def _start(variant: Variant, work: Workload, directory: Path, first: int) -> Start:
-    """Start a side on the machines from `first` on. A job's aggregator shares that machine."""
     if variant.aggregation is None:
-        ranks, calls = work.schedule.setup.machines, []
-        shared = {"MASTER_ADDR": network.address(first), "MASTER_PORT": str(slow_networks.PORT)}
-        for rank in range(ranks):
-            call = network.on_machine(first + rank, pattern_script.train_ddp, (directory, work))
-            variables = {**call.variables, **shared, "RANK": str(rank), "WORLD_SIZE": str(ranks)}
-            calls.append(call._replace(variables=variables))
+        calls = ddp_calls(pattern_script.train_ddp, (directory, work), work.schedule.setup.machines, first)
     else:
-        job = manifest(variant, work, directory)
-        placed = network.place_job(job, aggregator_machine=first, first_machine=first)
-        calls = [network.on_machine(machine, network.run_launch, (launch,)) for machine, launch in placed]
+        calls = job_calls(manifest(variant, work, directory), first)
     return network.machine_group(calls, lambda _: [])
 
 

@@ -23,6 +23,7 @@ class _Pause(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, inputs: Tensor, weight: Tensor, layer: "_Layer") -> Tensor:
         context.size, context.layer = weight.shape, layer
+        weight[0].item()  # like a real layer, it cannot begin without its weights
         time.sleep(layer.seconds / 3)
         return inputs.clone()
 

@@ -44,6 +44,8 @@ class Pattern(NamedTuple):
     goal: str = NO_LOSS
     """For DDP mode's time per trained example."""
     iteration_goal: str = ""
+    server_goal: str = "<= 1.05"
+    """For the time per trained example with shards, `adaptiveWait` and `overlapForward`."""
 
     def at(self, iteration: int, machine: int) -> Slowness:
         """Return a machine's state, with iterations counted from the pattern's start."""
@@ -56,12 +58,18 @@ _SLOW: Final = Slowness(2.36)
 PATTERNS: Final = {
     "equal": Pattern("no slow machine"),
     "one-1.15": Pattern("one machine 1.15 times slower", Slowness(1.15)),
-    "one-1.4": Pattern("one machine 1.4 times slower", Slowness(1.4)),
-    "one-2.36": Pattern("one machine 2.36 times slower", _SLOW, goal="<= 0.58"),
+    "one-1.4": Pattern("one machine 1.4 times slower", Slowness(1.4), server_goal="<= 0.90"),
+    "one-2.36": Pattern("one machine 2.36 times slower", _SLOW, goal="<= 0.58", server_goal="<= 0.57"),
     "one-5": Pattern("one machine 5 times slower", Slowness(5)),
     "half-2": Pattern("half of the machines 2 times slower", Slowness(2), slow_machines=4),
     "uneven": Pattern("batches of uneven cost", block=12, setup=Setup(uneven=True)),
-    "stalls": Pattern("a loader stalls in every fourth step", Slowness(loading=2), every=4, moves_after=4),
+    "stalls": Pattern(
+        "a loader stalls in every fourth step",
+        Slowness(loading=2),
+        every=4,
+        moves_after=4,
+        server_goal="<= 0.82",
+    ),
     "slow-loader": Pattern("one loader is always slow", Slowness(loading=1)),
     "three-ranks": Pattern(
         "one of three machines 1.25 times slower", Slowness(1.25), setup=Setup(3, ddp_only=True)
