@@ -45,7 +45,8 @@ def test_the_makefile_has_the_targets_that_are_named():
 
 def test_the_figures_are_those_of_the_performance_page():
     page = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-    sources, shown = (table(page, "DDP mode"), table(page, "Eight shards")), table(README, "Pattern")
+    headings = ("DDP mode", "Eight shards", "Eight shards with `adaptiveWait` and `overlapForward`")
+    sources, shown = [table(page, heading) for heading in headings], table(README, "Pattern")
 
     assert shown
     assert shown == {pattern: [source[pattern][0].split()[0] for source in sources] for pattern in shown}
