@@ -79,6 +79,14 @@ def test_one_shard_gives_the_objects_of_a_job_without_the_field():
     assert [one["name"] for one in pod_sets(context_of(spec))] == ["aggregator", "worker"]
 
 
+@pytest.mark.parametrize("field", ["adaptiveWait", "overlapForward"])
+@pytest.mark.parametrize("value", [False, True])
+def test_pods_get_a_field_that_older_images_reject_only_if_it_is_true(field, value):
+    spec = {"aggregation": sharded()["aggregation"] | {field: value}}
+    for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
+        assert (field in environment(render(replica, spec), kind).manifest["spec"]["aggregation"]) is value
+
+
 def test_a_running_job_keeps_its_shards_when_an_older_crd_drops_the_field():
     status = JobStatus(shards=(ShardIntent(index=0, attempt=1), ShardIntent(index=1, attempt=2)))
     assert pod(context_of(status=status), WORKER) == render(WORKER, sharded())
