@@ -280,7 +280,7 @@ def test_a_template_without_its_spec_is_reported(api: Api, namespace: str) -> No
 
 def test_kubectl_explain_describes_the_fields(api: Api) -> None:
     output = " ".join(api.kubectl("explain", "bsj.spec.aggregation.backupWorkers").split())
-    assert "Number of extra workers (b). Gradients that arrive after the first N are dropped." in output
+    assert "Number of extra workers (b). Gradients that arrive after the first N are dropped" in output
     assert "Number of gradients averaged in each iteration (N)." in api.kubectl(
         "explain", "bsj.spec.aggregation"
     )
