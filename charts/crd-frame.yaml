@@ -431,14 +431,14 @@ spec:
                     self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
                   message: >-
                     aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or
-                    localSteps: remove adaptiveWait, or train synchronously with training.optimizer
+                    localSteps: remove adaptiveWait, or whichever of these the job sets
                 - rule: >-
                     !has(self.aggregation.overlapForward) || !self.aggregation.overlapForward ||
                     !((has(self.program.chief) && self.program.chief) || (has(self.program.ddp) && self.program.ddp) ||
                     self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
                   message: >-
                     aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or
-                    localSteps: remove overlapForward, or train synchronously with training.optimizer
+                    localSteps: remove overlapForward, or whichever of these the job sets
                 - rule: "!has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)"
                   message: >-
                     aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:

@@ -257,7 +257,7 @@ class JobSpec(SpecModel):
         if self.aggregation.adaptive_wait and not self.averages_gradients:
             raise ValueError(
                 "aggregation.adaptiveWait cannot be true with program.chief, program.ddp, mode Async or "
-                "localSteps: remove adaptiveWait, or train synchronously with training.optimizer"
+                "localSteps: remove adaptiveWait, or whichever of these the job sets"
             )
         return self
 
@@ -266,7 +266,7 @@ class JobSpec(SpecModel):
         if self.aggregation.overlap_forward and not self.averages_gradients:
             raise ValueError(
                 "aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or "
-                "localSteps: remove overlapForward, or train synchronously with training.optimizer"
+                "localSteps: remove overlapForward, or whichever of these the job sets"
             )
         return self
 

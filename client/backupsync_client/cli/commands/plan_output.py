@@ -82,7 +82,7 @@ def _splits(advice: Advice, seen: TraceStats) -> Iterator[str]:
             "make up for their dropped gradients."
         )
         if seen.job.spec.averages_gradients:
-            yield "With aggregation.adaptiveWait, they would cost nothing, and still cover a lost worker."
+            yield "With aggregation.adaptiveWait, their gradients count, and they cover a lost worker."
     if current is advice.best:
         yield "The job already uses this split into workers and backup workers: keep N and b."
     elif current is best:
@@ -162,7 +162,7 @@ def _faster_iterations(advice: Advice, seen: TraceStats) -> dict[str, str]:
     if not spec.averages_gradients or (advice.exchanging and advice.exchanging.local_steps > 1):
         return found
     if spec.aggregation.adaptive_wait is None and best.backup_workers:
-        found["aggregation.adaptiveWait"] = "backup workers cost nothing while no worker is slow"
+        found["aggregation.adaptiveWait"] = "no gradient is dropped for being only just late"
     unset = spec.aggregation.overlap_forward is None and spec.worker.process_count == 1
     if unset and advice.sharding is not None:
         times = advice.sharding.recommended
