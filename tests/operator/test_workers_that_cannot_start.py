@@ -74,6 +74,7 @@ def test_sidecars_are_named_and_hide_no_aggregator(run: Callable[..., Any]) -> N
             status = {"phase": "Pending", "containerStatuses": statuses, "conditions": []}
             await cluster.api.change("pods", "digits-aggregator-1", {"status": status})
             await cluster.until("training", lambda: cluster.state() == "Running")
+            await cluster.until("the sidecar", lambda: "sidecar" in cluster.condition("Ready")["message"])
             assert "runs without sidecar logs: ErrImageNeverPull" in cluster.condition("Ready")["message"]
             assert cluster.status()["aggregator"]["ready"]
             assert [remark["reason"] for remark in cluster.status()["remarks"]] == ["ContainerMisnamed"]
