@@ -11,7 +11,7 @@ from msgspec import Struct, structs
 from backupsync import reasons
 from backupsync.run_warnings import Remark
 from backupsync.spec import JobSpec
-from backupsync.status_fields import ChiefMetrics, ShardMetrics, TrainingMetrics, WorkerMetrics
+from backupsync.status_fields import ChiefMetrics, Hang, ShardMetrics, TrainingMetrics, WorkerMetrics
 
 TERMINATED: Final = reasons.TERMINATED
 """Status reason: the aggregator was terminated (pod deleted, node drained), but the job continues. It has
@@ -130,6 +130,11 @@ class MemberStatus(WorkerMetrics, frozen=True, kw_only=True):
     busy_p50_seconds: float | None = None
     """Median time from sending the parameters to COMMIT in the last window, on the aggregator's clock."""
     last_outcome: str | None = None
+    silent_seconds: float | None = None
+    """In a DDP job, for how long neither its agent nor its ranks have been heard, while other workers were.
+    None until that has lasted for `wire.timeoutSeconds`; from then on, `state` is Lost."""
+    finished: bool = False
+    """In a DDP job, whether the script has returned without an error in all its ranks."""
 
 
 class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
@@ -231,6 +236,9 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """(rank, attempt) of the workers whose script has left its loop at the end of training. None for a
     Program, and from an older aggregator."""
     choice: SplitChoice | None = None
+    standstill: Hang | None = None
+    """Like `hang`, but set after a few seconds, when the wait may still be normal. It stays as it was when
+    a waiting rank fails, so that it explains a timeout, and is cleared by progress or a restart."""
     virtual: VirtualStatus | None = None
     """Set in virtual time; `members` are then the processes that compute."""
 

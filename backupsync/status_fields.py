@@ -12,8 +12,27 @@ from msgspec import Struct, defstruct, field, structs
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.gradient_noise import NoiseScale
+from backupsync.waiting.totals import TimeBreakdown
 
 _S = TypeVar("_S", bound=Struct)
+
+
+class Hang(Struct, frozen=True, kw_only=True, rename="camel"):
+    """Ranks of a DDP job that wait for a rank that does not come."""
+
+    cause: str = "Unknown"
+    """Stuck (in the script's code), DataLoader, OutOfData, Exited, Mismatch (of collectives), Unresponsive
+    (the rank's process does not answer), Silent (nor does its worker's agent) or Unknown."""
+    seconds: float = 0.0
+    """How long no rank has made progress."""
+    ranks: tuple[int, ...] = ()
+    """Up to 16 of the missing ranks, as the script's process group numbers them. Empty if unknown."""
+    workers: tuple[int, ...] = ()
+    """The workers of these ranks."""
+    message: str = ""
+    """The missing ranks with their nodes and lines, and the collective in which the others wait."""
+    remedy: str = ""
+    """What to do about it."""
 
 
 class TrainingMetrics(Struct, frozen=True, kw_only=True):
@@ -45,6 +64,11 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     """In a DDP job, the fraction of all backward passes that were skipped."""
     saved_seconds: float | None = None
     """In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would have saved."""
+    time_breakdown: TimeBreakdown | None = None
+    """How much of the training time the ranks have spent waiting, for which ranks, and why."""
+    hang: Hang | None = None
+    """In a DDP job, set while ranks have waited for a minute and far longer than an iteration takes, or while
+    they wait for a silent worker."""
 
 
 class WorkerMetrics(Struct, frozen=True, kw_only=True):
@@ -56,6 +80,8 @@ class WorkerMetrics(Struct, frozen=True, kw_only=True):
     """The device that holds the worker's model: cpu, or the indexes and the name of its GPUs."""
     skipped_ratio: float | None = None
     """In a DDP job, the fraction of its backward passes that this rank skipped, over all its attempts."""
+    batch_size: int | None = None
+    """The worker's current batch size, if the job balances its batches."""
 
 
 class ShardMetrics(Struct, frozen=True, kw_only=True):

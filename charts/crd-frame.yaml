@@ -439,6 +439,14 @@ spec:
                   message: >-
                     aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or
                     localSteps: remove overlapForward, or whichever of these the job sets
+                - rule: "!has(self.runPolicy.hangTimeoutSeconds) || (has(self.program.ddp) && self.program.ddp)"
+                  message: >-
+                    runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set
+                    aggregation.wire.stallSeconds instead, and remove hangTimeoutSeconds
+                  messageExpression: >-
+                    'runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set
+                    aggregation.wire.stallSeconds instead, and remove hangTimeoutSeconds (it is
+                    %s)'.format([self.runPolicy.hangTimeoutSeconds])
                 - rule: "!has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)"
                   message: >-
                     aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
@@ -489,7 +497,25 @@ spec:
                   messageExpression: >-
                     "training.scaling cannot be used with localSteps, where each step uses one worker's
                     mini-batch: set training.scaling to None (it is %s)".format([self.training.scaling])
+                - rule: >-
+                    !has(self.training) || !has(self.training.minBatchSize) ||
+                    !(self.aggregation.mode == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+                  message: >-
+                    training.minBatchSize cannot be used with mode Async or localSteps: remove minBatchSize, or
+                    whichever of these the job sets
                 # The operator checks Auto, because a rule cannot read a template.
+                - rule: >-
+                    !has(self.training) || !has(self.training.minBatchSize) ||
+                    self.training.minBatchSize % ((!has(self.worker.processes) || self.worker.processes == 'Auto' ||
+                    int(self.worker.processes) < 2 ? 1 : int(self.worker.processes)) * self.training.accumulate) == 0
+                  message: >-
+                    training.minBatchSize must be a multiple of worker.processes times training.accumulate,
+                    because a worker splits each mini-batch evenly among its processes and accumulation steps
+                  messageExpression: >-
+                    'training.minBatchSize (%d) must be a multiple of worker.processes times training.accumulate
+                    (%d), because a worker splits each mini-batch evenly among its processes and accumulation
+                    steps'.format([self.training.minBatchSize, (!has(self.worker.processes) ||
+                    self.worker.processes == 'Auto' ? 1 : int(self.worker.processes)) * self.training.accumulate])
                 - rule: >-
                     !has(self.worker.processes) || self.worker.processes == 'Auto' ||
                     int(self.worker.processes) < 2 || !has(self.training) || !has(self.training.batchSize) ||
@@ -703,6 +729,14 @@ spec:
                       message: accumulate must divide batchSize
                       messageExpression: >-
                         'accumulate %d must divide batchSize %d'.format([self.accumulate, self.batchSize])
+                    - rule: >-
+                        !has(self.minBatchSize) || !has(self.batchSize) ||
+                        (self.minBatchSize <= self.batchSize && self.batchSize <= 32768)
+                      message: >-
+                        batchSize must be between minBatchSize and 32768: change one of them, or remove minBatchSize
+                      messageExpression: >-
+                        'batchSize (%d) must be between minBatchSize (%d) and 32768: change one of them, or remove
+                        minBatchSize'.format([self.batchSize, self.minBatchSize])
                   properties:
                     stopWhen:
                       x-kubernetes-validations:

@@ -17,7 +17,7 @@ from msgspec import inspect as types
 from pydantic.alias_generators import to_snake
 
 from backupsync.spec import BackupSyncJob, ddp
-from backupsync.spec.training import LEFT_TO_SCRIPT, OWNED_BY_SCRIPT
+from backupsync.spec.training import CHIEF_ERRORS
 from backupsync.status_fields import Aggregator, Chief, Member, Progress, Shard, Workers
 
 HERE: Final = Path(__file__).parent
@@ -39,6 +39,7 @@ _STATUS_TYPES: Final = {
     types.DateTimeType: {"type": "string", "format": "date-time"},
     types.DictType: {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
     types.StructType: {"type": "object"},
+    types.VarTupleType: {"type": "array", "maxItems": 16, "x-kubernetes-list-type": "atomic"},
 }
 
 Schema = dict[str, Any]
@@ -65,15 +66,16 @@ def _chief_rules(training: Schema) -> Iterator[Schema]:
     """Yield a rule for each field of `training` that a job with a chief must leave at its default."""
     exempt = "!has(self.program.chief) || !self.program.chief || !has(self.training)"
     for name, field in training["properties"].items():
-        if to_snake(name) in OWNED_BY_SCRIPT:
+        if message := CHIEF_ERRORS.get(to_snake(name)):
             rule = f"{exempt} || ({_is_default(f'self.training.{name}', field)})"
-            yield {"rule": rule, "message": LEFT_TO_SCRIPT, "fieldPath": f".training.{name}"}
+            yield {"rule": rule, "message": message, "fieldPath": f".training.{name}"}
 
 
 def _ddp_rules(spec: Schema) -> Iterator[Schema]:
     """Yield a rule for each field that a DDP job must leave at its default."""
     training = (n for n in spec["properties"]["training"]["properties"] if to_snake(n) in ddp.TRAINING_FIELDS)
-    for path, message in (ddp.UNUSED_FIELDS | {f"training.{n}": ddp.SET_IN_SCRIPT for n in training}).items():
+    errors = {f"training.{name}": ddp.TRAINING_ERRORS[to_snake(name)] for name in training}
+    for path, message in (ddp.UNUSED_FIELDS | errors).items():
         field = spec
         for name in path.split("."):
             field = field["properties"][name]
@@ -100,6 +102,8 @@ def _status_schema(kind: types.Type, description: str | None, frame: Schema) -> 
     if isinstance(kind, types.UnionType):
         (kind,) = (one for one in kind.types if not isinstance(one, types.NoneType))
     schema = {"description": description} | _STATUS_TYPES[type(kind)] | frame
+    if isinstance(kind, types.VarTupleType):
+        schema["items"] = _status_schema(kind.item_type, description, {})
     if isinstance(kind, types.StructType):
         docs, inner = _field_docs(kind.cls), dict(frame.get("properties", {}))
         schema["properties"] = {

@@ -1,15 +1,13 @@
 """DDP jobs: the example and its files, failing ranks, lost and slow pods, a lost aggregator, suspension."""
 
-from typing import Any
-
 import pytest
 
 from backupsync.trace import Ended, read_trace
 from backupsync_client.cluster import Client
 from support.cli import Cli
-from support.ddp import EXAMPLE, ddp_manifest, resumed_at
+from support.ddp import EXAMPLE, message_of, resumed_at, training_job
 from support.fault_injection import FaultInjector
-from support.job import Job, alive, uids
+from support.job import alive, uids
 from support.namespace import Namespace
 from support.stragglers import BACKUPS, REQUIRED, RULE, event_ranks, wait_until_healthy
 from support.warning_events import LOSSY_SUSPENSION, LOST_AGGREGATOR, LOST_WORKER, SLOW_WORKER
@@ -24,19 +22,6 @@ for step in range(100):
         raise ValueError("a corrupt example")
     model(torch.ones(2)).sum().backward()
 """
-
-
-def training_job(ns: Namespace, name: str, **sections: Any) -> Job:
-    """Start the example without an end, and wait until it has saved and the operator has seen it train."""
-    job = ns.start(name, ddp_manifest(ns, name, **sections))
-    job.wait(lambda: job.status.get("progress", {}).get("iteration", 0) > 10, timeout=300)
-    return job
-
-
-def message_of(job: Job, reason: str) -> str:
-    """Wait for the only event with this reason, and return its message."""
-    (message,) = job.wait(lambda: [event.message for event in job.events() if event.reason == reason])
-    return message
 
 
 def test_the_submitted_example_succeeds_and_its_files_are_fetched(ns: Namespace, cli: Cli) -> None:

@@ -11,7 +11,9 @@ nav:
       - tutorial/first-job-on-a-cluster.md
       - tutorial/from-a-run-to-a-result.md
   - Bring your training code:
+      - how-to/slow-or-stuck.md
       - how-to/ddp.md
+      - how-to/balance-batches.md
       - how-to/own-optimizer.md
       - how-to/transformers.md
       - how-to/lightning.md

@@ -21,6 +21,8 @@ from backupsync.run_warnings import Remark, RunContext, warnings_for
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.run_warnings.counters import RankOutcomes, RunCounters
 from backupsync.trace import Unsaved
+from backupsync.waiting.balancing_advice import server_option
+from backupsync.waiting.totals import TimeBreakdown
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.control_server import Mailbox
@@ -55,7 +57,7 @@ class RunWarnings:
             self._count_unsaved(round_.iteration, now)
         standing = RunContext.of(
             self._manifest,
-            handed_out=round_.next_ticket - len(round_.returned),
+            handed_out=round_.finished_batches,
             iteration=round_.iteration,
             length=self._recorder.batches_per_epoch,
             over=over,
@@ -69,6 +71,12 @@ class RunWarnings:
                 self._logged.add(remark.reason)
                 _log.warning("%s", remark.message)
         return remarks
+
+    def breakdown(self) -> TimeBreakdown | None:
+        """Return where the time has gone, with the remedies that this job can use."""
+        return self._recorder.account.breakdown(
+            server_option(self._manifest, self._recorder.batches_per_epoch)
+        )
 
     def _count_unsaved(self, iteration: int, now: float) -> None:
         """Record a newly failed checkpoint in the trace."""
@@ -209,6 +217,7 @@ class StatusPublisher:
             rate=rate,
             eta_seconds=_eta(round_, rate),
             loss=recorder.loss,
+            time_breakdown=self._remarks.breakdown(),
             learning_rate=recorder.learning_rate,
             gradient_norm=recorder.gradient_norm,
             best=self._sources.saver.best.written,
@@ -258,6 +267,7 @@ class StatusPublisher:
                     accepted=view.accepted,
                     dropped=view.dropped,
                     refused=view.refused,
+                    batch_size=self._sources.recorder.account.batch_size(member.rank),
                     commits=view.commits,
                     busy_p50_seconds=self._sources.recorder.busy_p50(member),
                     last_outcome=view.last_outcome,

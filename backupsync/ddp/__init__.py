@@ -6,8 +6,14 @@ A rank that is late skips its backward pass, and the gradient is the mean of the
 import os
 from importlib import import_module
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["enable"]
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
+    from backupsync_worker.ddp.balanced_loader import BalancedLoader
+
+__all__ = ["balance", "enable"]
 
 
 def enable(
@@ -25,8 +31,8 @@ def enable(
     `backupsync run --ddp`, it keeps its options.
 
     Args:
-        backup_workers: How many workers may skip each backward pass (b). With 0, the summary estimates what
-            one backup worker would save.
+        backup_workers: How many workers may skip each backward pass (b). With 0, the job only reports slow
+            and hung ranks, also with FSDP, and estimates what one backup worker would save.
         processes_per_worker: How many consecutive ranks count as one worker. Defaults to the ranks of a node
             if the job has several nodes, and otherwise to 1.
         port: The aggregator's TCP port on the host of rank 0. Defaults to a free one.
@@ -40,3 +46,27 @@ def enable(
     own_launcher = import_module("backupsync_worker.ddp.own_launcher")  # the operator does not have it
     path = None if trace is None else str(Path(trace).absolute())
     own_launcher.enable(own_launcher.Options(backup_workers, processes_per_worker, port, path, skip_policy))
+
+
+def balance(loader: "DataLoader[Any]", *, max_batch_size: int) -> "BalancedLoader":
+    """Give slower ranks fewer examples of each global batch, and faster ranks more. Call it in every rank.
+
+    Multiply every loss by the result's `weight`, as in `(loss * loader.weight).backward()`. Outside DDP mode,
+    the batches are those of `loader`, and the weight is 1.
+
+    Args:
+        loader: A `DataLoader` with a `DistributedSampler`.
+        max_batch_size: The most examples that a rank may get. It must be above the loader's batch size, and
+            the same in all ranks.
+
+    Returns:
+        An iterable with the length and the attributes of `loader`. Its `weight` is the size of the last batch
+        over the mean size in all ranks.
+
+    Raises:
+        BackupSyncError: The loader cannot be divided, `max_batch_size` is invalid, or the job has backup
+            workers. Fetching a batch raises it if the script has stopped reading the weight.
+    """
+    module = import_module("backupsync_worker.ddp.balanced_loader")
+    balanced: BalancedLoader = module.BalancedLoader(loader, max_batch_size)
+    return balanced

@@ -14,7 +14,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="backupsync.ddp",
         usage="torchrun [TORCHRUN OPTIONS] -m backupsync.ddp [OPTIONS] (SCRIPT | -m MODULE) [ARGS]",
-        description="Run a DistributedDataParallel script, and let late ranks skip their backward pass.",
+        description="Run a training script, and report which rank is slow or hung. With DDP, "
+        "also let late ranks skip their backward pass.",
         allow_abbrev=False,
     )
     option = parser.add_argument
@@ -23,7 +24,7 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=1,
         metavar="B",
-        help="workers that may skip each pass (default: 1); 0 only estimates what one would save",
+        help="workers that may skip each pass (default: 1); 0 only observes, and changes no weights",
     )
     option(
         "--processes-per-worker",

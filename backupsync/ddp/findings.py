@@ -51,7 +51,8 @@ class Findings:
         self._seconds += update.seconds
         if decider.backups:
             yield from self._bias(update)
-        yield from self._waiting(update, decider)
+        if update.timeline.work[0].passes[-1].done.ddp:
+            yield from self._waiting(update, decider)
 
     def _same_loss(self, passes: list[Done]) -> Iterator[Remark]:
         loss = passes[0].loss
@@ -118,6 +119,8 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
     late_data = work[rank].other_seconds - min(one.other_seconds for one in work) > wait / 2
     if ends_with is not None and (late_data or own.is_slow):
         return _in_collective(ends_with)
+    if not decider.backups:  # nobody expects a skip, and the time breakdown names the cause
+        return None
     # A rank that cannot skip has said why.
     can_skip = any(one.avoidable for one in work[rank].passes)
     if rank in update.skips or rank in decider.policy.asking or decider.policy.pushes or not can_skip:

@@ -5,15 +5,21 @@ The caller owns the socket: a job's aggregator, or the process that rank 0 start
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from statistics import median
 from typing import Final
 
+from msgspec import UNSET
+
 from backupsync import reasons
-from backupsync.ddp.decisions import Decider, Update
+from backupsync.ddp.decisions import WARM_UP, Decider, Update
 from backupsync.ddp.findings import Findings
+from backupsync.ddp.hangs import HangDetector
 from backupsync.ddp.timeline import Work
 from backupsync.run_warnings import Remark
 from backupsync.spec import SkipPolicy
+from backupsync.status_fields import Hang
 from backupsync.trace import Gradient, Iteration, Line, Membership, Noticed
+from backupsync.waiting.attribution import WaitAnalyzer
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import Authenticator
 from backupsync.wire.frames import Buffer, Rejected, decode, encode
@@ -21,11 +27,11 @@ from backupsync.wire.messages import Outcome, Reason, RefusalCode, Refused
 
 _MAX_CHALLENGES: Final = 4096
 _PING_SECONDS: Final = 1.0
-"""Only a send reveals a closed connection. Silence means nothing, as a script may evaluate for hours."""
+"""Only a send reveals a closed connection."""
 
 
 class RankServer:
-    """Serves the ranks of one job. `send` returns whether the connection is still open."""
+    """Serves the ranks of one job. `send` returns whether the connection is open; `log` gets hangs."""
 
     def __init__(
         self,
@@ -39,10 +45,26 @@ class RankServer:
         iteration: int = 0,
         skip_policy: SkipPolicy | None = None,
         same_rank_remedy: str = "",
+        log: Callable[[str], None],
+        timeout_seconds: float = 10.0,
     ) -> None:
         self.iteration, self.examples = iteration, 0
         self.live: dict[int, str] = {}
         """The device of each worker whose ranks are all connected."""
+        self.finished: set[int] = set()
+        """The ranks whose script has returned."""
+        self.uses_ddp = True
+        self.standstill: Hang | None = None
+        self.hang: Hang | None = None
+        """The standstill, once it is long enough to report."""
+        self._log, self._timeout = log, timeout_seconds
+        self._logged: set[object] = set()
+        self._hangs, self._waiting = HangDetector(0, processes, timeout_seconds), WaitAnalyzer()
+        self._agents: dict[bytes, int] = {}
+        self._asked: set[int] = set()
+        """The ranks whose agent was asked for their stack in this standstill."""
+        self.silent: dict[int, float] = {}
+        """For how long each silent worker has not been heard."""
         self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES)
         self._processes, self._send, self._record = processes, send, record
         self._attempts: dict[int, int] = {}
@@ -69,15 +91,30 @@ class RankServer:
         return len(self._routes)
 
     def admits(self, route: bytes) -> bool:
-        """Whether this is the connection of an authenticated rank."""
-        return route in self._ranks
+        """Whether this is the connection of an authenticated rank or agent."""
+        return route in self._ranks or route in self._agents
+
+    def has_finished(self, worker: int) -> bool:
+        """Whether the script has returned in all ranks of a worker."""
+        return self.finished.issuperset(self._ranks_of(worker))
+
+    def flush(self, now: float) -> None:
+        """Record the last iterations' waiting, and log a standstill in which the ranks have ended."""
+        if line := self._waiting.flush(now, self.iteration):
+            self._record(line)
+        if self.standstill and len(self.finished) < len(self._attempts) * self._processes:
+            self._log_hang(self.standstill)
 
     def set_members(self, attempts: Mapping[int, int], backups: int, now: float) -> None:
         """Admit these attempts of the workers. Any change means that all workers start again."""
         if attempts != self._attempts:
+            self.flush(now)
+            self._waiting, self._agents, self.finished, self.silent = WaitAnalyzer(), {}, set(), {}
+            self.standstill = self.hang = None
             for route in list(self._ranks):
                 self._remove(route, "released", now)
             self._attempts = dict(attempts)
+            self._hangs = HangDetector(len(attempts) * self._processes, self._processes, self._timeout)
             self._decider = Decider(len(attempts), 0, self._processes, self._policy)
         self._decider.backups = max(0, min(backups, len(attempts) - 1))
 
@@ -87,6 +124,8 @@ class RankServer:
             message, _ = decode(frames, 0, wire.FROM_RANK)
             if (rank := self._ranks.get(route)) is not None:
                 self._on_message(rank, message, now)
+            elif (worker := self._agents.get(route)) is not None:
+                self._on_agent(worker, message, now)
             elif isinstance(message, wire.RankHello):
                 self._send(route, encode(self._auth.challenge(route, message)))
             else:
@@ -108,6 +147,42 @@ class RankServer:
                 for rank, route in self._routes.items()
                 if not self._tell(rank, self._decider.pace(rank))
             ]
+            self._check_hangs(now)
+
+    def _check_hangs(self, now: float) -> None:
+        before, self.silent = self.silent, self._hangs.silent_workers()
+        for worker in sorted((before.keys() ^ self.silent.keys()) & self.live.keys()):
+            self._record_membership(worker, "lost" if worker in self.silent else "joined", now)
+        if (found := self._hangs.standstill()) is None:
+            if self.hang is not None:
+                self._log("the ranks are making progress again")
+            self.standstill, self.hang, self._logged, self._asked = None, None, set(), set()
+            return
+        usual = median(self._decider.history.seconds or [0.0])
+        self.standstill, self.hang = found, found if self.hang or self._hangs.is_hang(found, usual) else None
+        if self.hang is not None:
+            self._log_hang(found)
+        if found.cause == "Unresponsive":
+            routes = {worker: route for route, worker in self._agents.items()}
+            for rank in set(found.ranks) - self._asked:
+                self._asked.add(rank)
+                if route := routes.get(rank // self._processes):
+                    self._send(route, encode(wire.Stack(rank)))
+
+    def _log_hang(self, hang: Hang) -> None:
+        if hang.ranks not in self._logged:
+            self._logged.add(hang.ranks)
+            message = hang.message.replace("; ", ";\n  ")
+            self._log(f"training stands still: {message}\n  remedy: {hang.remedy}\n{self._hangs.stacks()}")
+
+    def _on_agent(self, worker: int, message: wire.FromRank, now: float) -> None:
+        match message:
+            case wire.Heartbeat():
+                self._hangs.on_agent(worker, now)
+            case wire.Stack(rank, position) if position and rank in self._ranks_of(worker):
+                self._hangs.on_stack(rank, position)
+            case wire.Goodbye():
+                self._hangs.on_agent_exit(worker)
 
     def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
         hello, _, mac = self._auth.verify(route, proof if isinstance(proof, wire.RankProof) else None)
@@ -115,6 +190,10 @@ class RankServer:
         if self._attempts.get(worker) != hello.attempt or worker >= len(self._attempts):
             detail = f"worker {worker} (attempt {hello.attempt}) is not a worker of this job"
             raise Rejected(RefusalCode.NOT_A_MEMBER, detail)
+        if isinstance(proof, wire.AgentProof):
+            self._agents = {old: at for old, at in self._agents.items() if at != worker} | {route: worker}
+            self._send(route, encode(wire.RankWelcome(mac)))
+            return
         self._ranks.pop(self._routes.get(hello.rank, b""), None)
         self._ranks[route], self._routes[hello.rank] = hello.rank, route
         self._protocols[hello.rank] = hello.protocol
@@ -128,7 +207,11 @@ class RankServer:
             case wire.ReadyV1():
                 if decision := self._decider.on_ready(rank, wire.convert(message, wire.Ready), now):
                     self._tell(rank, decision)
+            case wire.Heartbeat():
+                self._hangs.on_heartbeat(rank, message, now)
+                self._waiting.nodes[rank] = message.node
             case wire.DoneV1():
+                self._hangs.on_progress(trained=True)
                 if update := self._decider.on_done(rank, wire.convert(message, wire.Done), now):
                     for each in self._routes:
                         if (pace := self._decider.pace(each)) != self._paces.get(each):
@@ -139,6 +222,8 @@ class RankServer:
             case wire.RankNotice(name, fact, remedy) if name not in self._noticed:
                 self._warn(Remark(reasons.Reason(name), fact, remedy), now)
             case wire.Goodbye():
+                self.finished.add(rank)
+                self._hangs.on_stack(rank, None)
                 self._remove(self._routes[rank], "released", now)
                 while self._updated and not self._routes:
                     self._record_warning(self._updated.popitem()[1], now)
@@ -165,6 +250,7 @@ class RankServer:
     def _remove(self, route: bytes, event: str, now: float) -> None:
         if (rank := self._ranks.pop(route, None)) is not None:
             del self._routes[rank]
+            self._hangs.on_exit(rank)
             if self.live.pop(worker := rank // self._processes, None) is not None:
                 self._record_membership(worker, event, now)
 
@@ -180,10 +266,11 @@ class RankServer:
         by_rank = update.timeline.work
         work = {worker: [by_rank[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
         accepted = 0
+        equal = sum(each.done.examples for one in by_rank for each in one.passes) / len(work)
         for worker in sorted(work, key=lambda worker: max(one.full_seconds for one in work[worker])):
             if worker in self.live:
                 self.live[worker] = work[worker][0].passes[-1].done.device
-            self._record(line := self._gradient(worker, work[worker], accepted, now))
+            self._record(line := self._gradient(worker, work[worker], accepted, now, equal))
             if line.outcome == Outcome.ACCEPTED:
                 accepted += 1
                 self.examples += line.examples
@@ -203,12 +290,24 @@ class RankServer:
             )
         )
         self.iteration += 1
+        self.uses_ddp = by_rank[0].passes[-1].done.ddp
+        if len(self._decider.history.timelines) > WARM_UP and all(one.is_whole for one in by_rank):
+            steps = {rank: one.step() for rank, one in enumerate(by_rank)}
+            ready = update.timeline.seconds - update.timeline.saved(
+                update.skips if self._decider.backups else {}
+            )
+            if self._waiting.add(steps, update.seconds, ready) and (
+                waits := self._waiting.flush(now, self.iteration)
+            ):
+                self._record(waits)
 
-    def _gradient(self, worker: int, work: list[Work], place: int, now: float) -> Gradient:
+    def _gradient(self, worker: int, work: list[Work], place: int, now: float, equal: float) -> Gradient:
+        """`equal` is the mean number of examples per worker."""
         passes = [each.done for one in work for each in one.passes]
         computed = [done for done in passes if not done.skipped]
         slowest = max(work, key=lambda one: one.full_seconds)
         reports = [each.done for each in slowest.passes]
+        balanced = sum(done.examples for done in passes if done.balanced_size)
         return Gradient(
             at=now,
             iteration=self.iteration,
@@ -220,6 +319,8 @@ class RankServer:
             reason=None if computed else Reason.LATE.value,
             applied_at=self.iteration if computed else None,
             examples=sum(done.examples for done in computed or passes),
+            batch_size=round(sum(one.passes[-1].done.balanced_size for one in work) / len(work)) or UNSET,
+            share=balanced / equal if balanced else UNSET,
             passes=len(passes),
             skipped=len(passes) - len(computed),
             loss=_loss(work),

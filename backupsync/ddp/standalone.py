@@ -20,8 +20,9 @@ import zmq
 from backupsync.ddp.server import RankServer
 from backupsync.ddp.totals import SkipTotals
 from backupsync.spec import SkipPolicy
-from backupsync.trace import Line, Noticed
+from backupsync.trace import Line, Noticed, Waiting
 from backupsync.trace.files import encode
+from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
@@ -29,6 +30,8 @@ LAST_REPORTS_SECONDS: Final = 2.0
 """How long the other ranks may take to report their last pass, once rank 0 has ended."""
 _MAX_MESSAGE_BYTES: Final = 64 * 1024
 _POLL_SECONDS: Final = 0.2
+_FIRST_REPORT: Final = 60
+"""Iterations before which findings wait for the summary, as a single pause would dominate them."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -47,6 +50,7 @@ class Settings(msgspec.Struct, frozen=True):
 class _Aggregator:
     def __init__(self, settings: Settings, router: "zmq.Socket[bytes]", trace: IO[bytes] | None) -> None:
         self.totals = SkipTotals()
+        self._shown: set[tuple[str, tuple[int, ...]]] = set()
         self._router, self._trace = router, trace
         self._started, self._deadline, self._parent = time.monotonic(), math.inf, os.getppid()
         self._server = RankServer(
@@ -57,6 +61,7 @@ class _Aggregator:
             send=self._send,
             record=self._record,
             skip_policy=settings.skip_policy,
+            log=lambda text: _print([text]),
         )
         self._server.set_members(dict.fromkeys(range(settings.workers), 1), settings.backups, 0.0)
 
@@ -75,6 +80,7 @@ class _Aggregator:
             server.tick(self._now())
             if os.getppid() != self._parent:
                 self.stop()
+        server.flush(self._now())
 
     def _now(self) -> float:
         return time.monotonic() - self._started
@@ -88,15 +94,34 @@ class _Aggregator:
 
     def _record(self, line: Line) -> None:
         if isinstance(line, Noticed):
-            sys.stderr.write(f"backupsync: warning: {line.fact}; {line.remedy}\n")
+            _print([f"warning: {line.fact}; {line.remedy}"])
         else:
             self.totals.take(line)
+        if isinstance(line, Waiting) and self._deadline == math.inf:
+            self._show_new_findings()
         if self._trace is not None:
             try:
                 self._trace.write(encode(line))
             except OSError as error:
                 sys.stderr.write(f"backupsync: warning: the trace ends here: {error}\n")
                 self._trace = None
+
+    def _show_new_findings(self) -> None:
+        """A run may take days, so a finding does not wait for the summary."""
+        if self.totals.updates >= _FIRST_REPORT and (breakdown := self.totals.breakdown()):
+            known = [one for one in breakdown.findings if one.ranks or one.cause != "unknown"]
+            found = {(one.cause, one.ranks * (one.cause in SLOW_MACHINE)) for one in known}
+            if found - self._shown:
+                self._shown |= found
+                _print([f"after {self.totals.updates:,} iterations:", *breakdown.lines()])
+
+    def summary(self, backups: int) -> list[str]:
+        warnings = [f"warning: {warning.message}" for warning in self.totals.warnings()]
+        return [*self.totals.summary(backups, uses_ddp=self._server.uses_ddp), *warnings]
+
+
+def _print(lines: Sequence[str]) -> None:
+    sys.stderr.write("".join(f"backupsync: {line}\n" for line in lines))
 
 
 def main() -> None:
@@ -122,9 +147,7 @@ def main() -> None:
             signal.signal(number, signal.SIG_IGN)
         os.write(1, router.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2].encode() + b"\n")
         aggregator.serve()
-    warnings = [f"warning: {warning.message}" for warning in aggregator.totals.warnings()]
-    lines = [*aggregator.totals.summary(settings.backups), *warnings]
-    sys.stderr.write("".join(f"backupsync: {line}\n" for line in lines))
+    _print(aggregator.summary(settings.backups))
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from backupsync.waiting.attribution import Step
 from backupsync.wire.ddp_messages import Done, Wait
 
 MIN_SECONDS: Final = 0.005
@@ -63,6 +64,29 @@ class Work:
     def is_whole(self) -> bool:
         """False if reports are missing, as when the rank connected in the middle of the iteration."""
         return self.passes[-1].done.index in (None, len(self.passes) - 1)
+
+    def step(self) -> Step:
+        """Divide its time by cause. A host's delay counts only as far as its GPU can have been idle."""
+        reports = [one.done for one in self.passes]
+        compute, other = self.compute_seconds, self.other_seconds
+        gc_compute = min(compute, sum(one.gc_compute for one in reports))
+        gc_other = min(other, sum(one.gc_other for one in reports))
+        loading = [one.loading for one in reports if one.loading is not None]
+        data, throttled = min(other - gc_other, sum(loading)), sum(one.throttled for one in reports)
+        after_model = max(0.0, sum(one.after_model for one in reports) - gc_compute)
+        return Step(
+            compute=max(0.0, compute - gc_compute - after_model),
+            data=data if loading else None,
+            gc=gc_compute + gc_other,
+            other=other - gc_other - data + after_model,
+            skipped=sum(one.avoidable for one in self.passes if one.done.skipped),
+            size=sum(one.size for one in reports),
+            share=sum(one.examples for one in reports if one.balanced_size) or 1.0,
+            contention=max(0.0, sum(one.run_queue for one in reports) - throttled),
+            throttling=throttled,
+            system=sum(one.system for one in reports if one.device == "cpu"),
+            line=max(reports, key=lambda one: one.other).line,
+        )
 
 
 class Stage(NamedTuple):

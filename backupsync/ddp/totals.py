@@ -12,7 +12,7 @@ _MIN_SAVING: Final = 0.01
 class SkipTotals(RunCounters):
     """Counts the trace lines of a DDP job, for the summary under the user's own launcher."""
 
-    def summary(self, backups: int) -> list[str]:
+    def summary(self, backups: int, *, uses_ddp: bool = True) -> list[str]:
         """Return the lines of the summary of a job with this many backup workers."""
         if not self.updates:
             return ["no iteration was recorded"]
@@ -21,10 +21,15 @@ class SkipTotals(RunCounters):
             f"{format_count(its.passes, 'backward pass', 'backward passes')} ({percent(its.skipped_ratio)})"
             for rank, its in sorted(self.ranks.items())
         ]
+        saving = describe_saving(self.saving(backups), self.ddp_seconds, backups, self.work_left_out(backups))
+        breakdown = self.breakdown()
+        sizes = ", ".join(str(its.batch_size) for _, its in sorted(self.ranks.items()) if its.batch_size)
         return [
             f"{format_count(self.updates, 'iteration')} in {format_duration(self.ddp_seconds)}",
+            *(breakdown.lines() if breakdown else ()),
             *(workers if backups else ()),
-            describe_saving(self.saving(backups), self.ddp_seconds, backups, self.work_left_out(backups)),
+            *([f"the workers' batch sizes at the end: {sizes}"] if sizes else ()),
+            *([saving] if uses_ddp and not sizes else ()),
         ]
 
     def warnings(self) -> list[Remark]:
@@ -41,6 +46,7 @@ def describe_saving(saved: float, seconds: float, backups: int, left_out: float)
     subject = "skipping saved" if backups else "one backup worker would have saved"
     if plain <= 0 or saved < _MIN_SAVING * plain:
         text = f"{subject} less than {_MIN_SAVING:.0%} of plain DDP's training time"
+        text += "" if backups else "; it only helps if a late worker can skip a long backward pass"
     else:
         duration = format_duration(saved)
         text = f"{subject} an estimated {duration}, {saved / plain:.0%} of plain DDP's training time"

@@ -25,6 +25,12 @@ class InjectedStep(NamedTuple):
         """Whether the time is spent busy-waiting rather than sleeping."""
         return self.resource is Resource.CPU
 
+    def scaled(self, share: float) -> "InjectedStep":
+        """Return the step for this share of a full mini-batch. Added seconds stay the same."""
+        if self.seconds is None or share == 1:
+            return self
+        return self._replace(seconds=(self.seconds - self.extra_seconds) * share + self.extra_seconds)
+
     def due(self, computed: float) -> float:
         """Return how long the step must take if its real computation took `computed` seconds."""
         injected = self.seconds if self.seconds is not None else computed * self.factor + self.extra_seconds

@@ -53,7 +53,11 @@ def truncate_middle(text: str, longest: int) -> str:
     """Cut the middle out of `text` to fit `longest` characters. The start says who, and the end says why."""
     if len(text) <= longest:
         return text
-    begin = longest // 4
+    first, _, rest = text.partition("\n")
+    room = longest - len(first) - len("\n…")
+    if room > 0 and (lines := rest[-room:].partition("\n")[2]).strip():  # a traceback keeps whole lines
+        return f"{first}\n…\n{lines}"
+    begin = max(longest // 4, min(len(first), longest * 3 // 4) if rest else 0)
     return f"{text[:begin]}…{text[len(text) - (longest - begin - 1) :]}"
 
 

@@ -54,9 +54,8 @@ def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
     """Return the cause and the kind of an external termination."""
     if replica.disruption == NODE_RESTARTED:
         return replica.message, "loss"
-    message = "; ".join(
-        filter(None, (replica.disruption or "deleted", replica.message.strip()[-MESSAGE_LIMIT:]))
-    )
+    detail = "" if replica.phase == "Pending" else replica.message  # that says why it had not started yet
+    message = "; ".join(filter(None, (replica.disruption or "deleted", detail.strip()[-MESSAGE_LIMIT:])))
     return message, "eviction" if replica.disruption else "loss"
 
 

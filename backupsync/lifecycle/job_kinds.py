@@ -8,8 +8,9 @@ from backupsync import reasons
 from backupsync.lifecycle import aggregator, completion, crash_accounting, membership, pending_pods
 from backupsync.lifecycle.aggregator_desired_state import pass_on_progress, send_desired, update_desired
 from backupsync.lifecycle.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
-from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregator, set_ready_with_ddp
+from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregator
 from backupsync.lifecycle.ddp import failures as ddp_failures
+from backupsync.lifecycle.ddp import hangs as ddp_hangs
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.ddp import workers as ddp_workers
 from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH
@@ -102,8 +103,8 @@ def _report_phase(draft: PlanBuilder) -> None:
         draft.emit_event("Normal", reasons.RUNNING, f"training is running at iteration {agg.iteration}")
     if draft.is_empty:
         draft.note(
-            f"no action is needed: the job is in phase {draft.status.phase} and should have "
-            f"{len(draft.status.members)} workers"
+            f"no process has to be started or stopped: the job is in phase {draft.status.phase} and should "
+            f"have {len(draft.status.members)} workers"
         )
 
 
@@ -174,6 +175,7 @@ _DDP_STEPS: Final = (
     _report_scaling,
     update_desired,
     pass_on_progress,
+    ddp_hangs.report_hang,
     aggregator.stop_old_aggregators,
     membership.prune_exited_pods,
     send_desired,
@@ -208,7 +210,7 @@ _DDP: Final = JobKind(
     checkpoint_owner="worker",
     keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
     cannot_train=ddp_workers.lacks_workers,
-    set_ready=set_ready_with_ddp,
+    set_ready=ddp_hangs.set_ready,
     suspension=ddp_shutdown.SUSPENSION,
     needs_aggregator=False,
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",

@@ -280,6 +280,14 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     retry_at: float = 0.0
     succeeded: tuple[int, ...] = ()
     """The ranks of the workers that have exited with 0, whose pods may be deleted before the job ends."""
+    finished: tuple[int, ...] = ()
+    """Those whose script had returned before anything terminated them, so that losing them is harmless."""
+    reported: str = ""
+    """The reason of the event that was emitted for the current hang, if any."""
+    follows_hang: bool = False
+    """The previous attempt hung, so its ranks are blocked and cannot use their grace period."""
+    abandoned: tuple[int, ...] = ()
+    """The workers of the previous attempt that were silent."""
     exited_at: float | None = None
     """When the failure of a rank was first observed."""
     closing_since: float | None = None
@@ -429,6 +437,8 @@ class Stop(Struct, frozen=True, tag=True):
     grace_seconds: float = 10.0
     force: bool = False
     """Delete a pod on a lost node without waiting for confirmation, even if it is already terminating."""
+    keep_pod: bool = False
+    """End the pod's containers, within the pod's own grace period, but keep the pod for its log."""
 
 
 class SendDesired(Struct, frozen=True, tag=True):

@@ -89,6 +89,19 @@ JOINING = groups.READY.declare(
     "that does not join logs the reason. A rejected worker appears in the aggregator's log with a code "
     "(`wrong-key`, `not-a-member`, `schema`).",
 )
+WORKER_SILENT = groups.READY.declare(
+    "WorkerSilent",
+    "A worker of a DDP job has not been heard for `wire.timeoutSeconds`, while others were. It is frozen, or "
+    "its node is down or cut off. This is also a Warning event.",
+    remedy="Check its node. With `spec.program.resumes`, all workers restart if it blocks training.",
+)
+RANKS_WAITING = groups.READY.declare(
+    "RanksWaiting",
+    "The ranks of a DDP job have waited for a minute, and far longer than an iteration, for a rank whose "
+    "worker is alive. It may be evaluating or saving, so Ready stays True and the event is Normal, unless "
+    "`runPolicy.hangTimeoutSeconds` is set.",
+    remedy="Look at the line that the message names. The aggregator's log has the stacks.",
+)
 WAITING_FOR_CHIEF = groups.READY.declare(
     "WaitingForChief",
     "The chief's script has not reached its first training step, or its connection is lost. It may be "

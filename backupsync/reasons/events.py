@@ -130,8 +130,8 @@ CHIEF_REPLACED = groups.EVENTS.declare(
 )
 WORKERS_RESTARTED = groups.EVENTS.declare(
     "WorkersRestarted",
-    "All workers of a [DDP job](../how-to/ddp-on-a-cluster.md) restart, because one failed, was lost or is "
-    "a straggler.",
+    "All workers of a [DDP job](../how-to/ddp-on-a-cluster.md) restart, because one failed, hung, was lost "
+    "or is a straggler.",
     remedy="Check in the log that the script has resumed from its checkpoint.",
 )
 SHARD_REPLACED = groups.EVENTS.declare(

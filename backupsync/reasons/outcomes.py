@@ -123,6 +123,11 @@ EPOCHS_UNKNOWN = groups.FAILED.declare(
     "`evaluation.everyEpochs` is set, and the data has no length.",
     remedy="Set `everyIterations` instead.",
 )
+DATA_NOT_DIVISIBLE = groups.FAILED.declare(
+    "DataNotDivisible",
+    "`training.minBatchSize` is set, and the data is a stream or comes from the script's own loader.",
+    remedy="Give the job a dataset with a length, or remove `minBatchSize`.",
+)
 DIVERGED = groups.FAILED.declare(
     "Diverged",
     "More than `nonFiniteLimit` consecutive gradients were not finite.",
@@ -139,8 +144,14 @@ SCRIPT_FAILED = groups.FAILED.declare(
 )
 DDP_WORKER_LOST = groups.FAILED.declare(
     "DdpWorkerLost",
-    "A worker of a DDP job was deleted, evicted or killed, and the workers could not be restarted.",
+    "A worker of a DDP job was deleted, evicted, killed or silent, and the workers could not be restarted.",
     remedy="If the script resumes from its own checkpoints, set `spec.program.resumes`.",
+)
+RANK_HUNG = groups.FAILED.declare(
+    "RankHung",
+    "The ranks of a DDP job waited for the rank that the message names, until their process group's timeout "
+    "or `runPolicy.hangTimeoutSeconds` had passed.",
+    remedy="Look at that rank's line. If it was evaluating or saving, raise the limit.",
 )
 SCRIPT_TIMED_OUT = groups.FAILED.declare(
     "ScriptTimedOut",

@@ -337,7 +337,20 @@ DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
     "DdpNotUsed",
     "The script of a DDP job ended, or ran ten backward passes, before it ran a `DistributedDataParallel` "
     "model. Backup workers have no effect on independent copies, FSDP, DeepSpeed or a manual all-reduce.",
-    remedy="Wrap the model in `DistributedDataParallel`, or turn on your framework's DDP strategy.",
+    remedy="Wrap the model in `DistributedDataParallel`, or turn on your framework's DDP strategy. To only "
+    "find slow and hung ranks, run without backup workers.",
+)
+OBSERVATION_LIMITED = groups.PROGRAM_WARNINGS.declare(
+    "ObservationLimited",
+    "A DDP job cannot see some of what it needs to name a slow or hung rank, because torch lacks a facility "
+    "or observing has failed. Training is not affected.",
+    remedy="The message says what is missing, and how to provide it.",
+)
+BATCHES_NOT_BALANCED = groups.PROGRAM_WARNINGS.declare(
+    "BatchesNotBalanced",
+    "The script calls `backupsync.ddp.balance`, but does not read `loader.weight` between fetching a batch "
+    "and its backward pass, or it fetches batches ahead. All ranks keep equal batches.",
+    remedy="Fetch one batch at a time in the training loop, and multiply every loss by `loader.weight`.",
 )
 SAME_RANK = groups.PROGRAM_WARNINGS.declare(
     "SameRank",

@@ -32,6 +32,12 @@ MINI_BATCHES_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
     remedy="Fix the item, or remove it from the dataset. If no mini-batch was ever used for training, the "
     "program itself is failing: see its traceback.",
 )
+BALANCED_GRADIENTS_DROPPED = groups.TRAINING_WARNINGS.declare(
+    "BalancedGradientsDropped",
+    "With `minBatchSize`, all workers finish together, but b gradients are still dropped, including the full "
+    "mini-batches of fast workers. That can be slower than equal batches.",
+    remedy="Set `aggregation.adaptiveWait: true`.",
+)
 BATCH_OF_ALL_DATA = groups.TRAINING_WARNINGS.declare(
     "BatchOfAllData",
     "`training.batchSize` is larger than the dataset, so each gradient covers all examples, and the N "

@@ -32,6 +32,7 @@ from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.run_warnings import Remark, RunContext, RunCounters, warnings_for
 from backupsync.trace import Header, Line
+from backupsync.waiting.balancing_advice import server_option
 
 MAX_IDEAL_DRAWS: Final = 200_000
 """Above this many (iteration, rank) draws, only evenly spaced iterations are sampled."""
@@ -109,13 +110,17 @@ def _report(summing: Accumulator, name: str | None) -> Report:
     header, ended, sums = summing.header, summing.ended, summing.sums()
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode, length = str(aggregation.get("mode", "BackupSync")), header.batches_per_epoch
+    balanced = summing.account.missing_batches > 0
     statistics = (
-        [] if mode == "Async" or (aggregation.get("localSteps") or 1) > 1 else ideal_step_times(header, sums)
+        []
+        if mode == "Async" or balanced or (aggregation.get("localSteps") or 1) > 1
+        else ideal_step_times(header, sums)
     )
     ideal = [ideal_times[n - 1] for n, ideal_times in statistics]
     examples, wall = (sums.last.examples, sums.last.at - sums.start) if sums.last else (0, 0.0)
     trained = (sums.seconds.mean() or 0.0) * sums.updates if sums.resumes else wall
     decided, handed_out = sum(sums.fates.values()), sums.highest + 1 - sums.unfinished
+    applied = sums.accepted - summing.account.missing_batches
     size = int(aggregation.get("workers", 1)), int(aggregation.get("backupWorkers", 0))
     return Report(
         name=name or header.job,
@@ -128,17 +133,21 @@ def _report(summing: Accumulator, name: str | None) -> Report:
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
         chief_seconds=sums.chief.summary() or UNSET,
+        time_breakdown=summing.account.breakdown(server_option(header.manifest, length)) or UNSET,
         ideal_seconds=summary(ideal),
         ideal_quantiles=percentiles(ideal),
         examples=examples,
         examples_per_second=examples / trained if trained > 0 else 0.0,
         wall_seconds=wall,
         final=_final(sums, succeeded=ended is not None and ended.outcome == "Succeeded"),
-        workers=[_worker(rank, known) for rank, known in sorted(sums.ranks.items())],
+        workers=[
+            _worker(rank, known, summing.account.batch_size(rank))
+            for rank, known in sorted(sums.ranks.items())
+        ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
-        coverage=min(1.0, sums.accepted / handed_out) if handed_out else 0.0,
-        passes=sums.accepted / length if length else None,
-        coverage_by_pass=[applied / length for applied in sums.passes] if length else [],
+        coverage=min(1.0, applied / handed_out) if handed_out else 0.0,
+        passes=applied / length if length else None,
+        coverage_by_pass=[count / length for count in sums.passes] if length else [],
         gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[]
@@ -195,13 +204,14 @@ def _final(sums: Totals, *, succeeded: bool) -> dict[str, float]:
     return {n: v for n, v in training.items() if n not in evaluated} | ({} if outdated else sums.evaluated)
 
 
-def _worker(rank: int, sums: RankTotals) -> WorkerReport:
+def _worker(rank: int, sums: RankTotals, batch_size: int | None) -> WorkerReport:
     compute = sums.uncensored if sums.uncensored.size >= _ENOUGH else sums.whole
     return WorkerReport(
         rank=rank,
         accepted=sums.outcomes.get("accepted", 0),
         dropped=sums.outcomes.get("dropped", 0),
         refused=sums.outcomes.get("refused", 0),
+        batch_size=batch_size or UNSET,
         attempts=max(attempt for _, attempt in sums.attempts),
         compute_seconds_p50=next(iter(compute.quantiles([0.5])), None),
     )

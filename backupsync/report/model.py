@@ -14,6 +14,7 @@ from backupsync.best_and_mean_metrics import Best
 from backupsync.errors import BackupSyncError
 from backupsync.gradient_noise import NoiseScale
 from backupsync.run_warnings import Remark
+from backupsync.waiting.totals import TimeBreakdown
 
 REPORT_VERSION = 1
 LOWER_IS_BETTER = frozenset(
@@ -56,6 +57,8 @@ class WorkerReport(Struct, frozen=True, kw_only=True):
     """In a DDP job, its backward passes, including skipped ones: one per micro-batch and process."""
     skipped: int | UnsetType = UNSET
     """How many of them it skipped. A gradient counts as dropped only if all its passes were skipped."""
+    batch_size: int | UnsetType = UNSET
+    """Its last batch size, if the job balances its batches."""
 
 
 class DdpReport(Struct, frozen=True, kw_only=True):
@@ -156,6 +159,9 @@ class Report(Struct, frozen=True, kw_only=True):
     chief_seconds: Quantiles | UnsetType = UNSET
     """The part of the iteration time in which workers waited for the chief's step, evaluation or checkpoint.
     It is omitted for a job without a chief."""
+    time_breakdown: TimeBreakdown | UnsetType = UNSET
+    """How long the ranks waited, for which ranks, and why, with the fields of a job's
+    `status.progress.timeBreakdown`. It is omitted if no update had two gradients, and in older reports."""
     iteration_quantiles: list[float]
     """101 quantiles of the iteration time, from 0 % to 100 %."""
     ideal_quantiles: list[float]

@@ -1,12 +1,12 @@
 """Accumulates the lines of a trace into its totals."""
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import UNSET
 
+from backupsync.batch_ranges import INDICES
 from backupsync.report.stats import Histogram, Point, averaged, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
@@ -23,6 +23,7 @@ from backupsync.trace import (
     Resized,
     Resumed,
     Summary,
+    Waiting,
 )
 
 UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
@@ -75,6 +76,10 @@ def _difference(gradients: list[Gradient]) -> float | None:
     return sum(dropped) / len(dropped) - sum(accepted) / len(accepted) if accepted else None
 
 
+def _index(gradient: Gradient) -> int:
+    return gradient.ticket % INDICES if gradient.share else gradient.ticket
+
+
 class DecidedTickets:
     """Tracks which mini-batches have an outcome. Those in progress when the job ended do not count."""
 
@@ -88,22 +93,24 @@ class DecidedTickets:
 
     def add(self, gradients: list[Gradient], sums: Totals) -> None:
         """Record the outcomes of these gradients."""
-        decided = [g.ticket for g in gradients if g.reason != "ended"]
+        decided = [_index(g) for g in gradients if g.reason != "ended"]
         if self._has_gaps:
             sums.unfinished += (
                 max(sums.highest, *decided, -1) - sums.highest - len({*decided} - self._decided)
             )
         elif len(decided) < len(gradients):
-            self._unfinished.update(g.ticket for g in gradients if g.reason == "ended")
+            self._unfinished.update(_index(g) for g in gradients if g.reason == "ended")
         self._decided.update(decided)
         sums.highest = max(sums.highest, *decided, -1)
         if len(self._decided) > _TICKETS:
             self._decided = {ticket for ticket in self._decided if ticket > sums.highest - _TICKETS // 2}
         if self._length:
-            applied = Counter([g.ticket // self._length for g in gradients if g.outcome == "accepted"])
-            sums.passes += [0] * (max(applied, default=-1) + 1 - len(sums.passes))
-            for number, count in applied.items():
-                sums.passes[number] += count
+            applied = [
+                (_index(g) // self._length, g.share or 1) for g in gradients if g.outcome == "accepted"
+            ]
+            sums.passes += [0] * (max(applied, default=(-1,))[0] + 1 - len(sums.passes))
+            for number, share in applied:
+                sums.passes[number] += share
 
     def end(self, sums: Totals) -> None:
         """Count the unfinished tickets at the end of the trace."""
@@ -151,7 +158,7 @@ class Accumulator:
                 self._flush()
         elif isinstance(line, Iteration):
             self._updates.append(line)
-        elif kind is not Membership:
+        elif kind not in (Membership, Waiting):
             self._flush()
             self._take_rare(line)
 

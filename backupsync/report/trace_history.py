@@ -24,6 +24,7 @@ from backupsync.trace import (
     TraceError,
     TraceReader,
     Unsaved,
+    Waiting,
 )
 
 _Validity = Callable[[Any, float], bool]
@@ -39,6 +40,7 @@ _IS_VALID: dict[type, _Validity] = {
     Gradient: lambda line, edge: applied_in(line) < edge,
     Iteration: lambda line, edge: line.iteration < edge,
     Evaluation: lambda line, edge: line.iteration <= edge,
+    Waiting: lambda line, edge: line.iteration <= edge,
     Resized: lambda line, edge: line.iteration < edge,
     LeftOut: lambda line, edge: line.iteration < edge,
     Ended: lambda _, edge: edge == math.inf,

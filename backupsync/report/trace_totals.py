@@ -90,7 +90,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     """Mean loss of dropped minus accepted gradients, by iteration."""
     staleness: Mean = field(default_factory=Mean)
     stalest: int = 0
-    passes: list[int] = []
+    passes: list[int | float] = []
     """Mini-batches applied in each epoch."""
     highest: int = -1
     """The highest ticket with an outcome."""

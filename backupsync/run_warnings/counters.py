@@ -11,7 +11,20 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.run_warnings.bottleneck import RecentIterations
-from backupsync.trace import Evaluation, Gradient, Iteration, LeftOut, Line, Noticed, Traffic, Unsaved
+from backupsync.trace import (
+    Evaluation,
+    Gradient,
+    Iteration,
+    LeftOut,
+    Line,
+    Noticed,
+    Resized,
+    Traffic,
+    Unsaved,
+    Waiting,
+)
+from backupsync.waiting.balancing_advice import Option, RecentSteps
+from backupsync.waiting.totals import TimeBreakdown, WaitingTotals
 
 CANCELLED_EVALUATIONS: Final = frozenset(
     {"aborted: training has ended", "aborted: the job is being suspended"}
@@ -35,6 +48,8 @@ class RankOutcomes(Struct, omit_defaults=True):
     passes: int = 0
     """In a DDP job, its backward passes, including the skipped ones."""
     skipped: int = 0
+    batch_size: int | None = None
+    """Its latest one, if the job balances its batches."""
 
     @property
     def skipped_ratio(self) -> float:
@@ -73,6 +88,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The counters of a run, and the most recent error of each kind."""
 
     ranks: dict[int, RankOutcomes] = {}
+    missing_batches: float = 0.0
+    """The full mini-batches by which `minBatchSize` has made the accepted ones smaller."""
     scaled: int = 0
     """Accepted gradients that were clipped."""
     scales: float = 0.0
@@ -107,6 +124,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     busy: dict[int, float] = {}
     """The longest step among the accepted gradients of recent iterations."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
+    waiting: WaitingTotals = msgspec.field(default_factory=WaitingTotals)
+    steps: RecentSteps = msgspec.field(default_factory=RecentSteps)
     ddp_seconds: float = 0.0
     """In a DDP job, the sum of the iteration times."""
     saved_seconds: float = 0.0
@@ -118,6 +137,15 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     skipped_work_seconds: float = 0.0
     possible_work_seconds: float = 0.0
     """The work that one backup worker would have skipped in the iterations that had none."""
+
+    def breakdown(self, option: Option | None = None) -> TimeBreakdown | None:
+        """Return where the time has gone. `option` is how a parameter server could balance its batches."""
+        found = self.waiting.breakdown()
+        return found and self.steps.advise(found, option)
+
+    def batch_size(self, rank: int) -> int | None:
+        """Return a rank's latest batch size, if the job balances its batches."""
+        return self.ranks[rank].batch_size if rank in self.ranks else None
 
     def saving(self, backups: int) -> float:
         """Return the estimate that applies to a DDP job that now has this many backup workers."""
@@ -163,6 +191,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                     self.noticed[line.reason] = line.fact, line.remedy
             case Traffic():
                 self.timing = RecentIterations(line)
+            case Resized():
+                self.steps = RecentSteps()
+            case Waiting():
+                self.waiting.take(line)
             case _:
                 pass
 
@@ -183,10 +215,13 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if line.reason in _NOT_COMPUTED:
             return
         outcomes = self.ranks.setdefault(line.rank, RankOutcomes())
+        outcomes.batch_size = line.batch_size or None
+        self.steps.add_gradient(line)
         outcomes.passes += line.passes or 0
         outcomes.skipped += line.skipped or 0
         if line.outcome == "accepted":
             outcomes.accepted += 1
+            self.missing_batches += 1 - (line.share or 1)
             self.timing.accepted(line)
             self.busy[line.iteration] = max(self.busy.get(line.iteration, 0.0), line.busy_seconds or 0.0)
             if line.scale < 1.0:
@@ -210,6 +245,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     def _iteration(self, line: Iteration) -> None:
         self.updates += 1
         self.timing.updated(line)
+        self.steps.add_update(line)
         if line.saved_seconds is not msgspec.UNSET:
             self.ddp_seconds += line.seconds
             self.work_seconds += line.work_seconds or 0.0

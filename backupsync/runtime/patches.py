@@ -56,8 +56,11 @@ class Patch(Enum):
     DDP_SKIPPING = "_pre_forward _post_forward _register_accum_grad_hook autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad
         ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource allreduce allgather _allgather_base
-        all_gather_single broadcast barrier reduce Work.wait"""
-    DDP_INJECTION = "_BaseDataLoaderIter.__next__"
+        all_gather_single broadcast barrier reduce reduce_scatter _reduce_scatter_base reduce_scatter_single
+        alltoall_base all_to_all_single monitored_barrier Work.wait Join.__exit__
+        _match_all_reduce_for_bwd_pass"""
+    DDP_STEPS = """_BaseDataLoaderIter.__next__ gc.callbacks.append register_module_forward_pre_hook
+        register_optimizer_step_post_hook Stream.wait_event AsyncCollectiveTensor.wait trigger_wait"""
 
     def __init__(self, targets: str) -> None:
         # Owners are not compared, because a library may rename or subclass them.

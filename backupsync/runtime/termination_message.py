@@ -31,6 +31,9 @@ _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
     "evaluation": {},
     "evaluation_problem": "",
     "metrics": {},
+    "time_breakdown": None,
+    "hang": None,
+    "standstill": None,
 }
 """Empty values of the status fields that may be dropped, the most important first."""
 _CUT: Final = "...\n"
@@ -39,8 +42,10 @@ _PEER_GONE: Final = re.compile(
     r"(gloo|DistNetworkError|DistStoreError).*(by peer|Broken pipe|Connection refused|[Ff]ailed to recv)"
     r"|ncclRemoteError|remote process exited"
 )
-_TRACEBACK_BYTES: Final = 1700
-"""Leaves room for the first line of a rank's failure."""
+_TIMED_OUT: Final = re.compile(
+    r"Timed out waiting \d+ms for (send|recv) operation|Application timeout caused pair closure"
+    r"|Watchdog caught collective operation timeout|failed to pass monitoredBarrier"
+)
 
 
 class RankFailure(NamedTuple):
@@ -51,7 +56,7 @@ class RankFailure(NamedTuple):
     time: float
     """Unix time."""
     cause: str
-    """Continues "rank 3 ", as in "raised ValueError" or "exited with code 2"."""
+    """Continues "rank 3 ", as in "raised ValueError at train.py, line 7: no data" or "exited with code 2"."""
     traceback: str = ""
 
     @property
@@ -59,12 +64,22 @@ class RankFailure(NamedTuple):
         """Whether the rank failed only because another rank had closed its connections."""
         return _PEER_GONE.search(self.traceback) is not None
 
-    def order(self) -> tuple[bool, float]:
+    @property
+    def timed_out(self) -> bool:
+        """Whether the rank failed only because it had waited for another rank until its group's timeout."""
+        return _TIMED_OUT.search(self.traceback) is not None
+
+    @property
+    def aborted_outside_python(self) -> bool:
+        """Whether a thread without Python frames aborted the rank, as NCCL's watchdog does on a timeout."""
+        return "SIGABRT" in self.cause and 'File "' not in self.traceback
+
+    def order(self) -> tuple[int, float]:
         """Return a key that sorts the cause of a job's failure first.
 
         The time alone would not do: clocks differ, and the peers of a killed process notice it first.
         """
-        return self.lost_a_peer, self.time
+        return 1 if self.timed_out else 2 * self.lost_a_peer, self.time
 
     def describe(self) -> str:
         """Return the failure as it is shown to users."""
@@ -74,7 +89,8 @@ class RankFailure(NamedTuple):
 def format_rank_failure(failure: RankFailure) -> str:
     """Return the termination message of a worker in a DDP job."""
     first = f"rank {failure.rank} {failure.cause} (at Unix time {failure.time:.6f})"
-    return f"{first}\n{tail(failure.traceback, _TRACEBACK_BYTES)}".strip()
+    first = first.encode(errors="replace").decode()
+    return f"{first}\n{tail(failure.traceback, GUARANTEED_BYTES - len(first.encode()) - 1)}".strip()
 
 
 def parse_rank_failure(text: str) -> RankFailure | None:

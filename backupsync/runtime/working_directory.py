@@ -48,6 +48,12 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     return structs.replace(launch, program_directory=str(program), upload=UNSET)
 
 
+def saved_output_paths(directory: str, uid: str, rank: int, attempt: int) -> tuple[str, str]:
+    """Return the files in a working directory that keep a DDP worker's output, the older one first."""
+    path = f"{directory}/{OWN_DIRECTORY}/logs/{uid}/worker-{rank}-{attempt}.log"
+    return f"{path}.1", path
+
+
 def warn_of_lost_files(launch: WorkerLaunch) -> None:
     """Name the files that a worker has written into its copy of an upload, unless a chief keeps them."""
     if not launch.working_directory or launch.manifest["spec"]["program"].get("chief"):

@@ -12,6 +12,10 @@ from backupsync.spec.training import ChiefTrainingSpec, TrainingSpec
 SET_IN_SCRIPT: Final = "with program.ddp, the script decides this: remove the field, and set it in the script"
 TRAINING_FIELDS: Final = frozenset(TrainingSpec.model_fields) - {"threads"}
 """The fields of `training` that a DDP job takes from its script."""
+TRAINING_ERRORS: Final = dict.fromkeys(TRAINING_FIELDS, SET_IN_SCRIPT) | {
+    "min_batch_size": "with program.ddp, the script's loader makes the batches: remove the field, and call "
+    "backupsync.ddp.balance(loader, max_batch_size=...) in the script"
+}
 FIXED_SIZE: Final = (
     "with program.ddp, workers + backupWorkers is the size of the script's process group, and cannot change "
     "while the job runs"
@@ -39,7 +43,7 @@ _CAUSES: Final = {
         "aggregation.wire.chunkBytes",
         "security.encryption",
     ),
-    "the timeout of the script's process group detects a hung worker": ("aggregation.wire.stallSeconds",),
+    "runPolicy.hangTimeoutSeconds limits how long a rank may be stuck": ("aggregation.wire.stallSeconds",),
     "the script loads and saves its own checkpoints": (
         "checkpoint.from",
         "checkpoint.best",
@@ -75,7 +79,7 @@ class DdpTrainingSpec(ChiefTrainingSpec):
     @classmethod
     def _left_to_the_script(cls, given: Any, info: ValidationInfo) -> Any:
         if given != TrainingSpec.model_fields[info.field_name or ""].default:
-            raise ValueError(SET_IN_SCRIPT)
+            raise ValueError(TRAINING_ERRORS[info.field_name or ""])
         return given
 
 

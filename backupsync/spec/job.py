@@ -15,6 +15,7 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel, to_snake
 
+from backupsync.batch_ranges import BatchRange
 from backupsync.checkpoints.object_store import is_store_url, store_url_problem
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Choose, Mode, Transport
 from backupsync.spec.ddp import SECTIONS, DdpTrainingSpec, refuse_unused_fields
@@ -45,8 +46,8 @@ class RunPolicy(SpecModel):
     suspend: bool = False
     """Stops all workers while true. When set back to false, training resumes from the checkpoint."""
     suspend_grace_seconds: float = Field(default=60.0, gt=0)
-    """Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP job always have
-    this long to exit after SIGTERM."""
+    """Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP job also have
+    this long to exit before a restart, unless they hang."""
     backoff_limit: int = Field(default=6, ge=0)
     """Number of crashes of one rank, or of the aggregator, that the job tolerates before it fails. The count
     resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the total number of
@@ -56,10 +57,15 @@ class RunPolicy(SpecModel):
     after_loop_seconds: float | None = Field(default=None, gt=0)
     """Seconds that a script may keep running after training has ended. After that the job fails, but the
     model is kept. If unset, there is no limit."""
+    hang_timeout_seconds: float | None = Field(default=None, ge=10)
+    """In a DDP job, seconds that ranks may wait for a rank that is alive but stuck. After that all workers
+    restart if program.resumes is set, and otherwise the job fails. It must exceed the script's longest
+    evaluation or save. If unset, only the timeout of the script's process group applies."""
     ttl_seconds_after_finished: int | None = Field(default=None, ge=0)
     """Seconds after which a finished job is deleted. If unset, it is never deleted automatically."""
     clean_pod_policy: Literal["None", "Running", "All"] = "Running"
-    """Which pods are deleted when the job finishes."""
+    """Which pods are deleted when the job finishes. With Running, the workers of a DDP job are only
+    terminated, so that their logs remain."""
     managed_by: str | None = Field(default=None, min_length=1, max_length=63)
     """Name of another controller that manages this job. The BackupSync operator then ignores it."""
     node_lost_grace_seconds: float = Field(default=30.0, gt=0)
@@ -173,6 +179,18 @@ class JobSpec(SpecModel):
         return self.training.batch_size * self.aggregation.steps
 
     @property
+    def batch_sizes(self) -> range:
+        """The batch sizes that a worker may get, in ascending order."""
+        training = self.training
+        step = training.accumulate * self.worker.process_count
+        return range(training.min_batch_size or training.batch_size, training.batch_size + 1, step)
+
+    def share_of(self, ticket: int) -> float:
+        """Return a ticket's batch size as a fraction of `batchSize`."""
+        full = self.training.batch_size
+        return BatchRange.of(ticket, full).size / full if self.training.min_batch_size else 1
+
+    @property
     def central_optimizer(self) -> OptimizerSpec:
         """The optimizer that the aggregator runs."""
         if self.aggregation.steps == 1:
@@ -253,6 +271,15 @@ class JobSpec(SpecModel):
         return self
 
     @model_validator(mode="after")
+    def _hang_timeout_needs_ddp(self) -> Self:
+        if (limit := self.run_policy.hang_timeout_seconds) is not None and not self.is_ddp:
+            raise ValueError(
+                "runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set "
+                f"aggregation.wire.stallSeconds instead, and remove hangTimeoutSeconds (it is {limit:g})"
+            )
+        return self
+
+    @model_validator(mode="after")
     def _adaptive_wait_fits(self) -> Self:
         if self.aggregation.adaptive_wait and not self.averages_gradients:
             raise ValueError(
@@ -267,6 +294,25 @@ class JobSpec(SpecModel):
             raise ValueError(
                 "aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or "
                 "localSteps: remove overlapForward, or whichever of these the job sets"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _min_batch_size_fits(self) -> Self:
+        if self.training.min_batch_size and not self.averages_gradients:
+            raise ValueError(
+                "training.minBatchSize cannot be used with mode Async or localSteps: remove minBatchSize, or "
+                "whichever of these the job sets"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _min_batch_divides_evenly(self) -> Self:
+        if (self.training.min_batch_size or 0) % self.batch_sizes.step:
+            raise ValueError(
+                f"training.minBatchSize ({self.training.min_batch_size}) must be a multiple of "
+                f"worker.processes times training.accumulate ({self.batch_sizes.step}), because a worker "
+                "splits each mini-batch evenly among its processes and accumulation steps"
             )
         return self
 

@@ -5,7 +5,9 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
+from backupsync.batch_ranges import MAX_BATCH_SIZE
 from backupsync.best_and_mean_metrics import Direction
+from backupsync.errors import BackupSyncError
 from backupsync.spec.validation import SpecModel
 
 
@@ -176,6 +178,9 @@ class TrainingSpec(SpecModel):
     and they are neither sent nor saved, as suits the base model of LoRA; the program must not change them."""
     batch_size: int = Field(ge=1)
     """Number of examples in the mini-batch of one worker."""
+    min_batch_size: int | None = Field(default=None, ge=1)
+    """Gives slower workers smaller mini-batches, down to this size, so that all finish at the same time.
+    The fastest workers keep batchSize. The dataset must have a length. If unset, all sizes are equal."""
     accumulate: int = Field(default=1, ge=1)
     """Number of micro-batches per mini-batch (gradient accumulation). It must divide batchSize."""
     seed: int = Field(default=0, ge=0, lt=2**63)
@@ -231,6 +236,24 @@ class TrainingSpec(SpecModel):
             raise ValueError(f"accumulate {self.accumulate} must divide batchSize {self.batch_size}")
         return self
 
+    @model_validator(mode="after")
+    def _batch_limits_agree(self) -> Self:
+        if self.min_batch_size and not self.min_batch_size <= self.batch_size <= MAX_BATCH_SIZE:
+            raise ValueError(
+                f"batchSize ({self.batch_size}) must be between minBatchSize ({self.min_batch_size}) and "
+                f"{MAX_BATCH_SIZE}: change one of them, or remove minBatchSize"
+            )
+        return self
+
+    def check_balanced_resume(self, size: int | None) -> None:
+        """Raise BackupSyncError unless it can resume a job that has divided mini-batches of this `size`."""
+        if size and (self.batch_size != size or not self.min_batch_size):
+            raise BackupSyncError(
+                f"spec.training.minBatchSize = {self.min_batch_size or 'null'} with batchSize "
+                f"{self.batch_size}: the job was stopped while it divided batches of {size} examples; to "
+                f"resume, keep batchSize {size} and a minBatchSize, which may be {size} for equal batches"
+            )
+
 
 OWNED_BY_SCRIPT: Final = frozenset(TrainingSpec.model_fields) - {
     "seed",
@@ -243,6 +266,10 @@ OWNED_BY_SCRIPT: Final = frozenset(TrainingSpec.model_fields) - {
 LEFT_TO_SCRIPT: Final = (
     "with program.chief, the script decides this: remove the field, and set it in the script"
 )
+CHIEF_ERRORS: Final = dict.fromkeys(OWNED_BY_SCRIPT, LEFT_TO_SCRIPT) | {
+    "min_batch_size": "with program.chief, all workers have the script's batch size: remove the field, or "
+    "use program.ddp and call backupsync.ddp.balance(loader, max_batch_size=...) in the script"
+}
 
 
 class ChiefTrainingSpec(TrainingSpec):
@@ -257,7 +284,7 @@ class ChiefTrainingSpec(TrainingSpec):
         """Accept only a default, which the API server may have filled in."""
         field = TrainingSpec.model_fields[info.field_name or ""]
         if field.is_required() or given != field.default:
-            raise ValueError(LEFT_TO_SCRIPT)
+            raise ValueError(CHIEF_ERRORS[info.field_name or ""])
         return given
 
     @model_validator(mode="after")

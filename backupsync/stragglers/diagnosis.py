@@ -18,11 +18,12 @@ from backupsync.stragglers.detection import (
 )
 from backupsync.stragglers.samples import WorkerSample
 from backupsync.stragglers.types import Cause, JobView, RankRecord, State, WorkerHealth
+from backupsync.waiting.causes import CAUSES
 
 CAUSE_THRESHOLD: Final = 0.1
 """Throttling or contention is the cause if its share of busy time exceeds the peers' by this much."""
 _PHASE_NAMES: Final[dict[Cause, str]] = {
-    "data": "data loading",
+    "data": "loading a mini-batch",
     "compute": "computing",
     "push": "transferring parameters and gradients",
 }
@@ -147,9 +148,11 @@ def _with_cause(ctx: Context, reading: Reading, verdict: WorkerHealth) -> Worker
     healthy = {rank for rank, m in ctx.window.measures.items() if not m.slow}
     peers = [r.sample for r in ctx.readings if r.sample is not None and r.member.rank in healthy]
     cause, description = cause_of(reading.sample, peers)
-    return structs.replace(
-        verdict, cause=cause, reason=f"{verdict.reason}; {description}" if description else verdict.reason
-    )
+    if not cause:
+        return verdict
+    title, remedy = CAUSES[cause]
+    reason = f"{verdict.reason}; {title}: {description} (remedy: {remedy})"
+    return structs.replace(verdict, cause=cause, reason=reason)
 
 
 def _describe_slow(ctx: Context, measure: Measurement, record: RankRecord) -> str:

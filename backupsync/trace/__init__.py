@@ -11,10 +11,11 @@ limit existed is first copied to a file with the prefix `whole-`.
 Version 2 added logged metrics, loss weights, clipping of the mean, the schedule's `pace`, and the lines
 `left-out`, `unsaved` and `noticed`. Version 3 added the line `summary`; a trace without one is still version
 2. All versions can be read, and an aggregator that resumes an older job appends to its trace. Older traces
-have no line `traffic`.
+have no lines `traffic` and `waiting`.
 
-In a DDP job, an iteration is one gradient all-reduce, and its number keeps rising when the workers restart.
-Iterations that ran without an aggregator have no lines. `plan` does not accept such a trace.
+In a DDP job, an iteration is one gradient all-reduce or, without a DDP model, one step of the optimizer. Its
+number keeps rising when the workers restart. Iterations that ran without an aggregator have no lines. `plan`
+does not accept such a trace.
 """
 
 from backupsync.trace.files import (
@@ -27,6 +28,7 @@ from backupsync.trace.files import (
 from backupsync.trace.records import (
     SUMMED_VERSION,
     TRACE_VERSION,
+    Delay,
     Ended,
     Evaluation,
     Gradient,
@@ -42,12 +44,14 @@ from backupsync.trace.records import (
     Summary,
     Traffic,
     Unsaved,
+    Waiting,
 )
 
 __all__ = [
     "READABLE",
     "SUMMED_VERSION",
     "TRACE_VERSION",
+    "Delay",
     "Ended",
     "Evaluation",
     "Gradient",
@@ -66,5 +70,6 @@ __all__ = [
     "TraceWriter",
     "Traffic",
     "Unsaved",
+    "Waiting",
     "read_trace",
 ]

@@ -68,7 +68,9 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     rank: int
     attempt: int
     ticket: int
-    """Index of the mini-batch. It also determines all random numbers in the computation."""
+    """Index of the mini-batch. It also determines all random numbers in the computation. With
+    `minBatchSize`, 2³² × (offset × batchSize + batchSize - size) is added for `size` examples that start
+    `offset` examples into that mini-batch."""
     outcome: str
     """accepted | dropped | refused."""
     place: int | None = None
@@ -81,6 +83,11 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     """Number of examples in the mini-batch, which is its default weight in the mean."""
     weight: float | UnsetType = UNSET
     """Its weight in the mean, if the program sets one in place of `examples`."""
+    batch_size: int | UnsetType = UNSET
+    """In a job that balances its batches, the worker's current batch size; in a DDP job, that of its passes
+    on average. A single mini-batch may differ, as at the end of an epoch."""
+    share: float | UnsetType = UNSET
+    """In such a job, the size of this mini-batch over the size that it would have without balancing."""
     scale: float = 1.0
     """Factor by which norm clipping scaled it."""
     loss: float | None = None
@@ -168,6 +175,38 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
         """The loss, learning rate and gradient norm, where known."""
         known = {"loss": self.loss, "learning_rate": self.learning_rate, "gradient_norm": self.gradient_norm}
         return {name: value for name, value in known.items() if isinstance(value, int | float)}
+
+
+class Delay(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The waiting that one rank has caused for one reason."""
+
+    cause: str
+    """compute | contention | throttling | push | data | batches | gc | extra | unknown."""
+    seconds: float
+    """How long the other ranks waited, on average."""
+    rank: int | None = None
+    """In a DDP job, its rank in the script's process group. Omitted if no rank stands out."""
+    node: str = ""
+    slowdown: float = 1.0
+    """For a slow machine, its time over that of the others on equal inputs."""
+    line: str = ""
+    """The line of the script at which it spent the time, if known."""
+
+
+class Waiting(_Line, tag="waiting", frozen=True, kw_only=True):
+    """Where the time of the last 20 iterations or fewer went."""
+
+    at: float
+    iteration: int
+    """Number of updates applied."""
+    seconds: float
+    """The duration of these iterations."""
+    communication_seconds: float
+    """The part of it that communication took after the last rank was ready."""
+    loading_seconds: float
+    """The part for which a typical rank waited for its own data."""
+    delays: tuple[Delay, ...] = ()
+    """The part for which ranks waited for other ranks, by `cause`, `rank` and `node`."""
 
 
 class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):
@@ -316,6 +355,7 @@ Line = (
     Header
     | Gradient
     | Iteration
+    | Waiting
     | Resized
     | Membership
     | Resumed

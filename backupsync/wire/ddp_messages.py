@@ -11,8 +11,10 @@ from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import Challenge, Detail, Index, Mac, Message, Nonce, Refused, Short
 
-DDP_PROTOCOL: Final = 2
-SUPPORTED_DDP_PROTOCOLS: Final = (1, 2)
+DDP_PROTOCOL: Final = 3
+SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3)
+IDLE_SECONDS: Final = 4.0
+"""How long a rank must have started no collective before its heartbeats have its position."""
 M = TypeVar("M", bound=Message)
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
@@ -32,6 +34,10 @@ class RankProof(Message, tag="rank-proof", frozen=True):
     """Answers the challenge with a proof of the job's key."""
 
     mac: Mac
+
+
+class AgentProof(RankProof, tag="agent-proof", frozen=True):
+    """The proof of a worker's agent, whose `RankHello` names the worker's first rank."""
 
 
 class ReadyV1(Message, tag="ready", frozen=True):
@@ -86,8 +92,8 @@ class Wait(Struct, frozen=True, forbid_unknown_fields=True):
     """The script's line, or one of the buffers."""
 
 
-class Done(DoneV1, tag="done-2", frozen=True, kw_only=True):
-    """The rank has computed or skipped a backward pass. The times are those of its device."""
+class DoneV2(DoneV1, tag="done-2", frozen=True, kw_only=True):
+    """`Done` in protocol 2."""
 
     index: Index | None = None
     size: Index = 0
@@ -95,6 +101,62 @@ class Done(DoneV1, tag="done-2", frozen=True, kw_only=True):
     all_reduce: Seconds = 0.0
     """The wait for the all-reduce."""
     waits: tuple[Wait, ...] = ()
+
+
+class Done(DoneV2, tag="done-3", frozen=True, kw_only=True):
+    """The rank has computed or skipped a backward pass. The inherited times are those of its device."""
+
+    ddp: bool = True
+    """False in a script without a DDP model, which reports all passes of an iteration as one."""
+    balanced_size: Index = 0
+    """The batch size that `balance` has given the rank, also if this batch was a short last one."""
+    loading: Seconds | None = None
+    """The host's wait for training data; None if the script uses no `DataLoader`."""
+    after_model: Seconds = 0.0
+    """The part of `forward` after the model had returned, which holds the loss and often some logging."""
+    gc_other: Seconds = 0.0
+    gc_compute: Seconds = 0.0
+    """The host's garbage collection during `other`, and during forward and backward."""
+    system: Seconds = 0.0
+    """The part of `cpu` that was spent in the kernel."""
+    line: Short = ""
+    """The script's line at which the rank was seen most often during `other`."""
+
+
+class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Where a rank is that stands still."""
+
+    line: Short = ""
+    """The innermost line of the user's code."""
+    stack: Detail = ""
+    in_loader: bool = False
+    out_of_data: bool = False
+    """Whether its training data has ended since its last forward pass."""
+    collective: Short = ""
+    """The collective in which it waits, if any."""
+    group: Short = ""
+    number: Index | None = None
+    """The process group of that collective and its number there, if the flight recorder has them."""
+    recorded: bool = True
+    """Whether the flight recorder works."""
+    started: Annotated[dict[Short, Index], Meta(max_length=64)] = {}
+    """The number of collectives that it has started, by process group."""
+
+
+class Heartbeat(Message, tag="rank-heartbeat", frozen=True):
+    """Sent every second by each rank and, without the fields, by each agent."""
+
+    node: Short = ""
+    progress: Index = 0
+    """Changes when the rank has started a collective."""
+    position: Position | None = None
+
+
+class Stack(Message, tag="stack", frozen=True):
+    """Asks an agent for the position of a rank that does not respond, and is also the answer."""
+
+    rank: Index
+    position: Position | None = None
 
 
 class RankNotice(Message, tag="rank-notice", frozen=True):
@@ -106,7 +168,7 @@ class RankNotice(Message, tag="rank-notice", frozen=True):
 
 
 class Goodbye(Message, tag="goodbye", frozen=True):
-    """The rank's script has finished."""
+    """The rank's script has finished, or the agent exits."""
 
 
 class RankWelcome(Message, tag="rank-welcome", frozen=True):
@@ -138,15 +200,31 @@ class Pace(PaceV1, tag="pace-2", frozen=True):
     """False without backup workers, where late data only goes into the prediction."""
 
 
-FromRank = RankHello | RankProof | Ready | ReadyV1 | Done | DoneV1 | RankNotice | Goodbye
-ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1
+FromRank = (
+    RankHello
+    | RankProof
+    | AgentProof
+    | Ready
+    | ReadyV1
+    | Done
+    | DoneV2
+    | DoneV1
+    | Heartbeat
+    | Stack
+    | RankNotice
+    | Goodbye
+)
+ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1 | Stack
 FROM_RANK: Final[Decoder[FromRank]] = Decoder(FromRank)
 TO_RANK: Final[Decoder[ToRank]] = Decoder(ToRank)
-_IN_PROTOCOL_1: Final[dict[type[Message], type[Message]]] = {Ready: ReadyV1, Done: DoneV1, Pace: PaceV1}
+_OLDER: Final[dict[int, dict[type[Message], type[Message]]]] = {
+    1: {Ready: ReadyV1, Done: DoneV1, Pace: PaceV1},
+    2: {Done: DoneV2},
+}
 
 
 def convert(message: Message, kind: type[M]) -> M:
-    """Return a message as its counterpart in the other protocol, with the fields that both have."""
+    """Return a message as its counterpart in another protocol, with the fields that both have."""
     if type(message) is kind:
         return message
     return kind(**{name: getattr(message, name) for name in kind.__struct_fields__ if hasattr(message, name)})
@@ -154,4 +232,4 @@ def convert(message: Message, kind: type[M]) -> M:
 
 def for_protocol(message: Message, protocol: int) -> Message:
     """Return a message as a peer with this protocol version understands it."""
-    return convert(message, _IN_PROTOCOL_1.get(type(message), type(message))) if protocol == 1 else message
+    return convert(message, _OLDER.get(protocol, {}).get(type(message), type(message)))

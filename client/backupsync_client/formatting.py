@@ -2,10 +2,11 @@
 
 import re
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
 from backupsync.ddp.totals import percent
+from backupsync.runtime.logs import printable
 from backupsync.spec.stragglers import SlowSpec
 from backupsync.status_fields import TrainingMetrics
 
@@ -100,13 +101,26 @@ def chief_wait(chief: ChiefStatus | None) -> str:
     return f"workers have waited for the chief for {clock(chief.busy_seconds)}{where}" if long else ""
 
 
+def hang_text(progress: TrainingMetrics) -> str:
+    """Describe a hang in one line; empty if there is none."""
+    return f"training stands still: {printable(hang.message)}" if (hang := progress.hang) else ""
+
+
+def explain_waiting(progress: TrainingMetrics | None, *, active: bool) -> Iterator[str]:
+    """Yield the lines of `explain` about a current hang, and about where the time has gone."""
+    if progress and progress.hang and active:
+        yield from (hang_text(progress), f"      remedy: {progress.hang.remedy}")
+    if progress and progress.time_breakdown:
+        yield from map(printable, progress.time_breakdown.lines())
+
+
 def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
     """Return what a DDP job has skipped and saved so far, by label; nothing for other jobs."""
     if progress.skipped_ratio is None or progress.saved_seconds is None:
         return {}
     saved = f"about {clock(progress.saved_seconds)}" if progress.saved_seconds >= 1 else "under 1 s"
     if not backups:
-        return {"one backup worker would have saved": saved}
+        return {"one backup worker would have saved": saved} if progress.saved_seconds else {}
     return {"backward passes skipped": percent(progress.skipped_ratio), "time saved": saved}
 
 

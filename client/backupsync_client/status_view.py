@@ -17,12 +17,15 @@ from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
 from backupsync.ddp.totals import percent
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.report.comparison import disambiguate
+from backupsync.runtime.logs import printable
 from backupsync.status_fields import Member
+from backupsync.waiting.totals import TimeBreakdown
 from backupsync_client.formatting import (
     chief_wait,
     clock,
     count,
     fraction_done,
+    hang_text,
     number,
     seconds,
     size,
@@ -77,6 +80,7 @@ class WorkerRow(_ReplicaRow, frozen=True, kw_only=True):
     refused: int = 0
     skipped_ratio: float | None = None
     """None unless it is a DDP job."""
+    batch_size: int | None = None
     busy_p50_seconds: float | None = None
     restarts: int = 0
     busy_ratio: float | None = None
@@ -132,6 +136,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _sends_gradients),
         _Column("skipped", _skipped, lambda row: row.skipped_ratio is not None),
         _counter_column("refused", lambda row: row.refused, "red"),
+        _Column("batch", lambda row: str(row.batch_size or "–"), lambda row: row.batch_size, rare=True),
         _Column("step p50", lambda row: seconds(row.busy_p50_seconds), _is_process),
         *_failure_columns(),
         _counter_column("restarts", lambda row: row.restarts),
@@ -377,6 +382,26 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
     if status.best is not None:
         flow.add("best", str(status.best), "bold green")
     return flow
+
+
+def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
+    """Render a hang and its remedy, while it lasts."""
+    if status.hang is None or not active:
+        return []
+    return [Text(hang_text(status), "bold yellow"), Text(f"remedy: {status.hang.remedy}", "dim")]
+
+
+def breakdown_lines(breakdown: TimeBreakdown | None) -> list[RenderableType]:
+    """Render where the time has gone, with a remedy for each finding."""
+    if breakdown is None:
+        return []
+    table = Table.grid(padding=(0, 1, 0, 0))
+    table.add_column(justify="right", width=5)
+    table.add_column(overflow="fold", max_width=120)
+    for one in breakdown.findings:
+        table.add_row(f"{one.ratio:.0%}", Text(printable(one.message)), style="yellow" if one.ranks else "")
+        table.add_row("", Text(f"remedy: {one.remedy}", "dim"))
+    return [Text(breakdown.lines()[0]), *([table] if breakdown.findings else [])]
 
 
 class WrappedFields:

@@ -6,6 +6,7 @@ from backupsync_dashboards.job_chief_panels import CHIEF
 from backupsync_dashboards.job_ddp_panels import DDP
 from backupsync_dashboards.job_shard_panels import SHARDS
 from backupsync_dashboards.job_training_panels import ITERATIONS, MEMBERS, OVERVIEW
+from backupsync_dashboards.job_waiting_panels import WAITING
 from backupsync_dashboards.job_worker_panels import SLOW, TIME
 from backupsync_dashboards.model import (
     GREEN,
@@ -103,7 +104,7 @@ DASHBOARD: Final = Dashboard(
             query='label_values(backupsync_iteration{namespace="$namespace"}, job_name)',
         ),
     ),
-    rows=(OVERVIEW, ITERATIONS, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR),
+    rows=(OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR),
     annotations=(
         Annotation(
             name="Remediations",

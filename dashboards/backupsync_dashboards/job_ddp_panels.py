@@ -1,10 +1,10 @@
-"""The job dashboard's row about DDP mode: skipped backward passes and the time that they saved."""
+"""The job dashboard's row about DDP mode: hangs, skipped backward passes and the time that they saved."""
 
 from typing import Final
 
 from backupsync_dashboards.job_training_panels import BACKUPS
 from backupsync_dashboards.model import Panel, PanelRow, Query
-from backupsync_dashboards.query_helpers import one, rate
+from backupsync_dashboards.query_helpers import largest, one, rate
 
 NOT_DDP: Final = "it is not a DDP job"
 PASSES: Final = "backupsync_ddp_backward_passes_total"
@@ -13,6 +13,20 @@ SKIPPED: Final = rate(PASSES, 'outcome="skipped"', by="rank")
 DDP: Final = PanelRow(
     title="DDP mode (with program.ddp)",
     panels=(
+        Panel(
+            title="Hangs and silent workers",
+            description="How long the other ranks have been waiting. `backupsync explain` names the missing "
+            "rank's node and line. A long evaluation on one rank appears here too.",
+            unit="s",
+            width=8,
+            queries=tuple(
+                Query(expr=largest(by, metric), legend=legend, optional="the job has not hung")
+                for metric, by, legend in (
+                    ("backupsync_ddp_hang_seconds", "rank, cause", "rank {{rank}} is missing: {{cause}}"),
+                    ("backupsync_ddp_silent_seconds", "rank", "worker {{rank}} is silent"),
+                )
+            ),
+        ),
         Panel(
             title="Share of backward passes skipped, by rank",
             description="The model does not learn from a skipped mini-batch. If a rank stays above one half, "
@@ -26,11 +40,13 @@ DDP: Final = PanelRow(
                 ),
             ),
             high=1,
+            width=8,
         ),
         Panel(
             title="Estimated time saved over plain DDP",
             description="The total so far. A job without backup workers saves nothing, and shows what one "
             "would have saved.",
+            width=8,
             unit="s",
             queries=tuple(
                 Query(

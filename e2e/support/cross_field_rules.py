@@ -71,6 +71,9 @@ CROSS_FIELD = {
         {"program": {"entrypoint": None, "module": "a"}}, {"program": {"ddp": False}}
     ),
     "resumes without DDP": Case({"program": {"resumes": True}}, {"program": {"resumes": False}}),
+    "a hang timeout without DDP": Case(
+        {"runPolicy": {"hangTimeoutSeconds": 600}}, WITH_DDP | {"runPolicy": {"hangTimeoutSeconds": 600}}
+    ),
     "an adaptive wait with DDP": Case(
         WITH_DDP | {"aggregation": {"adaptiveWait": True}}, {"aggregation": {"adaptiveWait": True}}
     ),
@@ -229,6 +232,19 @@ CROSS_FIELD = {
     "examples and epochs": Case({"training": {"iterations": None, "examples": 9, "epochs": 2}}, {}),
     "three training lengths": Case({"training": {"examples": 9, "epochs": 2}}, {}),
     "accumulate that does not divide": Case({"training": {"accumulate": 5}}, {"training": {"accumulate": 8}}),
+    "a minimum above the batch size": Case(
+        {"training": {"batchSize": 8, "minBatchSize": 9}}, {"training": {"batchSize": 8, "minBatchSize": 8}}
+    ),
+    "a minimum batch size that does not divide": Case(
+        {"training": {"accumulate": 2, "minBatchSize": 2}, "worker": {"processes": 2}},
+        {"training": {"accumulate": 2, "minBatchSize": 4}, "worker": {"processes": 2}},
+    ),
+    "a minimum batch size with local steps": Case(
+        {"training": {"minBatchSize": 4}, "aggregation": {"localSteps": 2}},
+        {"training": {"minBatchSize": 4}, "aggregation": {"localSteps": 1}},
+    ),
+    "a chief with a minimum batch size": _with_chief(_training(minBatchSize=1), _training()),
+    "DDP with a minimum batch size": _with_ddp(_training(minBatchSize=1), {}),
     "more peers than workers": Case(
         {"stragglers": {"mode": "Enforce", "minimumPeers": 6}},
         {"stragglers": {"mode": "Enforce", "minimumPeers": 5}},

@@ -28,6 +28,19 @@ def ddp_manifest(ns: Namespace, name: str, **sections: Any) -> Object:
     return merged(manifest, {"spec": sections})
 
 
+def training_job(ns: Namespace, name: str, **sections: Any) -> Job:
+    """Start the example without an end, and wait until it has saved and the operator has seen it train."""
+    job = ns.start(name, ddp_manifest(ns, name, **sections))
+    job.wait(lambda: job.status.get("progress", {}).get("iteration", 0) > 10, timeout=300)
+    return job
+
+
+def message_of(job: Job, reason: str) -> str:
+    """Wait for the only event with this reason, and return its message."""
+    (message,) = job.wait(lambda: [event.message for event in job.events() if event.reason == reason])
+    return message
+
+
 def resumed_at(job: Job, attempt: int, total: int = 2) -> int:
     """Wait until all workers of this attempt train, and return the step from which the script resumed."""
     job.wait(lambda: job.live() == {(rank, attempt) for rank in range(total)}, timeout=300)

@@ -123,6 +123,12 @@ class FaultInjector:
         for found in self._ctr(node, "containers", "ls", "-q", named).split():
             self._ctr(node, "tasks", "kill", "--signal", "SIGKILL", found, check=False)
 
+    def freeze(self, pod: Object) -> None:
+        """Pause all processes of a pod. Their connections stay open."""
+        node = str(pod["spec"]["nodeName"])
+        for container in self.containers_of(pod, node):
+            self._ctr(node, "tasks", "pause", container)
+
     def _ctr(self, node: str, *arguments: str, check: bool = True) -> str:
         return str(self._cluster.node(node).run("ctr", "-n", "k8s.io", *arguments, check=check))
 

@@ -37,6 +37,7 @@ SLOW_START: Final = {
 LOST_WORKER: Final = (reasons.PEER_REFUSED,)
 """The old attempt may try to join again."""
 CRASHED_WORKER: Final = (*LOST_WORKER, reasons.WORKER_REPLACED, reasons.MINI_BATCHES_LEFT_OUT)
+SILENT_WORKER: Final = (*LOST_WORKER, reasons.WORKER_SILENT, reasons.WORKERS_RESTARTED)
 LOST_AGGREGATOR: Final = (*LOST_WORKER, reasons.AGGREGATOR_REPLACED, reasons.CHECKPOINT_VOLUME_STUCK)
 LOST_CHIEF: Final = (*LOST_AGGREGATOR, reasons.CHIEF_REPLACED)
 LOST_SHARD: Final = (
@@ -90,4 +91,6 @@ def _fits_a_healthy_job(event: dict[str, Any], claims: Collection[str]) -> bool:
     reason = event["reason"]
     if reason == reasons.MODEL_NOT_KEPT:
         return names.claim_name(event["involvedObject"]["name"]) not in claims
+    if reason == reasons.OBSERVATION_LIMITED:  # the test image's torch records only NCCL's collectives
+        return "flight recorder has no records" in event["message"]
     return reason in BUSY_MACHINE or any(part in event["message"] for part in SLOW_START.get(reason, ()))

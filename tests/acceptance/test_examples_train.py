@@ -82,7 +82,7 @@ def run_example(
     spec["program"]["args"] = spec["program"].get("args", {}) | (args or {})
     spec["checkpoint"]["path"] = str(job.directory / "out")
     job.manifest.write_text(yaml.safe_dump(document))
-    program = f"{name.removesuffix('_across').removesuffix('_sharded')}.py"
+    program = re.sub("_(across|sharded|balanced)$", "", name) + ".py"
     (job.directory / program).symlink_to(EXAMPLES / program)
     result = CliRunner().invoke(app, ["run", str(job.manifest), "--state-dir", str(job.state)])
     assert result.exit_code == 0, f"{result.output}\n{job.explain()}"
@@ -218,6 +218,10 @@ def test_the_language_model_learns_in_ten_exchanges(train: Callable[..., Trained
     report = train("charlm_across", backups=0, examples=2560).job.report
     assert report["iterations"] == 10
     assert report["final"]["test_loss"] < 2.8
+
+
+def test_digits_with_balanced_batches(train: Callable[..., Trained]) -> None:
+    assert train("digits_balanced", backups=0, iterations=200).job.report["final"]["accuracy"] > 0.9
 
 
 def test_digits_with_shards(train: Callable[..., Trained]) -> None:

@@ -63,15 +63,18 @@ def test_a_worker_that_runs_edited_files_is_named_and_so_is_a_resume_with_them(j
 
     job.write(program={"entrypoint": None, "script": "train.py"}, training=FOREVER).start()
     job.wait_for_iteration(1)
+    for rank in (0, 1):
+        job.wait_until_accepted(rank, 1)
     edit("unused.py")
     job.kill(job.worker_pid(1))
     job.wait_until_accepted(1, 2)
-    assert job.asked().remarks == ()
     edit("imported_late.py")
     job.kill(job.worker_pid(0))
     job.wait_until_accepted(0, 2)
     assert job.stop() == 130, job.explain()
+    # Only the first difference is reported, so this also shows that unused.py has caused no warning.
     assert mentions(warnings_of(job)["ProgramDiffers"], "worker 0 (attempt 2)", "imported_late.py")
+    assert "ProgramChanged" not in warnings_of(job)
     edit("train.py", "settings.json", "tiny.py")
     job.start().wait_for_more(1)
     assert job.stop() == 130, job.explain()

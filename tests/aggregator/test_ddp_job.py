@@ -102,6 +102,21 @@ def test_a_job_is_shown_and_traced_until_the_backend_sends_its_outcome(serve, co
     assert aggregator.stop() == 0
 
 
+@pytest.mark.parametrize("balanced", [False, True])
+def test_only_balanced_batches_have_a_size_and_a_share(serve, connect, tmp_path, balanced):
+    aggregator = serve(backups=0)
+    ranks = connect(aggregator)
+    aggregator.until_status(lambda status: status.phase == "Training", "the workers")
+    for rank, size in zip(ranks, (10, 10, 4), strict=True):
+        done = wire.Done(iteration=0, forward=0.1, backward=0.2, examples=size, balanced_size=size * balanced)
+        rank.send(done)
+    status = aggregator.until_status(lambda status: status.iteration == 1, "the iteration")
+    assert [one.batch_size for one in status.members] == ([10, 10, 4] if balanced else [None] * 3)
+    aggregator.stop()
+    shares = [line.share for line in read_trace(tmp_path / "trace.jsonl") if getattr(line, "share", None)]
+    assert sorted(shares) == ([0.5, 1.25, 1.25] if balanced else [])
+
+
 def test_the_aggregator_may_be_the_first_to_use_the_volume(serve, tmp_path):
     trace = tmp_path / "job" / ".backupsync" / "trace-epoch-1.jsonl"
     assert serve(trace_file=str(trace)).status().phase == "Joining"

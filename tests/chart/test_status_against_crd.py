@@ -27,7 +27,11 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.run_warnings import Remark
 from backupsync.spec import parse_manifest
+from backupsync.status_fields import Hang
 from backupsync.stragglers import WorkerHealth
+from backupsync.trace import Delay
+from backupsync.waiting.causes import CAUSES
+from backupsync.waiting.totals import WaitingTotals
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import StatusInputs, status_of
 
@@ -44,6 +48,18 @@ spec:
   aggregation: {{workers: {N}, shards: 2}}
   training: {{iterations: 400, batchSize: 8, optimizer: {{lr: 1}}}}
 """)
+
+
+def largest_breakdown():
+    """Every cause has more ranks than are named, on nodes with the longest names that Kubernetes allows."""
+    delays = [
+        Delay(cause=cause, seconds=1.0, rank=rank, node=f"{rank:x<253}", line="train.py, line 7")
+        for number, cause in enumerate(CAUSES)
+        for rank in range(100 * number, 100 * number + 40, 2)
+    ]
+    return WaitingTotals(seconds=200.0, delays={str(one.rank): one for one in delays}).breakdown()
+
+
 MEMORY = JobStatus(
     phase="Running",
     conditions=tuple(
@@ -65,13 +81,15 @@ MEMORY = JobStatus(
         loss=0.5, noise_scale=NoiseScale(9.5, 2.0), eta_seconds=44.0, examples=168, required=N,
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
+        time_breakdown=largest_breakdown(), hang=Hang(ranks=(1,), workers=(1,), message="m", remedy="r"),
         settings=LiveSettings(window_iterations=60, window_seconds=120.0, suspend_grace_seconds=60.0),
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),
         parts=(PartStatus(index=0, primary=0, mirror=1),),
         chief=ChiefStatus(attempt=1, state="Live", step_seconds=0.1, busy_at="train.py, line 7"),
         members=tuple(
             MemberStatus(
-                rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu", skipped_ratio=0.1
+                rank=rank, attempt=1, start=0, state="Live", phase="compute", device="cpu", skipped_ratio=0.1,
+                batch_size=8,
             )
             for rank in range(N)
         ),

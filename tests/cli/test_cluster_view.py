@@ -7,6 +7,7 @@ from message_facts import mentions
 from rich.console import Console
 
 from backupsync_client.cli.cluster_status import age, event_line, job_line, render_job, render_jobs
+from backupsync_client.cluster.explain import explain_status
 from backupsync_client.cluster.types import Event, job_of
 
 NOW = datetime(2026, 1, 2, 3, 7, 15, tzinfo=UTC)
@@ -213,3 +214,15 @@ def test_the_view_shows_who_serves_and_mirrors_each_part():
     lines = drawn(render_job(job(shards=shards), now=NOW), 80).splitlines()
     shown = [line.split()[-2:] for line in lines if "node-z" in line]
     assert shown == [["0", "none"], ["2", "none"], ["2", "0"]]
+
+
+@pytest.mark.parametrize("state", ["Running", "Suspended"])
+def test_the_findings_are_always_shown_and_a_hang_only_while_the_job_runs(state):
+    finding = {"ratio": 0.25, "message": "rank 3 on node [/a]", "remedy": "replace it"}
+    hang = {"seconds": 75, "message": "rank 1 is at \x1b[2J.py:7", "remedy": "read its stack"}
+    hung = job(state=state, progress={"timeBreakdown": {"findings": [finding]}, "hang": hang})
+    for text in (drawn(render_job(hung, now=NOW)), "\n".join(explain_status(hung, NOW))):
+        assert all(part in text for part in ("25% rank 3 on node [/a]", "replace it"))
+        assert ("still: rank 1" in text) == ("read its stack" in text) == (state == "Running")
+        assert "\x1b" not in text
+    assert ("rank 1" in job_line(hung)) == (state == "Running")

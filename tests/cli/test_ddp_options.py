@@ -84,6 +84,8 @@ def test_a_suggested_option_goes_before_the_module():
     [
         ("submit --dry-run --script-resumes train.py", "put --ddp"),
         ("run --skip-policy Throughput train.py", "put --ddp"),
+        ("run --hang-timeout 600 train.py", "put --ddp"),
+        ("run --ddp --hang-timeout 0 train.py", "runPolicy.hangTimeoutSeconds = 0"),
         ("run --standalone train.py", "put --ddp"),
         ("submit --dry-run --ddp --standalone train.py", "only to `backupsync run`"),
         ("run --ddp -m train.py", "omit -m"),

@@ -1,5 +1,6 @@
 """Every label value in a query is one that the code really exports."""
 
+import inspect
 import re
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -11,7 +12,9 @@ from prometheus_client.samples import Sample
 from backupsync.control_api import MemberStatus, Phase
 from backupsync.kube import names
 from backupsync.lifecycle.types import JobCondition, Role
+from backupsync.status_fields import Hang
 from backupsync.stragglers import remediation
+from backupsync.waiting.causes import CAUSES
 from backupsync.wire.messages import Outcome
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
@@ -58,6 +61,7 @@ VALUES: dict[str, set[str]] = {
     "outcome": {str(outcome) for outcome in Outcome} | exported("outcome"),
     "type": literals(JobCondition, "type"),
     "status": set(STATUSES),
+    "cause": {*CAUSES, *re.findall(r"[A-Z]\w+", inspect.getsource(Hang))},
     "guard": guards_in_source(),
     "quantile": {"0.5", "0.9", "0.99"},
     "role": set(get_args(Role)),

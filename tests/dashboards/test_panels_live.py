@@ -92,7 +92,8 @@ def test_every_panel_shows_something(live):
     of_operator = {f.panel.title for f in live.found if f.of_operator}
     of_chief = {"Current wait for the chief", "State of the chief", "Step time of the chief"}  # it has none
     of_ddp = {panel.title for panel in DDP.panels}
-    assert blank <= of_operator | of_chief | of_ddp | {"Gradients dropped or refused, by rank"}
+    if_slow = {"Gradients dropped or refused, by rank", "Share of the training time spent waiting for a rank"}
+    assert blank <= of_operator | of_chief | of_ddp | if_slow | {"Batch size of each worker"}
 
 
 def test_series_are_named_by_their_workers(live):

@@ -1,83 +1,13 @@
 """`enable()` in only some ranks, without DDP, and under launchers other than one torchrun."""
 
-import json
-import os
 import socket
-import subprocess
-import sys
-from textwrap import dedent
 
 import pytest
 from message_facts import mentions
 
 pytestmark = pytest.mark.integration
 
-LAUNCHER = """
-import atexit, gc, json, os, sys, torch, torch._dynamo, torch.distributed.fsdp
-import backupsync_worker.ddp.agreement, backupsync_worker.ddp.own_launcher
-
-atexit._clear()
-gc.freeze()
-for line in sys.stdin:
-    directory, ranks = json.loads(line)
-    children = []
-    for rank, variables in enumerate(ranks):
-        if not (child := os.fork()):
-            os.chdir(directory)
-            os.environ.update(variables)
-            for stream in (1, 2):
-                os.dup2(os.open(f"{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
-            with open("train.py") as script:
-                exec(script.read(), {"rank": rank, "world": len(ranks)})
-            atexit._run_exitfuncs()
-            os._exit(0)
-        children.append(child)
-    print(json.dumps([os.waitpid(child, 0)[1] for child in children]), flush=True)
-os._exit(0)
-"""
-"""Forks the ranks of each job, so that torch is imported only once."""
-PRELUDE = """
-import datetime, os, torch, torch.distributed as dist
-from backupsync.ddp import enable
-
-def wrap(**options):
-    return torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), **options)
-
-def train(model, steps):
-    for _ in range(steps):
-        model.zero_grad()
-        model(torch.tensor([[2.0 * rank]])).sum().backward()
-        assert model.module.weight.grad.item() == world - 1
-
-timeout = datetime.timedelta(seconds=60)
-dist.init_process_group("gloo", f"file://{os.getcwd()}/store", timeout, rank=rank, world_size=world)
-"""
 NO_DDP = "without a DistributedDataParallel model"
-
-
-@pytest.fixture(scope="module")
-def launcher():
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-uc", LAUNCHER], env=environment, text=True, **pipes) as process:
-        yield process
-
-
-@pytest.fixture
-def launch(launcher, tmp_path):
-    """Run a script, and return what its ranks printed. `each` has the variables that differ by rank."""
-
-    def run(script, each=({}, {}), **variables):
-        ending = "\ndist.barrier()\ndist.destroy_process_group()\n"
-        (tmp_path / "train.py").write_text(PRELUDE + dedent(script) + ending)
-        ranks = [{"MASTER_ADDR": "127.0.0.1", "RANK": str(r)} | variables | own for r, own in enumerate(each)]
-        print(json.dumps([str(tmp_path), ranks]), file=launcher.stdin, flush=True)
-        codes = json.loads(launcher.stdout.readline())
-        output = "".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
-        assert codes == [0] * len(ranks), output
-        return output
-
-    return run
 
 
 @pytest.mark.parametrize(("steps", "missing"), [((0, None), 1), ((None, 0, 0), 0), ((0, 3), 1), ((3, 2), 0)])
@@ -178,8 +108,8 @@ def test_a_script_without_ddp_is_told_once_while_it_runs(launch, wrapping, excha
         print("step", step)
     """)
     assert mentions(output, NO_DDP, "no effect", kind, "wrap the model")
-    assert output.partition("backupsync:")[0].endswith("step 8\n")
-    assert output.count("backupsync:") == 1
+    assert output.partition("backupsync: warning")[0].endswith("step 8\n")
+    assert output.count("backupsync: warning") == 1
 
 
 def test_a_few_passes_before_ddp_and_many_after_it_cause_no_warning(launch):

@@ -22,6 +22,7 @@ NOT_PATCHES = {
     # The data of the script's objects.
     *("setattr(self.original, name", 'replaced(self._inner, "persistent_workers"'),
     *("setattr(metric, name", "setattr(callback, attribute", 'replaced(self, "_job_loop"'),
+    "setattr(self._loader, name",
     *('replaced(trainer, "current_gradient_accumulation_steps"', 'replaced(trainer.args, "save_only_model"'),
 }
 

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import balance_cases
 import ddp_cases
 import rank_cases
 
@@ -98,3 +99,7 @@ def test_what_only_a_gpu_needs(mock_cuda, two_gpus, tmp_path, subtests):
     for name, ranks in rank_cases.run(tmp_path, "nccl", rank_cases.ON_THE_MOCK).items():
         with subtests.test(name):
             assert ranks == [rank_cases.EXPECTED[name]] * 2
+
+
+def test_a_slow_gpu_gets_smaller_batches_while_its_host_never_waits(mock_cuda, two_gpus, tmp_path):
+    balance_cases.check(balance_cases.run(tmp_path, "nccl", ["SlowGpu"])["SlowGpu"])

@@ -3,6 +3,8 @@
 import random
 
 import pytest
+from message_facts import mentions
+from msgspec import structs
 from simulated_backend import World
 from slow_workers import begin, message
 
@@ -10,6 +12,7 @@ from backupsync.lifecycle import reopen
 from backupsync.lifecycle.types import Start, Stop
 from backupsync.runtime.exit_codes import UNUSABLE_GPU
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure
+from backupsync.status_fields import Hang
 
 BACKENDS = pytest.mark.parametrize("pods", [False, True])
 LOSSES = {
@@ -229,3 +232,142 @@ def test_random_faults_never_mix_attempts_or_leave_the_job_stuck(pods):
         world.policy["suspend"] = False
         world.settle()
         assert (world.status.phase, len(world.alive())) in (("Running", 4), ("Failed", 0)), seed
+
+
+TIMEOUT = RankFailure(0, 1.0, "raised RuntimeError", "Timed out waiting 40000ms for recv operation")
+WATCHDOG = RankFailure(0, 1.0, "was killed by SIGABRT", "Fatal Python error: Aborted")
+
+
+def waits_for(world: World, worker: int, seconds: float, cause: str = "Stuck") -> None:
+    hang = Hang(cause=cause, seconds=seconds, ranks=(worker,), workers=(worker,), message="train.py, line 7")
+    world.aggregator.standstill = hang
+    world.aggregator.hang = hang if seconds >= 60 or cause == "Silent" else None
+
+
+def reports(world: World, worker: int, **fields) -> None:
+    members = world.aggregator.members
+    members[worker, 1] = structs.replace(members[worker, 1], **fields)
+
+
+def failures_by_worker(world: World) -> list[int]:
+    return [history.crashes_total + history.losses_total for history in world.status.ranks]
+
+
+@BACKENDS
+def test_a_silent_worker_restarts_the_job_only_if_it_blocks_training(pods):
+    world = new_job(pods=pods, resumes=True).up()
+    reports(world, 1, state="Lost", silent_seconds=500.0)
+    world.reconcile()
+    ready = world.condition("Ready")
+    assert (ready.status, ready.reason, "worker 1" in ready.message) == ("False", "WorkerSilent", True)
+    waits_for(world, 0, 400)  # an evaluation
+    assert not world.reconcile().actions
+    waits_for(world, 1, 8, "Silent")
+    assert world.reconcile().requeue_after == 22
+    waits_for(world, 1, 30, "Silent")
+    assert [a.grace_seconds for a in world.reconcile().actions if isinstance(a, Stop)] == [5, 0, 5]
+    assert [event.kind for event in world.events("WorkerSilent")] == ["Warning"]
+    assert failures_by_worker(world) == [0, 1, 0]
+
+
+@pytest.mark.parametrize("with_aggregator", [False, True])
+def test_a_restart_neither_waits_for_a_dead_node_nor_uses_it(with_aggregator):
+    world = new_job(resumes=True).up()
+    world.silence_node(world.worker(1))
+    if with_aggregator:
+        world.silence_node(world.epoch)
+    else:
+        reports(world, 1, silent_seconds=30.0)
+        waits_for(world, 1, 30, "Silent")
+    for _ in range(5):
+        world.reconcile()
+        world.reap()
+        world.now += 10
+    assert sorted(attempts(world)) == [1, 2, 2, 2]
+    assert {member.avoid for member in world.status.members} == {("n1",)}
+
+
+@pytest.mark.parametrize("settings", [{}, {"resumes": True, "backoffLimit": 0}])
+def test_a_silent_worker_may_recover_if_the_job_cannot_restart(settings):
+    world = new_job(**settings).up()
+    reports(world, 1, silent_seconds=500.0)
+    waits_for(world, 1, 500, "Silent")
+    world.settle()
+    assert (attempts(world), world.condition("Ready").reason) == ([1, 1, 1], "WorkerSilent")
+
+
+def test_a_worker_that_has_succeeded_is_not_silent():
+    world = new_job(resumes=True).up()
+    world.exit(world.worker(1), 0)
+    reports(world, 1, silent_seconds=500.0)
+    waits_for(world, 1, 500, "Silent")
+    assert (world.reconcile().actions, world.condition("Ready").status) == ((), "True")
+
+
+def test_each_long_evaluation_is_reported_once_and_ends_nothing():
+    world = new_job(resumes=True).up()
+    for seconds in (60, 70, 8, 60, 86400):
+        waits_for(world, 0, seconds)
+        explanation = world.reconcile().explanation
+    assert [event.kind for event in world.events("RanksWaiting")] == ["Normal"] * 2
+    assert explanation == (world.condition("Ready").message,) == ("train.py, line 7",)
+    assert world.status.group.restarts == 0
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_the_users_limit_ends_a_hang_once(resumes):
+    world = new_job(resumes=resumes, hangTimeoutSeconds=100).up()
+    waits_for(world, 2, 60)
+    assert world.reconcile().requeue_after == 40
+    assert [event.kind for event in world.events("RanksWaiting")] == ["Warning"]
+    waits_for(world, 2, 100)
+    world.reconcile(lose=[1])  # the aggregator does not learn of the restart yet
+    world.reconcile()
+    text = message(world, "WorkersRestarted" if resumes else "RankHung")
+    assert mentions(text, "worker 2", "hangTimeoutSeconds", "train.py, line 7")
+    assert failures_by_worker(world) == [0, 0, 1]
+
+
+@BACKENDS
+@pytest.mark.parametrize("failure", [TIMEOUT, WATCHDOG])
+def test_a_timeout_is_counted_for_the_missing_rank_whose_pod_is_kept(pods, failure):
+    world = new_job(pods=pods).up()
+    waits_for(world, 1, 40)
+    world.exit(world.worker(0), 1, format_rank_failure(failure))
+    raises(world, 2, "gloo: Connection closed by peer", time=0.5)
+    reason, text = outcome(world)
+    assert (reason, failures_by_worker(world)) == ("RankHung", [0, 1, 0])
+    assert mentions(text.splitlines()[0], "worker 1", "train.py, line 7")
+    assert len(world.replicas) == 4
+
+
+def test_a_timeout_without_a_known_cause_is_counted_for_nobody():
+    world = new_job().up()
+    world.exit(world.worker(0), 1, format_rank_failure(TIMEOUT))
+    assert "rank 0 timed out while it waited for another rank" in outcome(world)[1]
+    assert failures_by_worker(world) == [0, 0, 0]
+
+
+def test_an_error_during_an_evaluation_is_not_counted_for_the_evaluating_rank():
+    world = new_job().up()
+    waits_for(world, 0, 40)
+    raises(world, 2, "ValueError", time=1.0)
+    assert (outcome(world)[0], failures_by_worker(world)) == ("ScriptFailed", [0, 0, 1])
+
+
+@pytest.mark.parametrize("loss", ["vanished", "deleted", "evicted", "node lost"])
+def test_losing_a_worker_whose_script_has_finished_changes_nothing(loss):
+    world = new_job().up()
+    reports(world, 1, finished=True)
+    world.reconcile()
+    LOSSES[loss](world, world.worker(1))
+    world.settle()
+    world.dismiss()
+    assert outcome(world)[0] == "Completed"
+
+
+def test_a_script_that_returns_because_it_is_evicted_has_not_finished():
+    world = new_job().up()
+    world.evict(world.worker(1))
+    reports(world, 1, finished=True)
+    assert outcome(world)[0] == "DdpWorkerLost"

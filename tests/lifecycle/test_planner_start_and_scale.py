@@ -48,7 +48,7 @@ def test_a_healthy_job_needs_nothing_and_says_so(make_world):
     result = make_world().up().reconcile()
     assert result.actions == ()
     assert result.requeue_after is None
-    assert mentions(result.explanation[-1], "no action", "Running", "3 workers")
+    assert mentions(result.explanation[-1], "no process", "Running", "3 workers")
 
 
 def test_growth_tells_the_aggregator_and_starts_only_the_new_ranks(make_world, actions_of):

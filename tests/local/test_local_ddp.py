@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -283,3 +284,54 @@ def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(job):
     (job.directory / "stop").touch()
     assert job.finish() == 0, job.explain()
     assert job.report["workers"][1]["skipped"] >= 10
+
+
+def start_faulty(job, *options, argv=(), **program):
+    source = (ROOT / "e2e/programs/faulty_ranks.py").read_text()
+    write(job, source, argv=["--faults", ".", *argv], **program).start(*options)
+    job.wait_for_iteration(10)
+
+
+def failures_by_worker(job):
+    return [history.crashes_total + history.losses_total for history in job.status.ranks]
+
+
+@pytest.mark.slow
+def test_a_finished_worker_exits_while_rank_0_exports(job):
+    start_faulty(job)
+    (job.directory / "finish-0").touch()
+    job.wait(lambda: job.status.group.succeeded == (1,))
+    (job.directory / "export-0").touch()
+    assert job.finish() == 0, job.explain()
+    assert (job.directory / "final").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "argv"), [(["--hang-timeout", "15"], []), ([], ["--timeout", "20"])])
+def test_either_timeout_names_the_stuck_rank_and_its_line(job, options, argv):
+    start_faulty(job, *options, argv=argv)
+    (job.directory / "hang-1").touch()
+    assert job.finish() == 1, job.explain()
+    line = (job.directory / "train.py").read_text().splitlines().index("        time.sleep(3600)") + 1
+    (failed,) = (condition for condition in job.status.conditions if condition.type == "Failed")
+    assert mentions(failed.message.splitlines()[0], "worker 1", "rank 1", "train.py", str(line))
+    assert set(re.findall(r"\w+\.py", failed.message)) == {"train.py"}
+    assert (failed.reason, failures_by_worker(job)) == ("RankHung", [0, 1])
+
+
+@pytest.mark.slow
+def test_a_frozen_worker_is_named_and_all_workers_restart(job):
+    start_faulty(job, resumes=True)
+    agent = job.processes()[
+        int(re.search(r"worker 1 .* as process (\d+)", job.home.events_file.read_text())[1])
+    ]
+    for process in (agent, *agent.children(recursive=True)):
+        if process.name() != "sh":  # it kills the ranks when their agent is killed
+            process.suspend()
+    job.wait(lambda: "warning: WorkerSilent" in job.output)
+    job.wait(lambda: "cause: worker 1 is silent" in job.output)
+    job.wait_for_iteration(job.traced_iterations() + 5)
+    assert failures_by_worker(job) == [0, 1]
+    assert (
+        "rank 1 is resuming from step 0" in job.call("logs", job.name, "--local", "--rank", "1", "-p").stdout
+    )

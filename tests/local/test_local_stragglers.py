@@ -87,6 +87,23 @@ def test_in_observe_mode_a_straggler_is_only_reported(job: ThreadedJob) -> None:
     assert job.stop() == 130
 
 
+@pytest.mark.integration
+def test_a_straggler_with_a_smaller_batch_is_shown_and_replaced(job: ThreadedJob) -> None:
+    profile = job.directory / "slow.yaml"
+    profile.write_text(yaml.safe_dump(SLOW))
+    job.write(
+        aggregation={"workers": 3},
+        training={"iterations": 100_000, "minBatchSize": 1},
+        stragglers=RULE | {"warmUpWindows": 3, "window": RULE["window"] | {"iterations": 16}},
+    ).start(profile)
+    size = 'backupsync_batch_size{rank="1"}'
+    job.wait(lambda: 0 < job.metric(size) < 8)
+    job.wait(lambda: "StragglerReplaced" in event_reasons(job))
+    job.wait(lambda: job.metric(size) == 8)
+    assert job.stop() == 130
+    assert all(worker["batch_size"] for worker in job.report["workers"])
+
+
 def test_only_straggler_metrics_are_parsed() -> None:
     text = (
         "# TYPE backupsync_window_id gauge\nbackupsync_window_id 3\n"

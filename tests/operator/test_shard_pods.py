@@ -87,6 +87,13 @@ def test_pods_get_a_field_that_older_images_reject_only_if_it_is_true(field, val
         assert (field in environment(render(replica, spec), kind).manifest["spec"]["aggregation"]) is value
 
 
+def test_pods_get_no_unset_minimum_batch_size_which_older_images_would_reject():
+    for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
+        assert (
+            "minBatchSize" not in environment(render(replica, sharded()), kind).manifest["spec"]["training"]
+        )
+
+
 def test_a_running_job_keeps_its_shards_when_an_older_crd_drops_the_field():
     status = JobStatus(shards=(ShardIntent(index=0, attempt=1), ShardIntent(index=1, attempt=2)))
     assert pod(context_of(status=status), WORKER) == render(WORKER, sharded())

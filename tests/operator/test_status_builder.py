@@ -13,7 +13,7 @@ from msgspec import structs
 from pod_rendering import context_of
 
 from backupsync.control_api import AggregatorStatus, Desired, DesiredMember, MemberStatus
-from backupsync.lifecycle import plan, strip_metrics
+from backupsync.lifecycle import must_persist, plan, strip_metrics
 from backupsync.lifecycle.plan_builder import with_condition
 from backupsync.lifecycle.types import (
     AggregatorIntent,
@@ -32,6 +32,7 @@ from backupsync.lifecycle.types import (
     WorkerGroup,
 )
 from backupsync.run_warnings import Remark
+from backupsync.status_fields import Hang, Progress
 from backupsync.stragglers import (
     NodeSuspicion,
     RankRecord,
@@ -40,6 +41,7 @@ from backupsync.stragglers import (
     StragglerHistory,
     WorkerSample,
 )
+from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import (
     StatusInputs,
@@ -444,3 +446,23 @@ def test_bare_keeps_only_the_identity_and_state_of_workers():
     assert strip_metrics(answer).members == (
         MemberStatus(rank=1, attempt=2, start=3, state="Live", phase=""),
     )
+
+
+@pytest.mark.parametrize(("attempt", "who"), [(1, "rank 1 on node a"), (2, "rank 1")])
+def test_the_time_breakdown_and_a_hang_are_written_with_the_progress(attempt, who):
+    finding = Finding(ranks=(1,), message="waiting for rank 1: slow machine")
+    time, hang = TimeBreakdown(waiting_ratio=0.3, findings=(finding,)), Hang(seconds=70, ranks=(1,))
+    memory = JobStatus(
+        progress=AggregatorStatus(job="a", uid="u", epoch=1, phase="Training", time_breakdown=time, hang=hang)
+    )
+    stored = status(
+        memory, replicas=(Replica(id=ReplicaId("worker", 1, attempt), phase="Running", node="a"),)
+    )
+    shown = msgspec.convert(stored["progress"], Progress)
+    assert (shown.hang, shown.time_breakdown.findings[0].message) == (
+        hang,
+        f"waiting for {who}: slow machine",
+    )
+    assert memory_of(stored) == memory
+    assert merge_patch(msgspec.json.decode(msgspec.json.encode(stored)), stored) is None
+    assert not must_persist(JobStatus(), memory)

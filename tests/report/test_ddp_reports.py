@@ -16,11 +16,14 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.report.comparison import Result
-from backupsync.trace import Iteration, Resized
+from backupsync.report.trace_accumulator import Accumulator
+from backupsync.status_fields import Hang
+from backupsync.trace import Delay, Iteration, Resized, Resumed, Waiting
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_client.local.events import Snapshot
+from backupsync_client.local.progress.explain import explain_status
 from backupsync_client.local.progress.reporters import progress_line
-from backupsync_client.local.progress.status import render
+from backupsync_client.local.progress.status import render, render_status
 from backupsync_client.local.progress.summary import RunSummary, render_summary
 from backupsync_client.plotting.report import draw
 
@@ -141,3 +144,46 @@ def test_the_plot_shows_the_skipped_passes():
     panels = {axes.get_title(): axes for axes in draw([from_trace(ddp_trace())]).axes}
     assert [bar.get_height() for bar in panels["Backward passes per worker"].patches[-3:]] == [60, 180, 0]
     assert not any("Evaluation" in title for title in panels)
+
+
+def waiting(iteration, rank):
+    delay = Delay(cause="data", seconds=5, rank=rank, node="a")
+    return Waiting(
+        at=iteration,
+        iteration=iteration,
+        seconds=20,
+        communication_seconds=2,
+        loading_seconds=0,
+        delays=(delay,),
+    )
+
+
+def test_a_job_that_cannot_skip_shows_its_waiting_everywhere_and_no_skipping(tmp_path):
+    lines = ddp_trace(backups=0, skipped=0)
+    lines = [structs.replace(one, saved_seconds=0.0) if isinstance(one, Iteration) else one for one in lines]
+    from_trace([*lines, waiting(60, 2)]).write(tmp_path / "report.json")
+    report = read_report(tmp_path / "report.json")
+    progress = AggregatorStatus(
+        job="script", uid="uid", epoch=1, phase="Training", time_breakdown=report.time_breakdown,
+        hang=Hang(seconds=61, message="rank 1 is missing"), skipped_ratio=0.0, saved_seconds=0.0,
+    )  # fmt: skip
+    job, status = ddp_job(0), JobStatus(phase="Running", progress=progress)
+    ending = RunSummary(
+        job=job, status=status, report=report, checkpoints="", trace="", report_path=Path(), logs="", go_on=""
+    )
+    live = shown(render_status(job, status, 1)), " ".join(explain_status(status))
+    plotted = " ".join(text.get_text() for text in draw([report]).axes[-1].texts)
+    for text in (*live, shown(render_summary(ending)), plotted):
+        assert all(
+            part in text for part in ("25% waiting for rank 2 on node a: data", "num_workers", "10% comm")
+        )
+        assert not any(word in text for word in ("skipped", "saved"))
+    line = progress_line(Snapshot(job=job, status=status, replicas=(), aggregator=progress))
+    assert all("still: rank 1 is missing" in text for text in (*live, line))
+
+
+def test_waiting_survives_compaction_but_not_a_rollback():
+    resumed = Resumed(at=61, epoch=2, iteration=40, next_ticket=0)
+    lines = [*ddp_trace()[:-1], waiting(40, 1), waiting(60, 2), resumed]
+    for trace in (lines, [lines[0], Accumulator.of(lines).sums().line(61)]):
+        assert [one.ranks for one in from_trace(trace).time_breakdown.findings] == [(1,)]

@@ -25,7 +25,9 @@ def test_the_program_in_the_manifest_is_the_one_beside_it(path):
     text = path.read_text()
     assert embedded(text) == text, "regenerate with `make docs`"
     (config_map,) = parse_manifest_file(text).others
-    module = path.stem.removesuffix("_across").removesuffix("_sharded").replace("-", "_")
+    module = (
+        path.stem.removesuffix("_across").removesuffix("_sharded").removesuffix("_balanced").replace("-", "_")
+    )
     program = path.with_name(f"{module}.py")
     assert config_map["data"] == {program.name: program.read_text()}
 

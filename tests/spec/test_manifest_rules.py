@@ -196,3 +196,25 @@ def test_the_fields_for_mean_gradients_are_refused_in_other_jobs(field, kind, pr
     others = {"Async": {f"{A}.mode": "Async", f"{A}.backupWorkers": 0}, "localSteps": {f"{A}.localSteps": 2}}
     (problem,) = problems(others.get(kind, script) | {f"{A}.{field}": True})
     assert mentions(problem, f"aggregation.{field}", kind, f"remove {field}")
+
+
+@pytest.mark.parametrize(
+    ("changes", "facts"),
+    [
+        ({"spec.training.batchSize": 2}, ["batchSize (2)", "minBatchSize (4)"]),
+        ({"spec.training.batchSize": 40_000}, ["32768", "remove minBatchSize"]),
+        ({"spec.training.accumulate": 4, "spec.worker": {"processes": 2}}, ["multiple", "(8)"]),
+        ({f"{A}.localSteps": 2}, ["localSteps", "remove minBatchSize"]),
+        ({f"{A}.mode": "Async", f"{A}.backupWorkers": 0}, ["Async", "remove minBatchSize"]),
+        *(
+            (
+                {"spec.program": {"script": "train.py", kind: True}, "spec.training": {"minBatchSize": 4}},
+                ["minBatchSize", f"program.{kind}", "backupsync.ddp.balance"],
+            )
+            for kind in ("chief", "ddp")
+        ),
+    ],
+)
+def test_a_minimum_batch_size_is_refused_where_it_cannot_work(changes, facts, problems):
+    (problem,) = problems({"spec.training.minBatchSize": 4} | changes)
+    assert mentions(problem, *facts)

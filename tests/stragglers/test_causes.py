@@ -16,7 +16,7 @@ USUAL = {
 
 CAUSES = {
     "it computes longer": ({"compute_p50": 0.36}, "compute", ["computing", "0.36 s", "0.16 s"]),
-    "it waits for data": ({"data_p50": 0.2}, "data", ["data loading", "0.2 s", "0.02 s"]),
+    "it waits for data": ({"data_p50": 0.2}, "data", ["loading a mini-batch", "0.2 s", "0.02 s"]),
     "its network is slow": ({"push_p50": 0.3}, "push", ["transferring", "0.3 s", "0.02 s"]),
     "its CPU limit stops it, and so it computes longer": (
         {"compute_p50": 0.36, "throttled_ratio": 0.4}, "throttling", ["CPU limit", "40%"]

@@ -91,6 +91,16 @@ def a_loss_that_is_not_finite_reaches_all_ranks(rank):
     return [str(rank.gradient(model, x if rank.number else 1)) for x in (3, 3, 3, "nan", "inf", 3)]
 
 
+@case([2.0] * 33 + [1.0] * 2, ON_CPUS, ON_GPUS)
+def added_backup_workers_take_effect_in_all_ranks_after_two_exchanges(rank):
+    model, rank.permitted, found = rank.wrap(nn.Linear(1, 1)), rank.number == 1, []
+    for step in range(35):
+        rank.has_backups = rank.number == 1 and step > 3
+        found.append(rank.gradient(model, 1 + 2 * rank.number))
+    rank.has_backups = True
+    return found
+
+
 @case(1.0, ON_CPUS, ON_GPUS)
 def a_rank_with_more_passes_than_the_other_does_not_count_more(rank):
     model = rank.wrap(nn.Linear(1, 1))

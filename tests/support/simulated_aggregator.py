@@ -22,6 +22,7 @@ class Aggregator:
         self.desired = desired
         self.iteration = iteration
         self.total: int | None = None
+        self.hang = self.standstill = None
         self.left_out = 0
         self.saved: int | None = None
         """Iteration of the newest checkpoint; None means the current iteration."""
@@ -169,6 +170,8 @@ class Aggregator:
             evaluation_problem=self.evaluation_problem,
             remarks=self.remarks,
             left_out=self.left_out,
+            hang=self.hang,
+            standstill=self.standstill,
             checkpoint_iteration=self.iteration if self.saved is None else self.saved,
             members=tuple(self.members.values()),
             shards=tuple(self.shards.values()),

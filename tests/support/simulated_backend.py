@@ -118,6 +118,8 @@ class World:
                 self.replicas[id_] = Replica(
                     id=id_, phase="Pending", starts=starts, reason=reason, message=message
                 )
+            case Stop(replica=id_, keep_pod=True):
+                self.exit(id_, 75)
             case Stop(replica=id_, force=force) if id_ in self.replicas:
                 assert force == self.replicas[id_].node_lost, "force deletion is only for lost nodes"
                 if force:

@@ -28,7 +28,8 @@ NAMES = {
     "numpy": "_mmap",
     "pytorch-lightning": LIGHTNING,
     "torch": """_allgather_base _apply _autograd _backward_hooks _BaseDataLoaderIter _BatchNorm
-        _buffers _builtins _C _cdata
+        _buffers _builtins _C _cdata _distributed_c10d _dump_fr_trace _dump_nccl_trace _reduce_scatter_base
+        _functional_collectives
         _checkpoint_wrapped_module _CheckpointFrame _comm_hooks _compile _current_graph_task_id
         _delay_all_reduce_all_params _devices _disable_dynamo _dynamo _enabled _execution_engine
         _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ _forward_hooks _forward_hooks_always_called
@@ -38,9 +39,9 @@ NAMES = {
         _input_metadata _is_view _join_config _last_lr _metadata _module_parameters _modules _monitor_workers
         _non_persistent_buffers_set _Options _orig _orig_mod _parameters _post_accumulate_grad_hooks
         _post_forward _pre_forward _python_dispatch _pytree _raw_saved_ _register_accum_grad_hook
-        _register_builtin _saved_other _schema
+        _match_all_reduce_for_bwd_pass _register_builtin _saved_other _schema
         _sequence_nr _start_workers _storage_Use_Count _timeout _u _use_python_reducer _utils _v _version
-        _worker_info _world""",
+        _exit_barrier _worker_info _world""",
     "torchmetrics": """_computed _defaults _enable_compute_groups _enable_grad _forward_cache _groups
         _groups_checked _reductions _update_count""",
     "transformers": """_load_callback_state _maybe_log_save_evaluate _n_gpu _rotate_checkpoints
@@ -48,7 +49,7 @@ NAMES = {
     "trl": "_metrics _stored_metrics _total_train_tokens",
 }
 NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _rotate_checkpoints
-    _saved_other _stored_metrics"""
+    _dump_fr_trace _dump_nccl_trace _saved_other _stored_metrics"""
 """Names that only compiled code defines, or that we use only in the versions that have them."""
 PYTHON = """_asdict _builtin_open _clear _current_frames _exit _fields _forkserver _forkserver_pid _getframe
     _parent_process _replace _run_exitfuncs _threading_atexits"""
@@ -86,7 +87,7 @@ def test_the_table_lists_the_private_names_that_we_use():
 
     unknown = {name: file for name, file in used.items() if name not in known}
     assert not unknown, f"add {unknown} to NAMES under their library, or to PYTHON or OTHERS"
-    assert not listed - set(used), "remove these from NAMES"
+    assert not listed - set(used) - ours, "remove these from NAMES"
 
 
 @pytest.mark.parametrize("library", NAMES)

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from documents import job_document
@@ -14,6 +15,7 @@ from waiting import until
 from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.working_directory import saved_output_paths
 from backupsync.spec import BackupSyncJob
 from backupsync_client.local.sockets import reserved_free_port
 from backupsync_worker.ddp.launcher import threads_for
@@ -75,13 +77,35 @@ def test_a_missing_module_is_not_retried(start, tmp_path):
 
 
 @pytest.mark.slow
+def test_the_end_of_the_output_is_also_kept_in_the_working_directory(start, tmp_path, capfd):
+    (tmp_path / "train.py").write_text("print('x' * 30_000_000)\nraise ValueError('the end')\n")
+    assert start(1, script="train.py").wait() == Exit.CRASHED
+    out, err = capfd.readouterr()
+    assert (len(out), "ValueError: the end" in err) == (30_000_001, True)
+    saved = "".join(Path(path).read_text() for path in saved_output_paths(f"{tmp_path}/work", "uid", 0, 1))
+    assert (8e6 < len(saved) < 17e6, "ValueError: the end" in saved) == (True, True)
+
+
+@pytest.mark.slow
 def test_a_crash_in_a_library_is_reported_with_its_stack(start, tmp_path):
     (tmp_path / "train.py").write_text("import os\nopen('result', 'w')\nos.abort()\n")
     assert start(1, script="train.py").wait() == 134
     failure = termination_message.parse_rank_failure((tmp_path / "message").read_text())
     assert "SIGABRT" in failure.cause
     assert "train.py, line 3" in failure.traceback
+    assert "train.py, line 3" in failure.cause
+    assert not failure.aborted_outside_python
     assert (tmp_path / "work/result").exists()
+
+
+@pytest.mark.slow
+def test_an_abort_in_a_native_thread_is_recognized_as_that_of_a_watchdog(start, tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import ctypes, time\nlibc = ctypes.CDLL(None)\n"
+        "libc.pthread_create(ctypes.byref(ctypes.c_ulong()), None, libc.abort, None)\ntime.sleep(60)\n"
+    )
+    assert start(1, script="train.py").wait() == 134
+    assert termination_message.parse_rank_failure((tmp_path / "message").read_text()).aborted_outside_python
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,8 @@ from backupsync.wire.messages import DEVICES, PROTOCOL, Commit, Hello, Proof, Re
 
 from .line_training import TRAINING, finish
 
+pytestmark = pytest.mark.integration
+
 
 def with_teacher():
     """A model whose buffers are larger than a chunk."""

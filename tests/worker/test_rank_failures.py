@@ -6,7 +6,9 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import torch
 
+from backupsync.lifecycle.descriptions import truncate_middle
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure, tail
 from backupsync.runtime.working_directory import link_program
 from backupsync_worker.ddp.rank_files import RankFiles
@@ -39,8 +41,24 @@ def test_the_last_line_says_why_a_script_failed(tmp_path, script, cause, last_li
         script()
     files.record(3, raised.value)
     failure = files.failure(3, 1)
-    assert (failure.rank, failure.cause) == (3, cause)
+    assert failure.describe().startswith(f"rank 3 {cause}")
+    assert last_line in failure.cause or "Duplicate GPU" in failure.cause
     assert last_line in failure.traceback.splitlines()[-1]
+
+
+def test_a_failure_deep_in_torch_keeps_the_scripts_line_even_in_an_event(tmp_path):
+    model, files = torch.nn.Linear(2, 1), RankFiles(tmp_path)
+    for _ in range(10):
+        model = torch.nn.Sequential(model)
+    with pytest.raises(RuntimeError) as raised:
+        model(torch.ones(1, 3))
+    files.record(0, raised.value)
+    first, *rest = files.failure(0, 1).describe().splitlines()
+    assert f"RuntimeError at test_rank_failures.py, line {raised.tb.tb_lineno}: mat1 and mat2" in first
+    assert [line.strip() for line in rest[2:-1]] == ["model(torch.ones(1, 3))", "... (library frames)"]
+    event = truncate_middle("\n".join([first, *rest * 20]), 400)
+    assert len(event) <= 400
+    assert {first, rest[-1]} <= set(event.splitlines()) <= {first, "…", *rest}
 
 
 def test_a_killed_rank_comes_before_the_peer_that_noticed_it_first(tmp_path):

@@ -17,8 +17,12 @@ if __name__ == "__main__":
         if launch.rendezvous:  # a DDP job, whose workers never restart in place
             process.begin(Exit.RESTART, tune_allocator=False)
             from backupsync_worker.ddp import launcher
+            from backupsync_worker.ddp.saved_output import saved_output
 
-            process.end(launcher.main(enter_working_directory(launch)))
+            launch = enter_working_directory(launch)
+            with saved_output(launch):
+                code = launcher.main(launch)
+            process.end(code)
         process.begin(Exit.RESTART if launch.chief else Exit.SUCCESS)  # a chief's 0 would end the job
         origin = StartupState.here()
         launch = enter_working_directory(with_next_start(launch))

@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 def serve_ddp_job(launch: AggregatorLaunch, spec: JobSpec) -> int:
     """Serve a DDP job until the backend ends it; return the exit code. Raises BackupSyncError."""
-    require_open_files(spec.aggregation.total, each=spec.worker.process_count)
+    require_open_files(spec.aggregation.total, each=spec.worker.process_count + 1)
     with ExitStack() as opened:
         return DdpService(launch, spec, opened).run()
 
@@ -91,6 +91,8 @@ class DdpService:
             record=self._record,
             skip_policy=spec.aggregation.skip_policy,
             same_rank_remedy=same_rank_remedy(launch),
+            log=lambda text: _log.warning("%s", text),
+            timeout_seconds=wire.timeout_seconds,
         )
         traced = earlier.iteration, earlier.examples
         self._server.iteration, self._server.examples = max(traced, self._desired.continues_from)
@@ -210,7 +212,7 @@ class DdpService:
         return None
 
     def _end(self, finish: Finish) -> None:
-        now = self._clock.now()
+        self._server.flush(now := self._clock.now())
         self._record(
             Ended(
                 at=now,

@@ -67,11 +67,14 @@ class DdpStatus:
             backups=desired.backup_workers,
             iteration=server.iteration,
             examples=server.examples,
-            rate=recorder.rate(now),
+            rate=0.0 if server.hang else recorder.rate(now),
+            hang=None if over else server.hang,
+            standstill=server.standstill,
             loss=recorder.loss,
             skipped_ratio=round(counters.skipped_ratio, 4),
             saved_seconds=round(counters.saving(desired.backup_workers), 1),
-            members=tuple(self._member(self._latest[rank]) for rank in sorted(self._latest)),
+            time_breakdown=counters.breakdown(),
+            members=tuple(self._member(self._latest[rank], server) for rank in sorted(self._latest)),
             refusals=self.refusals.all(),
             remarks=self._warnings(over=over),
         )
@@ -87,7 +90,7 @@ class DdpStatus:
         metrics.sent_bytes.inc(link.sent_bytes - sent)
         self._bytes = link.received_bytes, link.sent_bytes
 
-    def _member(self, line: Membership) -> MemberStatus:
+    def _member(self, line: Membership, server: RankServer) -> MemberStatus:
         member = MemberId(line.rank, line.attempt)
         totals = self._recorder.account.ranks.get(line.rank, RankOutcomes())
         return MemberStatus(
@@ -100,8 +103,11 @@ class DdpStatus:
             accepted=totals.accepted,
             dropped=totals.dropped,
             skipped_ratio=round(totals.skipped_ratio, 4),
+            batch_size=totals.batch_size,
             commits=self._gradients[member],
             busy_p50_seconds=self._recorder.busy_p50(member),
+            silent_seconds=server.silent.get(line.rank),
+            finished=server.has_finished(line.rank),
         )
 
     def _warnings(self, *, over: bool) -> tuple[Remark, ...]:

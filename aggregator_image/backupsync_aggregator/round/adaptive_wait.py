@@ -61,7 +61,8 @@ def waits(state: State) -> bool:
         if worker.assignment
         and not (state.has_contributed(worker.member.rank) or worker.member in state.silent)
     ]
-    deadline = max([*_for_throughput(state, computing), *_for_costly_batches(state, computing)], default=0.0)
+    rules = _for_throughput, _for_costly_batches, _for_late_starts
+    deadline = max((one for rule in rules for one in rule(state, computing)), default=0.0)
     state.deadline = deadline if deadline > state.now else None
     return state.deadline is not None
 
@@ -103,6 +104,16 @@ def _for_throughput(state: State, computing: _Computing) -> Iterator[float]:
         if delay <= (worth := break_even(at - last.since, count / len(arrivals))):
             worker.awaited_in = state.iteration
             yield at + worth
+
+
+def _for_late_starts(state: State, computing: _Computing) -> Iterator[float]:
+    """With `minBatchSize`, wait once for a worker that is now fast enough, but keeps starting late."""
+    for worker, own in computing:
+        if len(worker.speed.late) > 1 and own.finish is not None and worker.waits_in_vain < _UNRELIABLE:
+            at, step = _quorum_reached(state)
+            if min(worker.speed.late) <= _LARGER * step and own.finish < at + step / 2:
+                worker.awaited_in = state.iteration
+                yield at + step / 2
 
 
 def _for_costly_batches(state: State, computing: _Computing) -> Iterator[float]:

@@ -1,7 +1,7 @@
 """Assigns tickets to workers, and takes back the tickets of workers that have left."""
 
 from backupsync.wire.messages import Outcome, Reason
-from backupsync_aggregator.round import adaptive_wait, evaluation_scheduler
+from backupsync_aggregator.round import adaptive_wait, batch_sizes, evaluation_scheduler
 from backupsync_aggregator.round.effects import AssignTicket, SendOutcome
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.tickets import runs_to_the_end
@@ -40,7 +40,7 @@ def offer(state: State, worker: WorkerState) -> None:
     state.roster.waiting.pop(worker.member, None)
     if not worker.exhausted and state.quorum.left_in_pass is None:
         worker.reserved = state.tickets.reserve(worker.member.rank, _count_ahead(state, worker, first=first))
-    to_the_end = runs_to_the_end(state.spec.training.seed, ticket)
+    to_the_end = runs_to_the_end(state.spec.training.seed, ticket) or batch_sizes.needs_measurement(worker)
     worker.assignment = Assignment(state.iteration, ticket, state.now, state.iteration_began, to_the_end)
     send = worker.holds != state.iteration
     worker.holds = state.iteration

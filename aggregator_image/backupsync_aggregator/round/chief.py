@@ -45,7 +45,7 @@ def on_published(state: State, event: events.ParametersPublished) -> None:
         state.quorum = Quorum(state.spec.aggregation, desire.workers, desire.backup_workers, state.now)
         state.quorum.set_excused(desire.waiting, state.now)
         state.needs_check = True
-    state.batches_per_epoch, state.whole_passes = event.batches_per_epoch, event.whole_passes
+    state.tickets.per_epoch, state.whole_passes = event.batches_per_epoch, event.whole_passes
     state.awaits_chief, state.needs_assignment = False, True
     if event.restart_at is not None:
         _restart_tickets(state, event.restart_at)
@@ -64,7 +64,7 @@ def _restart_tickets(state: State, first: int) -> None:
 def _end_step_with_pass(state: State) -> None:
     """In the last step of a pass, offer all its remaining tickets, and wait for only that many gradients."""
     quorum, used = state.quorum, state.tickets.next - len(state.unfinished_tickets())
-    left = None if not (length := state.batches_per_epoch) else length - used % length
+    left = None if not (length := state.tickets.per_epoch) else length - used % length
     quorum.left_in_pass = left if left is not None and left <= quorum.required else None
     if state.begun:
         quorum.open()
@@ -88,5 +88,5 @@ def on_finished(state: State, _: events.ChiefFinished) -> None:
     if state.skipping is not None and not (state.has_trained or state.origin.iteration):
         end_untrained(state, *state.skipping)
         return
-    examples = "" if state.batches_per_epoch is None else f", {state.examples} examples"
+    examples = "" if state.tickets.per_epoch is None else f", {state.examples} examples"
     end(state, "Succeeded", reasons.COMPLETED, f"{state.iteration} iterations{examples}")

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from backupsync import reasons
+from backupsync.spec import JobSpec
 from backupsync.trace import Line
 from backupsync.wire.messages import Outcome, Reason
 from backupsync_aggregator.round.events import MemberId
@@ -85,6 +86,10 @@ class Apply:
     """Whether `Prepare` has succeeded for it."""
     extra: int = 0
     """The number of contributions after the N-th."""
+
+    def missing(self, spec: JobSpec) -> float:
+        """Return the number of full mini-batches by which `minBatchSize` has made the update smaller."""
+        return sum(1 - spec.share_of(part.ticket) for part in self.contributions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,10 +25,10 @@ def request_if_due(state: State) -> None:
 
 def _ends_epoch(state: State) -> bool:
     """Whether another `everyEpochs` epochs have completed since the last call."""
-    every = (state.spec.training.evaluation.every_epochs or 0) * (state.batches_per_epoch or 0)
+    every = (state.spec.training.evaluation.every_epochs or 0) * (state.tickets.per_epoch or 0)
     if not every or state.evaluations.unsupported:
         return False
-    done = state.tickets.next - len(state.unfinished_tickets())
+    done = state.count_finished()
     if done // every <= state.evaluated_tickets // every:
         return False
     state.evaluated_tickets = done

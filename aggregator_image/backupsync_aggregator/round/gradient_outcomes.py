@@ -7,7 +7,7 @@ from msgspec import UnsetType, structs
 
 from backupsync import reasons
 from backupsync.wire.messages import Commit, Outcome, Reason
-from backupsync_aggregator.round import events
+from backupsync_aggregator.round import batch_sizes, events
 from backupsync_aggregator.round.assignment import offer, release_reserved
 from backupsync_aggregator.round.effects import Contribution, SendOutcome
 from backupsync_aggregator.round.job_length import check_batch_size, warn_once
@@ -35,6 +35,7 @@ def on_committed(state: State, event: events.Committed) -> None:
         _drop(state, worker, assignment, event.commit, Reason.ENDED)
         return
     reason, fault = _too_old(state, assignment), _find_fault(state, event)
+    batch_sizes.measure(state, worker, event.commit, late=reason is not None)
     if (cause := _skip_cause(state, event.commit, fault)) is not None:
         fault = None
     if worker.candidate and fault is None:

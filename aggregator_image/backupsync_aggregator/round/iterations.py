@@ -2,7 +2,7 @@
 
 from backupsync import reasons
 from backupsync.trace import Resized
-from backupsync_aggregator.round import adaptive_wait, evaluation_scheduler
+from backupsync_aggregator.round import adaptive_wait, batch_sizes, evaluation_scheduler
 from backupsync_aggregator.round.assignment import requeue_late
 from backupsync_aggregator.round.effects import Apply, NotifyStale
 from backupsync_aggregator.round.quorum import QuorumChange
@@ -23,7 +23,8 @@ def complete(state: State) -> None:
     contributions = tuple(state.contributions)
     extra = max(0, len(contributions) - state.quorum.nominal)
     state.record_accepted()
-    state.emit(Apply(state.iteration, contributions, state.examples, prepared=state.prepares, extra=extra))
+    update = Apply(state.iteration, contributions, state.examples, prepared=state.prepares, extra=extra)
+    state.emit(update)
     state.record(line := iteration_line(state, contributions))
     state.after_update(line.loss)
     if state.spec.aggregation.abandon_late and not state.is_async:
@@ -31,7 +32,7 @@ def complete(state: State) -> None:
             state.emit(NotifyStale(worker.member, state.iteration))
     requeue_late(state)
     adaptive_wait.note_late_workers(state)
-    state.extra_gradients += extra
+    state.extra_batches += extra - update.missing(state.spec)
     state.iteration += 1
     state.examples += sum(c.examples for c in contributions)
     state.iteration_began = state.now
@@ -147,6 +148,7 @@ def _between_iterations(state: State) -> None:
     if state.quorum.settle(state.roster.live):
         _record_resized(state)
     state.quorum.open()
+    batch_sizes.rebalance(state)
     evaluation_scheduler.request_if_due(state)
     state.needs_check = state.needs_check or state.quorum.is_short(state.roster.live)
     state.needs_assignment = True

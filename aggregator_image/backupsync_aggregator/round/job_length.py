@@ -20,24 +20,31 @@ def on_data_length(state: State, event: events.DataLength) -> None:
             "counted; set everyIterations instead, or pass a dataset with a length to attach()"
         )
         end(state, "Failed", reasons.EPOCHS_UNKNOWN, message)
+    if length is None and (smallest := state.spec.training.min_batch_size):
+        message = (
+            f"spec.training.minBatchSize = {smallest}: the job cannot choose the batch sizes of a stream or "
+            "of a script's own loader; return a dataset with a length from dataset(), pass one to attach(), "
+            "or remove minBatchSize"
+        )
+        end(state, "Failed", reasons.DATA_NOT_DIVISIBLE, message)
     if length is None and state.spec.program.entrypoint is not None:
         # A stream is read in order, so a discarded mini-batch would be lost. A script may have no data.
         state.tickets.requeues = state.spec.aggregation.requeues(every_example=True)
-    if state.batches_per_epoch is not None or length is None:
+    if state.tickets.per_epoch is not None or length is None:
         return
-    state.batches_per_epoch = length
+    state.tickets.per_epoch = length
     if epochs is None:
         return
     limit = epochs * length
     state.tickets.end_at(limit)
     for worker in state.roster.workers.values():
-        if worker.reserved is not None and worker.reserved >= limit:
+        if worker.reserved is not None and state.tickets.index(worker.reserved) >= limit:
             worker.reserved = None
 
 
 def check_data_length(state: State, worker: WorkerState, length: int | None) -> None:
     """Compare a worker's dataset length with the known one; a change alters what tickets refer to."""
-    before = state.batches_per_epoch
+    before = state.tickets.per_epoch
     if length is None or before is None or state.whole_passes or state.conclusion is not None:
         return
     resumed, state.data_seen = state.origin.next_ticket > 0 and not state.data_seen, True
@@ -51,7 +58,7 @@ def check_data_length(state: State, worker: WorkerState, length: int | None) -> 
         return
     fact = f"the dataset now has {found}, but had {before} when the job was stopped"
     if state.spec.training.epochs is None:
-        state.batches_per_epoch = length
+        state.tickets.per_epoch = length
         warn_once(
             state,
             reasons.DATA_CHANGED,
@@ -69,13 +76,13 @@ def check_data_length(state: State, worker: WorkerState, length: int | None) -> 
 def check_batch_size(state: State, commit: Commit) -> None:
     """Warn if the whole dataset is smaller than one mini-batch or one round of local steps."""
     size = state.spec.training.batch_size
-    if state.batches_per_epoch == 1 and commit.examples < size:
+    if state.tickets.per_epoch == 1 and commit.examples < size:
         fact = (
             f"batchSize is {size}, but the dataset has only {commit.examples} examples, so every mini-batch "
             "is the whole dataset"
         )
         warn_once(state, reasons.BATCH_OF_ALL_DATA, fact, "lower training.batchSize")
-    elif state.batches_per_epoch == 1 and commit.examples <= state.spec.ticket_size - size:
+    elif state.tickets.per_epoch == 1 and commit.examples <= state.spec.ticket_size - size:
         fact = (
             f"localSteps is {state.spec.aggregation.steps}, but the dataset has only "
             f"{-(-commit.examples // size)} mini-batches, so workers synchronize after that many steps "
@@ -124,13 +131,14 @@ def _examples_per_iteration(state: State) -> float:
 
 
 def _gradients_per_iteration(state: State) -> float:
-    return state.quorum.required + state.extra_gradients / max(1, state.iteration - state.origin.iteration)
+    extra = state.extra_batches / max(1, state.iteration - state.origin.iteration)
+    return max(state.quorum.required + extra, state.spec.batch_sizes[0] / state.spec.training.batch_size)
 
 
-def _tickets_left(state: State) -> int | None:
+def _tickets_left(state: State) -> float | None:
     if state.tickets.limit is None:
         return None
-    return max(0, state.tickets.limit - state.tickets.next) + len(state.unfinished_tickets())
+    return max(0, max(state.tickets.limit, state.tickets.next) - state.count_finished())
 
 
 def _tickets_per_iteration(state: State) -> float:
@@ -138,6 +146,5 @@ def _tickets_per_iteration(state: State) -> float:
     done = state.iteration - state.origin.iteration
     if state.tickets.requeues or done < 1:
         return _gradients_per_iteration(state)
-    used = state.tickets.next - state.origin.next_ticket + len(state.origin.returned)
-    used -= len(state.unfinished_tickets())
-    return max(float(state.quorum.required), used / done)
+    used = state.count_finished() - state.finished_at_start
+    return max(min(state.quorum.required, _gradients_per_iteration(state)), used / done)

@@ -35,7 +35,7 @@ class ReplayRound:
     """Replaces `Round` in a replay, with one worker for each rank that has an accepted gradient."""
 
     # A replay drops no gradient and allocates no ticket.
-    backups = next_ticket = 0
+    backups = next_ticket = next_offset = finished_batches = 0
     returned: tuple[int, ...] = ()
     deadline = None
 

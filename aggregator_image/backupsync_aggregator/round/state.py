@@ -13,6 +13,7 @@ from backupsync.wire.messages import Commit
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, Record
 from backupsync_aggregator.round.events import DesiredState, MemberId
 from backupsync_aggregator.round.quorum import Quorum
+from backupsync_aggregator.round.sized_tickets import SizedTickets
 from backupsync_aggregator.round.tickets import TicketAllocator
 from backupsync_aggregator.round.worker_state import Assignment, Roster, WorkerState
 
@@ -143,6 +144,8 @@ class Origin:
     chosen: tuple[int, ...] = ()
     """The chosen N, followed by the N and b that were desired at the time."""
     plateau: Plateau = Plateau()
+    next_offset: int = 0
+    """With `minBatchSize`, the examples of `next_ticket` that other tickets have taken."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,8 +178,12 @@ class State:
 
         self.roster = Roster()
         requeues = spec.aggregation.requeues(every_example=spec.training.epochs is not None)
-        self.tickets = TicketAllocator(
-            origin.next_ticket, origin.returned, spec.aggregation.max_requeues, requeues=requeues
+        self.tickets = (
+            SizedTickets(spec, origin.next_ticket, origin.next_offset, origin.returned, requeues=requeues)
+            if spec.training.min_batch_size
+            else TicketAllocator(
+                origin.next_ticket, origin.returned, spec.aggregation.max_requeues, requeues=requeues
+            )
         )
         self.quorum = Quorum(spec.aggregation, desire.workers, desire.backup_workers, now)
         self.evaluations = EvaluationState(spec.training.evaluation)
@@ -187,7 +194,8 @@ class State:
         self.plateau = Plateau(origin.plateau.best) if spent else origin.plateau
         self.metrics_seen: set[str] = set()
         """The metrics of `JobSpec.watched` that an evaluation has returned."""
-        self.evaluated_tickets = origin.next_ticket - len(origin.returned)
+        self.finished_at_start = self.tickets.count_finished(origin.returned)
+        self.evaluated_tickets = self.finished_at_start
         """The number of finished tickets at the last per-epoch evaluation."""
         self.desire = desire
         same = origin.chosen[1:] == (desire.workers, desire.backup_workers)
@@ -206,8 +214,8 @@ class State:
         self.silent: frozenset[MemberId] = frozenset()
         self.announcements = 0
         """How many finishes have been announced in the current iteration."""
-        self.extra_gradients = 0
-        """The gradients after the N-th that this aggregator has applied."""
+        self.extra_batches = 0.0
+        """The mini-batches that this aggregator has applied beyond N full ones per update, or below."""
         self.prepares = False
         """Whether shards can fail over, so that an iteration completes only once its mean is safe."""
         self.unrecorded: list[Acceptance] = []
@@ -222,7 +230,6 @@ class State:
         """With a chief, the iteration since which every mini-batch was skipped, and the latest cause."""
         self.has_trained = False
         """Whether this aggregator has accepted a gradient that was not skipped."""
-        self.batches_per_epoch: int | None = None
         self.ticket_size = spec.ticket_size
         """The examples of one ticket; 0 if only the script knows them."""
         self.whole_passes = False
@@ -329,6 +336,10 @@ class State:
         if training.iterations is not None:
             return self.iteration >= training.iterations
         return training.examples is not None and self.examples >= training.examples
+
+    def count_finished(self) -> float:
+        """Count the full mini-batches that have been applied, discarded or skipped."""
+        return self.tickets.count_finished(self.unfinished_tickets())
 
     def unfinished_tickets(self) -> tuple[int, ...]:
         """Return the tickets that are requeued, reserved, in progress, or accepted but not applied."""

@@ -126,6 +126,16 @@ class Round:
         return self._state.tickets.next
 
     @property
+    def next_offset(self) -> int:
+        """See `Origin.next_offset`."""
+        return self._state.tickets.offset
+
+    @property
+    def finished_batches(self) -> int:
+        """The full mini-batches that have been applied, discarded or skipped."""
+        return int(self._state.count_finished())
+
+    @property
     def returned(self) -> tuple[int, ...]:
         """The unfinished tickets, which a resumed job assigns first."""
         return self._state.unfinished_tickets()

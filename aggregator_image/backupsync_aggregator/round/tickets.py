@@ -25,6 +25,10 @@ class TicketAllocator:
     def __init__(self, first: int, returned: Iterable[int], max_requeues: int, *, requeues: bool) -> None:
         self.next = first
         """The first ticket that was never assigned."""
+        self.offset = 0
+        """With `minBatchSize`, how many of its examples other tickets have taken."""
+        self.per_epoch: int | None = None
+        """The full mini-batches in an epoch, if known."""
         self.limit: int | None = None
         """The total number of tickets: the dataset's length times the epochs."""
         self.requeues = requeues
@@ -48,7 +52,20 @@ class TicketAllocator:
     @property
     def available(self) -> bool:
         """Whether any ticket is available."""
-        return bool(self._returned) or self.limit is None or self.next < self.limit
+        return bool(self._returned) or self.has_new
+
+    @property
+    def has_new(self) -> bool:
+        """Whether a ticket is left that was never assigned."""
+        return self.limit is None or self.next < self.limit
+
+    def index(self, ticket: int) -> int:
+        """Return a ticket's position in the job's data, in mini-batches."""
+        return ticket
+
+    def count_finished(self, unfinished: Iterable[int]) -> float:
+        """Count the mini-batches that were assigned and are not `unfinished`."""
+        return self.next - len(list(unfinished))
 
     def available_before(self, end: int | None) -> bool:
         """Whether a ticket is available for a worker whose data ends at `end` (None: no end)."""
@@ -61,7 +78,7 @@ class TicketAllocator:
     def end_at(self, limit: int) -> None:
         """Set the total number of tickets, and discard the requeued ones beyond it."""
         self.limit = limit
-        self._returned = [ticket for ticket in self._returned if ticket < limit]
+        self._returned = [ticket for ticket in self._returned if self.index(ticket) < limit]
 
     def take(self, rank: int, end: int | None = None) -> int | None:
         """Return a ticket below `end`, the lowest requeued one first, or None.
@@ -71,15 +88,21 @@ class TicketAllocator:
         for place, ticket in enumerate(self._returned):
             if end is not None and ticket >= end:
                 break
-            if rank not in self._late.get(ticket, ()):
+            if self._suits(ticket, rank):
                 return self._returned.pop(place)
-        if end is None and (self.limit is None or self.next < self.limit):
-            self.next += 1
-            return self.next - 1
+        if end is None and self.has_new:
+            return self._create(rank)
         if self.available_before(end):
             return self._returned.pop(0)
         self.scarce = self.scarce or end is None
         return None
+
+    def _suits(self, ticket: int, rank: int) -> bool:
+        return rank not in self._late.get(ticket, ())
+
+    def _create(self, rank: int) -> int:  # noqa: ARG002
+        self.next += 1
+        return self.next - 1
 
     def reserve(self, rank: int, others: int = 0) -> int | None:
         """Return a ticket in advance for prefetching, or None once tickets are scarce.
@@ -98,7 +121,7 @@ class TicketAllocator:
 
     def give_back(self, ticket: int) -> None:
         """Requeue an unfinished ticket."""
-        if self.limit is None or ticket < self.limit:
+        if self.limit is None or self.index(ticket) < self.limit:
             bisect.insort(self._returned, ticket)
 
     def record_loss(self, ticket: int, *, requeued: bool = False) -> bool:

@@ -8,6 +8,7 @@ from backupsync import reasons
 from backupsync.trace import Gradient, Iteration, LeftOut, Noticed
 from backupsync.wire.messages import Commit, Outcome, Reason, Timing
 from backupsync_aggregator.round.effects import Contribution
+from backupsync_aggregator.round.sized_tickets import SizedTickets
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
 
@@ -38,6 +39,8 @@ def gradient_line(
         applied_at=state.iteration if outcome is Outcome.ACCEPTED else None,
         examples=0 if commit is None else commit.examples,
         weight=_weight(commit),
+        batch_size=state.tickets.size_for(rank) if isinstance(state.tickets, SizedTickets) else UNSET,
+        share=state.spec.share_of(assignment.ticket) if state.spec.training.min_batch_size else UNSET,
         scale=1.0 if commit is None or not math.isfinite(commit.scale) else commit.scale,
         loss=None if commit is None or not math.isfinite(commit.loss) else commit.loss,
         arrival_seconds=state.now - assignment.began,
@@ -78,7 +81,7 @@ def skipped_batch_line(state: State, ticket: int, why: str) -> LeftOut:
         at=state.now,
         iteration=state.iteration,
         ticket=ticket,
-        examples=state.ticket_size,
+        examples=round(state.ticket_size * state.spec.share_of(ticket)),
         error=why.removeprefix("disconnected: "),
     )
 

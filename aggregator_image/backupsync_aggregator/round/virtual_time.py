@@ -313,7 +313,7 @@ class VirtualRound(Round):
                 case AssignTicket(member, iteration, ticket):
                     count = self._state.spec.aggregation.steps
                     step = self._injectors[member.rank].steps(iteration, ticket, count)
-                    self._start(effect, step.due(0.0))
+                    self._start(effect, step.scaled(self._state.spec.share_of(ticket)).due(0.0))
                     self._running[member].paused = step.extra_seconds > 0
                 case Evaluate():
                     self._start(effect, 0.0)

@@ -1,9 +1,10 @@
 """The round's record of each worker: its liveness, its assignment and its counters."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from backupsync import balancing
 from backupsync.control_api import DesiredMember
 from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round.events import MemberId
@@ -54,6 +55,17 @@ class MemberView:
 
 
 @dataclass(slots=True)
+class Speed:
+    """With `minBatchSize`, what is known about the speed of a worker's process."""
+
+    model: balancing.Worker | None = None
+    seconds: float | None = None
+    """The time of the step that it has completed in the current iteration."""
+    late: tuple[float, ...] = ()
+    """The times of its last complete steps since it was on time."""
+
+
+@dataclass(slots=True)
 class WorkerState:
     """The round's state of one worker that has joined."""
 
@@ -84,6 +96,7 @@ class WorkerState:
     awaited_in: int = -1
     """The last iteration that waited for it because of its announcement."""
     waits_in_vain: int = 0
+    speed: Speed = field(default_factory=Speed)
 
     @property
     def is_slow(self) -> bool:
@@ -170,7 +183,7 @@ class Roster:
             candidate = self._desired[member] and member.attempt > self._lowest_attempt.get(member.rank, -1)
             worker = self.workers[member] = WorkerState(member, candidate=candidate)
         if worker.start != start:
-            worker.ends_at = None
+            worker.ends_at, worker.speed = None, Speed()
         worker.start = start
         worker.holds = -1
         worker.fenced = False

@@ -19,6 +19,7 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec
 from backupsync.trace import Header, Noticed
 from backupsync.trace.files import TraceError, decode
+from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
@@ -96,8 +97,15 @@ class Service(ABC):
         account = RunCounters.load(progress.get("account"))
         self._advisor = BackupAdvisor(spec, lambda: self._executor.noise.guess)
         reader = self._advisor.on if spec.aggregation.chooses else None
+        waits = None if launch.replay_file else GradientWaits()  # a replay dictates the order of arrival
         self._recorder = Recorder(
-            trace_of(launch), self._metrics, windows_of(spec), account, reader, lambda: self._batches
+            trace_of(launch),
+            self._metrics,
+            windows_of(spec),
+            account,
+            reader,
+            lambda: self._batches,
+            waits=waits,
         )
         self._closing = ExitStack()
         try:
@@ -264,6 +272,8 @@ class Service(ABC):
             "iteration": self._round.iteration,
             "examples": self._round.examples,
             "next_ticket": self._round.next_ticket,
+            "next_offset": self._round.next_offset,
+            "divided_batch_size": self._spec.training.min_batch_size and self._spec.training.batch_size,
             "returned": list(self._round.returned),
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "unwritten_best": msgspec.to_builtins(waiting.best) if waiting else None,
@@ -300,6 +310,7 @@ def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
         iteration=progress.get("iteration", 0),
         examples=progress.get("examples", 0),
         next_ticket=progress.get("next_ticket", 0),
+        next_offset=progress.get("next_offset", 0),
         returned=tuple(progress.get("returned", ())),
         epoch=epoch,
         chosen=tuple(progress.get("chosen", ())),

@@ -41,6 +41,7 @@ class ManifestService(Service):
         self._unmigrated: InProcessStore | None = None
         """A resumed store with first-version tensor names, until a worker supplies the current ones."""
         progress = loaded.progress if loaded else {}
+        spec.training.check_balanced_resume(progress.get("divided_batch_size"))
         super().__init__(launch, spec, claim.directory, progress, self._source, self._begin)
         if loaded is not None:
             self._resume(loaded)

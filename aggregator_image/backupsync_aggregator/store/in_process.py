@@ -96,6 +96,7 @@ class InProcessStore(OptimizerStore):
             normalize=update.normalize,
             shared_blocks=update.shared_blocks,
             extra=update.extra,
+            missing=update.missing(self.spec),
         )
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 

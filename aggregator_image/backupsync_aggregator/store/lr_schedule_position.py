@@ -28,7 +28,7 @@ class SchedulePosition:
         self._spec = spec
         saved = progress.get("schedule", {})
         self._workers: int | None = saved.get("workers")
-        self._gradients: int | None = saved.get("gradients")
+        self._gradients: float | None = saved.get("gradients")
         self._worth: float | None = saved.get("worth")
         self._extra_examples: int = saved.get("extra_examples", 0)
         self._noise = msgspec.convert(saved.get("noise", {}), NoiseMeter)

@@ -121,7 +121,9 @@ class ShardedStore(OptimizerStore):
         elif measure:
             self._probe = _NoiseProbe(model.updates, gradients)
         sizes = [gradient.examples for gradient in gradients]
-        plan = plan_update(self.spec, self.rate, sizes, update.examples_before, norm, update.extra)
+        plan = plan_update(
+            self.spec, self.rate, sizes, update.examples_before, norm, update.extra, update.missing(self.spec)
+        )
         for position, value in written.items():
             entry = model.schema.trainable[position]
             model.state.scatter(Writer(parts), f"written.{entry.name}", entry, value)

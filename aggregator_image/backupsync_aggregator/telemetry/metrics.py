@@ -11,13 +11,17 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from backupsync.control_api import AggregatorStatus
+from backupsync.waiting.totals import WaitingTotals
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.optional_metrics import (
     OptionalMetrics,
+    batch_families,
     chief_families,
     ddp_families,
+    hang_families,
     mirror_families,
     shard_families,
+    waiting_families,
 )
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 from backupsync_aggregator.telemetry.window_stats import (
@@ -220,6 +224,12 @@ class Metrics:
         self._chief_checkpoint: int | None = None
         self.ddp = OptionalMetrics(ddp_families, {}, 0.0)
         self.registry.register(self.ddp)
+        self.waiting = OptionalMetrics(waiting_families, WaitingTotals())
+        self.registry.register(self.waiting)
+        self.hang = OptionalMetrics(hang_families, None, ())
+        self.registry.register(self.hang)
+        self.batches = OptionalMetrics(batch_families, ())
+        self.registry.register(self.batches)
 
         self.received_bytes = counter(
             "backupsync_received_bytes", "Bytes received from workers, excluding those that go to shards."
@@ -251,6 +261,8 @@ class Metrics:
         self.backups.set(status.backups)
         self.set_phase(status.phase)
         self.set_training_metrics(status)
+        self.batches.publish(status.members)
+        self.hang.publish(status.hang, status.members)
         self.noise_scale.set(status.noise_scale.value if status.noise_scale else math.nan)
         self.noise_scale_error.set(status.noise_scale.error if status.noise_scale else math.nan)
         self.set_workers(collections.Counter(member.state for member in status.members))

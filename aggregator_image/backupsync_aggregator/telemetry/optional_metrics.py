@@ -1,4 +1,4 @@
-"""The Prometheus metrics that only some jobs have: those of shards, a chief and DDP mode.
+"""The Prometheus metrics that only some jobs have: those of shards, a chief, DDP mode and waiting ranks.
 
 The aggregator exports them, as shards and the chief have no HTTP server.
 """
@@ -12,7 +12,10 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from backupsync.control_api import ChiefStatus, PartStatus, ShardStatus
+from backupsync.control_api import ChiefStatus, MemberStatus, PartStatus, ShardStatus
+from backupsync.status_fields import Hang
+from backupsync.waiting.causes import CAUSES
+from backupsync.waiting.totals import WaitingTotals
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")
@@ -32,6 +35,11 @@ _CHIEF_GAUGES: Final = {
     "step_seconds": "Median time between sending the chief a mean gradient and receiving its new parameters.",
     "busy_seconds": "How long the workers have been waiting for the chief's current step, evaluation or "
     "checkpoint.",
+}
+_TIMES: Final = {
+    "analyzed": "Training time that was analyzed for waiting. It grows every 20 iterations.",
+    "communication": "The part of the analyzed time that communication took after the last rank was ready.",
+    "loading": "The part of the analyzed time for which a typical rank waited for its own data.",
 }
 _P = ParamSpec("_P")
 
@@ -140,3 +148,61 @@ def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> 
         "would have saved.",
         value=saved_seconds,
     )
+
+
+def waiting_families(totals: WaitingTotals) -> Iterator[Metric]:
+    """Yield where the training time has gone."""
+    values = totals.seconds, totals.communication_seconds, totals.loading_seconds
+    for (name, text), value in zip(_TIMES.items(), values, strict=True):
+        yield CounterMetricFamily(f"backupsync_{name}_seconds", text, value=value)
+    causes = CounterMetricFamily(
+        "backupsync_waiting_seconds",
+        f"The part of the analyzed time for which ranks waited for others, by cause ({', '.join(CAUSES)}).",
+        labels=("cause",),
+    )
+    for cause in CAUSES:
+        causes.add_metric((cause,), sum(one.seconds for one in totals.delays.values() if one.cause == cause))
+    ranks = CounterMetricFamily(
+        "backupsync_waiting_for_rank_seconds",
+        "The waiting that a rank has caused, for the ranks that the status names: at most 16 per cause. In a "
+        "DDP job, `rank` is the rank in the script's process group.",
+        labels=("cause", "rank", "rank_node"),
+    )
+    breakdown = totals.breakdown()
+    named = {(one.cause, rank) for one in (breakdown.findings if breakdown else ()) for rank in one.ranks}
+    for one in totals.delays.values():
+        if (one.cause, one.rank) in named:
+            ranks.add_metric((one.cause, str(one.rank), one.node), one.seconds)
+    yield from (causes, ranks)
+
+
+def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterator[Metric]:
+    """Yield the metrics that have samples only while a DDP job hangs."""
+    missing = GaugeMetricFamily(
+        "backupsync_ddp_hang_seconds",
+        "How long a DDP job has been hanging, for up to 16 missing ranks of the script's process group.",
+        labels=("cause", "rank"),
+    )
+    if hang is not None:
+        for rank in hang.ranks or ("unknown",):
+            missing.add_metric((hang.cause, str(rank)), hang.seconds)
+    silent = GaugeMetricFamily(
+        "backupsync_ddp_silent_seconds",
+        "How long a worker of a DDP job has been silent while others were heard.",
+        labels=("rank",),
+    )
+    for member in members:
+        if member.silent_seconds is not None:
+            silent.add_metric((str(member.rank),), member.silent_seconds)
+    yield from (missing, silent)
+
+
+def batch_families(members: Sequence[MemberStatus]) -> Iterator[Metric]:
+    """Yield the metric that has samples only if the job balances its batches."""
+    sizes = GaugeMetricFamily(
+        "backupsync_batch_size", "Each live worker's batch size, if the job balances them.", labels=("rank",)
+    )
+    for rank, size in {one.rank: one.batch_size for one in members if one.state == "Live"}.items():
+        if size:
+            sizes.add_metric((str(rank),), size)
+    yield sizes

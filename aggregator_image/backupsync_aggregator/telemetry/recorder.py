@@ -3,6 +3,7 @@
 import math
 from collections import deque
 from collections.abc import Callable, Collection
+from itertools import pairwise
 from statistics import median
 
 import msgspec
@@ -12,7 +13,8 @@ from backupsync.best_and_mean_metrics import mean_of
 from backupsync.run_warnings import Remark, RunCounters
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
-from backupsync.trace import Ended, Evaluation, Gradient, Header, Iteration, Line, Noticed
+from backupsync.trace import Ended, Evaluation, Gradient, Header, Iteration, Line, Noticed, Waiting
+from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.messages import Outcome
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.clocks import UpdateStats
@@ -23,6 +25,7 @@ from backupsync_aggregator.telemetry.window_stats import sample_of
 
 _WINDOW = 64
 """The number of samples for the status's rate and medians."""
+_MIN_PAUSE_SECONDS = 3.0
 _FLUSH_SECONDS = 1.0
 _MAX_LOGGED = 64
 _Values = dict[str, float]
@@ -39,9 +42,11 @@ class Recorder:
         account: RunCounters | None = None,
         reader: Callable[[Line, bool], None] | None = None,
         data_length: Callable[[], int | None] = lambda: None,
+        *,
+        waits: GradientWaits | None = None,
     ) -> None:
         """`reader` is called with every line, and whether that line closes a window."""
-        self._reader, self._data_length = reader, data_length
+        self._reader, self._data_length, self._waits = reader, data_length, waits
         self.loss: float | None = None
         self.learning_rate: float | None = None
         self.gradient_norm: float | None = None
@@ -64,7 +69,9 @@ class Recorder:
         self._flushed = 0.0
         self._iteration = 0
         self._times: deque[tuple[float, int]] = deque(maxlen=_WINDOW + 1)
-        self._ended_at = math.inf
+        self._ended = False
+        self._step_seconds = 0.0
+        self._publish_waiting()
 
     def open(self, header: Header | None, *first: Line) -> None:
         """Start a new trace with `header`, or append to an existing one, beginning with `first`."""
@@ -105,6 +112,8 @@ class Recorder:
 
     def write(self, line: Line) -> None:
         """Record one line; lines are buffered until the trace is opened."""
+        if self._waits is not None and (waiting := self._waits.take(line)):
+            self.write(waiting)
         self.account.take(line)
         if isinstance(line, Gradient):
             self._count_gradient(line)
@@ -114,8 +123,10 @@ class Recorder:
             self.evaluation_problem = line.error or ""
             self.evaluation = dict(line.metrics) if line.error is None else {}
             self.evaluation_iteration = line.iteration if self.evaluation else None
+        elif isinstance(line, Waiting):
+            self._publish_waiting()
         elif isinstance(line, Ended):
-            self._ended_at = line.at
+            self._ended = True
         window = self._windows.on(line)
         if window is not None:
             self._metrics.windows.publish(window)
@@ -166,11 +177,21 @@ class Recorder:
         self.logged = dict([*(self.logged | metrics).items()][-_MAX_LOGGED:])
 
     def rate(self, now: float) -> float:
-        """Return the recent iterations per second, or 0 if unknown. The rate is frozen when the job ends."""
-        if len(self._times) < 2:
+        """Return the recent iterations per second since the last pause; 0 if unknown, and during a pause.
+
+        The rate is frozen when the job ends.
+        """
+        iterations, seconds, pause = 0, 0.0, math.inf
+        for (end, after), (begin, before) in pairwise(reversed(self._times)):
+            if end - begin > pause:
+                break
+            iterations, seconds = iterations + after - before, seconds + end - begin
+            # In mode Async, updates may come in bursts that are a whole step apart.
+            pause = max(_MIN_PAUSE_SECONDS, 10 * seconds / max(1, iterations), 2 * self._step_seconds)
+        if iterations <= 0 or (idle := 0.0 if self._ended else now - self._times[-1][0]) > pause:
             return 0.0
-        (first, begin), (_, end) = self._times[0], self._times[-1]
-        return (end - begin) / max(min(now, self._ended_at) - first, 1e-9)
+        overdue = max(0.0, idle - seconds / iterations)
+        return iterations / max(seconds + overdue, 1e-9)
 
     def busy_p50(self, member: MemberId) -> float | None:
         """Return the median busy time of a worker's mini-batches that ran to the end."""
@@ -218,10 +239,15 @@ class Recorder:
         remedy = f"reports and plots still cover the whole run; {more} keeps more detail"
         self.warn_once(Remark(SUMMED_UP, fact, remedy), self._iteration, now)
 
+    def _publish_waiting(self) -> None:
+        totals = self.account.waiting  # scrapes read a copy, in another thread
+        self._metrics.waiting.publish(msgspec.structs.replace(totals, delays=dict(totals.delays)))
+
     def _count_gradient(self, line: Gradient) -> None:
         at = self._metrics
         at.gradients.labels(str(line.rank), line.outcome, line.reason or "").inc()
         if line.outcome == Outcome.ACCEPTED:
+            self._step_seconds = line.busy_seconds or 0.0
             at.examples_applied.inc(line.examples)
             at.staleness.observe(max(0, (line.applied_at or line.iteration) - line.iteration))
         elif line.outcome == Outcome.DROPPED:

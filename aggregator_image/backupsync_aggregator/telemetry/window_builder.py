@@ -42,8 +42,8 @@ class WindowBuilder:
         self._tallies: dict[MemberId, WorkerTally] = {}
         self._waiting: dict[MemberId, float] = {}
         """Each worker's join time, until the first iteration completes."""
-        self._accepted: list[MemberId] = []
-        """The accepted workers of the current iteration, by place."""
+        self._accepted: list[tuple[MemberId, float]] = []
+        """The accepted workers of the current iteration by place, each with its share of a full batch."""
         self._arrived: dict[int, int] = {}
         """The arrivals so far in each recent iteration whose arrival order is still known."""
         self._times: BoundedSample[float] = BoundedSample()
@@ -86,7 +86,7 @@ class WindowBuilder:
     def _gradient(self, line: Gradient) -> None:
         member = MemberId(line.rank, line.attempt)
         if line.outcome == Outcome.ACCEPTED:
-            self._accepted.append(member)
+            self._accepted.append((member, line.share or 1))
         if not self._is_async:
             self._arrival(line)
         tally = self._tallies.get(member)
@@ -116,11 +116,11 @@ class WindowBuilder:
         if self._began is None:
             self._begin(line.at - line.seconds)
         needed = min(line.accepted, line.required)  # a DDP job also accepts gradients after the N-th
-        for place, member in enumerate(self._accepted):
+        for place, (member, share) in enumerate(self._accepted):
             tally = self._tallies.get(member)
             if tally is not None and tally.first is not None and tally.first <= self._done:
                 tally.accepted += 1
-                tally.early += place < needed - 1
+                tally.early += place < needed - 1 and share >= 1
         self._accepted.clear()
         self._arrived[line.iteration] = line.accepted
         self._arrived.pop(line.iteration - LOOK_BACK, None)

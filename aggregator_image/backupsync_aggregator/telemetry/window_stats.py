@@ -112,7 +112,8 @@ class Sample(NamedTuple):
 def sample_of(line: Gradient) -> Sample | None:
     """Return the times of a mini-batch that was chosen to run to the end, and did.
 
-    Other mini-batches may be abandoned when late, which would make a slow worker look fast.
+    Other mini-batches may be abandoned when late, which would make a slow worker look fast. So would a
+    smaller batch, so loading and computing are scaled to the size without balancing.
     """
     if not line.to_the_end or line.busy_seconds is None:
         return None
@@ -121,10 +122,12 @@ def sample_of(line: Gradient) -> Sample | None:
     )
     if not complete:
         return None
+    scale = 1 / (line.share or 1)
+    working = min(line.busy_seconds, _or_zero(line.compute_seconds) + _or_zero(line.data_seconds))
     return Sample(
-        line.busy_seconds,
-        line.compute_seconds,
-        line.data_seconds,
+        line.busy_seconds + (scale - 1) * working,
+        line.compute_seconds and line.compute_seconds * scale,
+        line.data_seconds and line.data_seconds * scale,
         _transfer_seconds(line),
         line.arrival_seconds,
     )
@@ -153,7 +156,7 @@ class WorkerTally:
     """Complete iterations of its earlier stays in this window."""
     accepted: int = 0
     early: int = 0
-    """Accepted gradients that were not the last one needed."""
+    """Accepted gradients that were not the last one needed, and whose batch was not made smaller."""
     samples: BoundedSample[Sample] = field(default_factory=BoundedSample)
     busy: float = 0.0
     cpu: float = 0.0
@@ -170,7 +173,7 @@ class WorkerTally:
         """Add a mini-batch that ran to the end."""
         self.samples.add(sample)
         if sample.busy is not None and is_duration(sample.busy):
-            self.busy += sample.busy
+            self.busy += _or_zero(line.busy_seconds)
             self.cpu += _or_zero(line.cpu_seconds)
             self.run_queue += _or_zero(line.run_queue_seconds)
             self.throttled += _or_zero(line.throttled_seconds)

@@ -100,20 +100,24 @@ class LearningRate:
         self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
         self._schedule = Schedule(training.optimizer, training.schedule)
         self.updates = 0
-        self.gradients = 0
+        self.gradients: float = 0
+        """The applied mini-batches; one that `minBatchSize` has made smaller counts as a fraction."""
         self.worth = 0.0
         """The progress made, in equivalent updates of `reference_workers` gradients."""
         self.noise = NoiseMeter()
         optimizer = training.optimizer
         self._classes = [optimizer.name, *(group.name or optimizer.name for group in optimizer.groups)]
 
-    def follow(self, paces: Paces, updates: int = 0, gradients: int = 0) -> None:
+    def follow(self, paces: Paces, updates: int = 0, gradients: float = 0) -> None:
         """Set the paces and the job's progress."""
         self._paces, self.updates, self.gradients = paces, updates, gradients
         self._local = ()
 
-    def applied(self, gradients: int, sizes: Sequence[int] = (), extra: int = 0) -> None:
-        """Count an update; `sizes` holds the batch size of each gradient, of which the last are `extra`."""
+    def applied(self, gradients: int, sizes: Sequence[int] = (), extra: int = 0, missing: float = 0) -> None:
+        """Count an update; `sizes` holds the batch size of each gradient, of which the last are `extra`.
+
+        `missing` is the number of full mini-batches by which `minBatchSize` has made it smaller.
+        """
         training = self._training
         self.updates += 1
         self.examples += sum(sizes)
@@ -121,7 +125,7 @@ class LearningRate:
             self.extra_examples += sum(sizes[-extra:])
         # An epoch's last ticket is short. It counts in full if the job's length is known in tickets.
         if self._local_steps == 1 or (training.epochs is not None and self._schedule.uses_job_length):
-            self.gradients += gradients * self._local_steps
+            self.gradients += gradients * self._local_steps - missing
         else:
             self.gradients += sum(math.ceil(size / training.batch_size) for size in sizes)
         self._local = ()
@@ -170,7 +174,7 @@ class LearningRate:
             return examples // (self._reference * self._training.batch_size)
         if pace.gradients is not None:
             return self.updates * pace.gradients // self._reference
-        return self.gradients // self._reference
+        return int(self.gradients // self._reference)
 
     def _warmup(self, examples: int) -> float:
         warmup = self._training.warmup

@@ -166,6 +166,7 @@ class ModelState:
         normalize: bool = True,
         shared_blocks: bool = False,
         extra: int = 0,
+        missing: float = 0,
     ) -> UpdateResult:
         """Average `gradients` in the given order, take one optimizer step, and publish the result.
 
@@ -178,7 +179,7 @@ class ModelState:
         needed = needs_norm(self.spec, self.updates, gradients)
         norm = math.sqrt(self.squared_norm(mean, threads)) if needed else None
         noise, sizes = record_noise(self.rate, gradients, norm), [gradient.examples for gradient in gradients]
-        plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra)
+        plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra, missing)
         self.step(mean, plan, written, threads, rescaled=rescaled, shared_blocks=shared_blocks)
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 

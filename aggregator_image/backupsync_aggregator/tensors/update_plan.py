@@ -63,6 +63,7 @@ def plan_update(
     examples_before: int,
     norm: float | None,
     extra: int = 0,
+    missing: float = 0,
 ) -> UpdatePlan:
     """Plan the update from gradients with these batch `sizes`, and advance the schedule past it."""
     if spec.aggregation.steps > 1:  # the workers have applied the schedule and clipped
@@ -71,5 +72,5 @@ def plan_update(
         rates, largest = rate.at(examples_before, len(sizes) - extra), spec.training.clip_mean_norm
         scale = 1.0 if largest is None or norm is None else min(1.0, largest / (norm + _EPSILON))
         plan = UpdatePlan(rates.base, rates.groups, scale)
-    rate.applied(len(sizes), sizes, extra)
+    rate.applied(len(sizes), sizes, extra, missing)
     return plan

@@ -1,4 +1,4 @@
-"""The exits of a DDP job's workers: success, or the failure that came first and caused the others."""
+"""How a DDP job's workers end: success, a hang, or the failure that came first and caused the others."""
 
 import math
 from collections.abc import Iterator
@@ -8,19 +8,22 @@ from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
+from backupsync.lifecycle.ddp import hangs
 from backupsync.lifecycle.ddp.workers import (
+    abandon_hung_workers,
     describe_restart_limit,
     restart_workers,
     update_group,
     why_no_restart,
 )
-from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exit, name_of
+from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exit, format_ranks, name_of
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit, ExitKind
-from backupsync.runtime.termination_message import parse_rank_failure
+from backupsync.runtime.termination_message import RankFailure, parse_rank_failure
+from backupsync.status_fields import Hang
 
 SETTLE_SECONDS: Final = 10.0
 """How long to wait for the other workers after a rank fails. The first to fail may not exit first."""
@@ -29,13 +32,17 @@ CAUSE_SECONDS: Final = 45.0
 
 
 class _Failure(NamedTuple):
-    worker: ReplicaId
+    worker: ReplicaId | None
+    """The worker at fault, if it is known."""
     message: str
     kind: FailureKind = "loss"
     reason: reasons.Reason = reasons.DDP_WORKER_LOST
-    lost_a_peer: bool = False
+    consequence: int = 0
+    """0 for a cause, 1 for a timeout, and 2 for a lost connection, which a timeout causes in turn."""
     time: float = 0.0
     """When a rank failed; 0 for a failure of the worker itself, which no other worker can have caused."""
+    rank: RankFailure | None = None
+    hung: bool = False
 
 
 def check_success(draft: PlanBuilder) -> JobOutcome | None:
@@ -43,32 +50,100 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
     members = draft.status.members
     replicas = filter(None, (draft.replicas.get(id_of(member)) for member in members))
     succeeded = {*draft.status.group.succeeded, *(r.id.rank for r in replicas if r.exit_code == Exit.SUCCESS)}
+    succeeded.update(_lost_after_finishing(draft))
     update_group(draft, succeeded=tuple(sorted(succeeded)))
     if members and len(succeeded) == len(members):
         return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
     return None
 
 
+def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
+    """Record whose script has finished, and yield those of them that cannot report an exit code any more."""
+    running = {member.rank: member for _, member in hangs.running_workers(draft)}
+    finished = {*draft.status.group.finished, *(rank for rank, m in running.items() if m.finished)}
+    update_group(draft, finished=tuple(sorted(finished)))
+    for member in draft.status.members:
+        if member.rank not in finished:
+            continue
+        if (replica := draft.replicas.get(id_of(member))) is None:
+            lost = True
+        elif replica.phase == "Exited":
+            lost = replica.exit_code != Exit.RESTART and parse_rank_failure(replica.message) is None
+            lost = lost and replica.exit is not ExitKind.OUT_OF_MEMORY
+        elif member.rank in running and (seconds := running[member.rank].silent_seconds):
+            lost = hangs.has_lasted(draft, seconds, hangs.silence_limit(draft))
+        else:
+            lost = replica.node_lost
+        if lost:
+            yield member.rank
+
+
 def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     """After a failure, restart all workers, or else return the outcome with which the job fails."""
-    first = min(_failures(draft), key=lambda failure: (failure.lost_a_peer, failure.time), default=None)
+    first = min(_failures(draft), key=lambda failure: (failure.consequence, failure.time), default=None)
+    first = _overdue_hang(draft) if first is None else _root_cause(draft, first)
     if first is None or (first.time and _awaits_other_workers(draft, first)):
         return None
-    failures.count(draft, first.worker, first.kind)
-    draft.update_history(first.worker.rank, crashes=0, losses=0)  # only the totals
-    replica = draft.replicas.get(first.worker)
+    replica = None
+    if first.worker is not None:
+        failures.count(draft, first.worker, first.kind)
+        draft.update_history(first.worker.rank, crashes=0, losses=0)  # only the totals
+        replica = draft.replicas.get(first.worker)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)
     outcome = _outcome(draft, first, replica)
     if outcome is None:
+        silent = [draft.replicas[worker] for worker in hangs.silent_workers(draft)]
         restart_workers(draft, first.message)
+        if first.hung:
+            abandon_hung_workers(draft, silent)
     return outcome
+
+
+def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
+    """Return a hang that has lasted too long, although no rank has failed yet."""
+    if hangs.silence_needs_restart(draft):
+        return _Failure(min(hangs.silent_workers(draft)), hangs.describe_silence(draft), hung=True)
+    hang, limit = hangs.standstill_of(draft), draft.spec.run_policy.hang_timeout_seconds
+    if hang is None or limit is None or not hangs.has_lasted(draft, hang.seconds, limit):
+        return None
+    return _hang_failure(draft, hang, f"spec.runPolicy.hangTimeoutSeconds ({limit:g}) had passed")
+
+
+def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
+    worker = next((id_of(member) for member in draft.status.members if member.rank in hang.workers), None)
+    who = "" if worker is None else f" for {name_of(worker)}"
+    message = f"training waited{who} until {until}: {hang.message}"
+    if hang.cause == "Silent":
+        return _Failure(worker, message, hung=True)
+    return _Failure(worker, message, "crash", reasons.RANK_HUNG, hung=True)
+
+
+def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
+    """Replace the failure of a rank that was only waiting with that of the rank that it waited for."""
+    if (rank := first.rank) is None:
+        return first
+    if (hang := hangs.standstill_of(draft)) is not None and hang.workers:
+        # A connection can also break while a healthy rank evaluates.
+        gone = rank.lost_a_peer and hang.cause in ("Exited", "OutOfData", "Silent")
+        if rank.timed_out or rank.aborted_outside_python or gone:
+            until = "the process group timed out" if rank.timed_out else "a waiting rank failed"
+            cause = _hang_failure(draft, hang, until)
+            return cause._replace(message=f"{cause.message}\nAs a result, rank {rank.rank} {rank.cause}")
+    if not first.consequence:
+        return first
+    what = "timed out while it waited for" if rank.timed_out else "lost its connection to"
+    running = [replica.id.rank for replica in draft.running_replicas("worker")]
+    suspects = {"were still running": running, "had already finished": list(draft.status.group.succeeded)}
+    hints = [f"workers that {state}: {format_ranks(ranks)}" for state, ranks in suspects.items() if ranks]
+    parts = (f"rank {rank.rank} {what} another rank", hang.message if hang else "", *hints, rank.describe())
+    return first._replace(worker=None, message="; ".join(filter(None, parts)))
 
 
 def _awaits_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
     since = draft.status.group.exited_at or draft.now
     update_group(draft, exited_at=since)
-    until = since + (CAUSE_SECONDS if first.lost_a_peer else SETTLE_SECONDS)
+    until = since + (CAUSE_SECONDS if first.consequence > 1 else SETTLE_SECONDS)
     running = draft.running_replicas("worker")
     # A node that is not ready either recovers, or is soon declared lost and is then the cause.
     waits = any(not r.node_ready or draft.waits_until(until) for r in running)
@@ -81,7 +156,8 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
     """Return how the job fails, or None if the workers can be restarted."""
     resumes, begun = draft.spec.program.resumes, draft.status.begun
     permanent = replica is not None and replica.exit is ExitKind.PERMANENT
-    if permanent or (failure.reason == reasons.SCRIPT_FAILED and not (resumes and begun)):
+    in_script = failure.reason in (reasons.SCRIPT_FAILED, reasons.RANK_HUNG)
+    if permanent or (in_script and not (resumes and begun)):
         return JobOutcome("Failed", failure.reason, failure.message)
     limit = describe_restart_limit(draft)
     why = limit if not begun and replica is not None and _never_ran(replica) else why_no_restart(draft)
@@ -109,6 +185,8 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
             yield _Failure(worker, f"{who} disappeared: it was deleted, or its node was lost")
         elif replica.phase != "Exited" and replica.node_lost:
             yield _Failure(worker, f"{who} is on node {replica.node}, which is unreachable")
+        elif replica.phase != "Exited" and member.rank in draft.status.group.finished:
+            continue
         elif replica.stopping or replica.exit is ExitKind.DISRUPTED:
             cause, kind = failures.describe_disruption(replica)
             yield _Failure(worker, f"{who} was terminated externally ({cause})", kind)
@@ -121,9 +199,9 @@ def _exit_failure(replica: Replica) -> _Failure:
     if (rank := parse_rank_failure(replica.message)) is not None:
         memory = ", which ran out of memory" if replica.reason == "OOMKilled" else ""
         message = f"the first failure was on {who}{memory}: {rank.describe()}"
-        return _Failure(worker, message, "crash", reasons.SCRIPT_FAILED, *rank.order())
+        return _Failure(worker, message, "crash", reasons.SCRIPT_FAILED, *rank.order(), rank)
     if code == Exit.UNAVAILABLE:
-        return _Failure(worker, f"{who} failed: {describe_exit(replica)}", lost_a_peer=True, time=math.inf)
+        return _Failure(worker, f"{who} failed: {describe_exit(replica)}", consequence=2, time=math.inf)
     if code == Exit.RESTART:
         return _Failure(worker, f"{who} was terminated externally (SIGTERM)")
     reason = (

@@ -7,7 +7,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.lifecycle.aggregator_desired_state import report_outcome, send_desired
-from backupsync.lifecycle.completion import DRAIN_SECONDS, clean_up
+from backupsync.lifecycle.completion import DRAIN_SECONDS, POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.conditions import forward_warnings
 from backupsync.lifecycle.ddp.workers import update_group
 from backupsync.lifecycle.plan_builder import PlanBuilder, SuspensionSteps
@@ -16,6 +16,7 @@ from backupsync.lifecycle.suspension import (
     finish_suspending,
     request_suspension,
 )
+from backupsync.lifecycle.types import Stop
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
@@ -56,9 +57,21 @@ def stop_finished(draft: PlanBuilder) -> None:
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
         report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
+    if draft.observed.pods and draft.spec.run_policy.clean_pod_policy == "Running":
+        _end_pods(draft)
     if not draft.observed.pods or draft.spec.run_policy.clean_pod_policy != "None":
         _stop_workers(draft, "the job has ended")
     clean_up(draft)
+
+
+def _end_pods(draft: PlanBuilder) -> None:
+    """End the running workers without deleting their logs. A pod that does not end in time is deleted."""
+    grace = draft.spec.run_policy.suspend_grace_seconds
+    until = (draft.status.completion_time or draft.now) + grace + POD_DRAIN_SECONDS
+    for replica in draft.running_replicas("worker"):
+        reachable = replica.phase == "Running" and replica.node_ready and not replica.stopping
+        if reachable and draft.waits_until(until):
+            draft.add_action(Stop(replica.id, "the job has ended", grace, keep_pod=True))
 
 
 def _stop_workers(draft: PlanBuilder, reason: str) -> None:

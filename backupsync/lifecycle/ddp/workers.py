@@ -4,7 +4,7 @@ Nothing shows whether a script has really resumed, so every restart is announced
 their count.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -13,8 +13,11 @@ from backupsync.lifecycle.backoff import restart_delay
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.straggler_remediation import assess_stragglers
-from backupsync.lifecycle.types import MemberIntent, Start, WorkerGroup
-from backupsync.stragglers.remediation_history import suspect_nodes
+from backupsync.lifecycle.types import MemberIntent, Replica, Start, WorkerGroup
+from backupsync.stragglers.remediation_history import MAX_NODES, suspect_nodes
+
+BLOCKED_GRACE_SECONDS: Final = 5.0
+"""The grace period after a hang. A rank that waits in a collective never runs its handler for SIGTERM."""
 
 
 def update_group(draft: PlanBuilder, **changes: Any) -> None:
@@ -86,6 +89,17 @@ def restart_workers(draft: PlanBuilder, cause: str) -> None:
     draft.emit_event("Warning", reasons.WORKERS_RESTARTED, message)
 
 
+def abandon_hung_workers(draft: PlanBuilder, silent: list[Replica]) -> None:
+    """Have the restart that was just decided skip the grace period, and avoid the nodes of silent workers.
+
+    Kubernetes keeps scheduling pods on a dead node until it notices.
+    """
+    update_group(draft, follows_hang=True, abandoned=tuple(replica.id.rank for replica in silent))
+    nodes = (*(replica.node for replica in silent if replica.node), *draft.status.members[0].avoid)
+    avoid = tuple(dict.fromkeys(nodes))[:MAX_NODES]
+    draft.update(members=tuple(structs.replace(member, avoid=avoid) for member in draft.status.members))
+
+
 def replace_straggler(draft: PlanBuilder) -> None:
     """Run straggler detection, and restart all workers if it decides to replace one."""
     group = draft.status.group
@@ -99,8 +113,12 @@ def start_workers(draft: PlanBuilder) -> None:
     """Start the workers once those of the previous attempt, which may still be saving, have exited."""
     wanted, group = set(draft.intended()), draft.status.group
     old = [replica for replica in draft.running_replicas("worker") if replica.id not in wanted]
+    grace = draft.spec.run_policy.suspend_grace_seconds
+    grace = min(grace, BLOCKED_GRACE_SECONDS) if group.follows_hang else grace
     for replica in old:
-        draft.stop(replica, "all workers restart", draft.spec.run_policy.suspend_grace_seconds)
+        draft.stop(replica, "all workers restart", 0.0 if replica.id.rank in group.abandoned else grace)
+    if draft.observed.pods:  # a dead node never confirms a deletion
+        old = [replica for replica in old if not (replica.stopping and replica.id.rank in group.abandoned)]
     if old or group.exited_at is not None:
         return
     if draft.waits_until(group.retry_at):

@@ -114,6 +114,29 @@ groups:
             For 15 minutes some workers of this DDP job have not connected, and none is waiting for cluster capacity.
             The job needs all N + b workers.
 
+      - alert: BackupSyncDdpWorkerSilent
+        # Later than the operator's restart of a job that resumes, and well before NCCL's timeout of ten minutes.
+        expr: max by (namespace, job_name, rank) (backupsync_ddp_silent_seconds) > 120
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker {{ $labels.rank }} of {{ $labels.namespace }}/{{ $labels.job_name }} is silent"
+          description: >-
+            For two minutes this worker of a DDP job has sent nothing, while others have. It is frozen or cut off, and
+            the others wait for it until their process group times out.
+
+      - alert: BackupSyncDdpJobHanging
+        # A rank in the script's code or in a data loader may be evaluating, which is left to BackupSyncJobStalled.
+        expr: |
+          max by (namespace, job_name, cause) (
+            backupsync_ddp_hang_seconds{cause=~"OutOfData|Exited|Mismatch|Unresponsive"}
+          ) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.job_name }} hangs ({{ $labels.cause }})"
+          description: >-
+            The ranks of this DDP job have waited for five minutes for a rank that is unlikely to come.
+            `backupsync explain` names the rank, its node and its line.
+
       - alert: BackupSyncShardMissing
         # The aggregator may be replaced along with a lost shard, so the pod label is dropped. A job with a chief keeps
         # training without the shard. So does one with mirrors, which BackupSyncShardCopyMissing covers.

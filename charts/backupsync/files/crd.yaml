@@ -403,6 +403,14 @@ spec:
                 aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async
                 or localSteps: remove overlapForward, or whichever of these the job sets
             - rule: >-
+                !has(self.runPolicy.hangTimeoutSeconds) || (has(self.program.ddp) && self.program.ddp)
+              message: >-
+                runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set aggregation.wire.stallSeconds
+                instead, and remove hangTimeoutSeconds
+              messageExpression: >-
+                'runPolicy.hangTimeoutSeconds requires program.ddp: in other jobs, set aggregation.wire.stallSeconds
+                instead, and remove hangTimeoutSeconds (it is %s)'.format([self.runPolicy.hangTimeoutSeconds])
+            - rule: >-
                 !has(self.aggregation.skipPolicy) || (has(self.program.ddp) && self.program.ddp)
               message: >-
                 aggregation.skipPolicy requires program.ddp, because only a DDP job skips backward passes:
@@ -455,6 +463,24 @@ spec:
               messageExpression: >-
                 "training.scaling cannot be used with localSteps, where each step uses one worker's mini-batch:
                 set training.scaling to None (it is %s)".format([self.training.scaling])
+            - rule: >-
+                !has(self.training) || !has(self.training.minBatchSize) || !(self.aggregation.mode ==
+                'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+              message: >-
+                training.minBatchSize cannot be used with mode Async or localSteps: remove minBatchSize,
+                or whichever of these the job sets
+            - rule: >-
+                !has(self.training) || !has(self.training.minBatchSize) || self.training.minBatchSize
+                % ((!has(self.worker.processes) || self.worker.processes == 'Auto' || int(self.worker.processes)
+                < 2 ? 1 : int(self.worker.processes)) * self.training.accumulate) == 0
+              message: >-
+                training.minBatchSize must be a multiple of worker.processes times training.accumulate,
+                because a worker splits each mini-batch evenly among its processes and accumulation steps
+              messageExpression: >-
+                'training.minBatchSize (%d) must be a multiple of worker.processes times training.accumulate
+                (%d), because a worker splits each mini-batch evenly among its processes and accumulation
+                steps'.format([self.training.minBatchSize, (!has(self.worker.processes) || self.worker.processes
+                == 'Auto' ? 1 : int(self.worker.processes)) * self.training.accumulate])
             - rule: >-
                 !has(self.worker.processes) || self.worker.processes == 'Auto' || int(self.worker.processes)
                 < 2 || !has(self.training) || !has(self.training.batchSize) || self.training.batchSize
@@ -562,6 +588,12 @@ spec:
               message: >-
                 with program.chief, the script decides this: remove the field, and set it in the script
               fieldPath: .training.batchSize
+            - rule: >-
+                !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.minBatchSize))
+              message: >-
+                with program.chief, all workers have the script's batch size: remove the field, or use
+                program.ddp and call backupsync.ddp.balance(loader, max_batch_size=...) in the script
+              fieldPath: .training.minBatchSize
             - rule: >-
                 !has(self.program.chief) || !self.program.chief || !has(self.training) || (self.training.accumulate
                 == 1)
@@ -743,7 +775,7 @@ spec:
                 !has(self.program.ddp) || !self.program.ddp || (self.aggregation.wire.stallSeconds ==
                 600.0)
               message: >-
-                with program.ddp, the timeout of the script's process group detects a hung worker: remove
+                with program.ddp, runPolicy.hangTimeoutSeconds limits how long a rank may be stuck: remove
                 the field
               fieldPath: .aggregation.wire.stallSeconds
             - rule: >-
@@ -807,6 +839,12 @@ spec:
               message: >-
                 with program.ddp, the script decides this: remove the field, and set it in the script
               fieldPath: .training.batchSize
+            - rule: >-
+                !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (!has(self.training.minBatchSize))
+              message: >-
+                with program.ddp, the script's loader makes the batches: remove the field, and call backupsync.ddp.balance(loader,
+                max_batch_size=...) in the script
+              fieldPath: .training.minBatchSize
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.accumulate
                 == 1)
@@ -1404,6 +1442,14 @@ spec:
                   message: accumulate must divide batchSize
                   messageExpression: >-
                     'accumulate %d must divide batchSize %d'.format([self.accumulate, self.batchSize])
+                - rule: >-
+                    !has(self.minBatchSize) || !has(self.batchSize) || (self.minBatchSize <= self.batchSize
+                    && self.batchSize <= 32768)
+                  message: >-
+                    batchSize must be between minBatchSize and 32768: change one of them, or remove minBatchSize
+                  messageExpression: >-
+                    'batchSize (%d) must be between minBatchSize (%d) and 32768: change one of them, or
+                    remove minBatchSize'.format([self.batchSize, self.minBatchSize])
                 properties:
                   iterations:
                     description: Number of updates after which the job ends.
@@ -1494,6 +1540,14 @@ spec:
                     - Local
                   batchSize:
                     description: Number of examples in the mini-batch of one worker.
+                    type: integer
+                    minimum: 1
+                    format: int64
+                  minBatchSize:
+                    description: >-
+                      Gives slower workers smaller mini-batches, down to this size, so that all finish
+                      at the same time. The fastest workers keep batchSize. The dataset must have a length.
+                      If unset, all sizes are equal.
                     type: integer
                     minimum: 1
                     format: int64
@@ -2133,7 +2187,7 @@ spec:
                   suspendGraceSeconds:
                     description: >-
                       Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP
-                      job always have this long to exit after SIGTERM.
+                      job also have this long to exit before a restart, unless they hang.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
@@ -2160,6 +2214,14 @@ spec:
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
+                  hangTimeoutSeconds:
+                    description: >-
+                      In a DDP job, seconds that ranks may wait for a rank that is alive but stuck. After
+                      that all workers restart if program.resumes is set, and otherwise the job fails.
+                      It must exceed the script's longest evaluation or save. If unset, only the timeout
+                      of the script's process group applies.
+                    type: number
+                    minimum: 10
                   ttlSecondsAfterFinished:
                     description: >-
                       Seconds after which a finished job is deleted. If unset, it is never deleted automatically.
@@ -2167,7 +2229,9 @@ spec:
                     minimum: 0
                     format: int64
                   cleanPodPolicy:
-                    description: Which pods are deleted when the job finishes.
+                    description: >-
+                      Which pods are deleted when the job finishes. With Running, the workers of a DDP
+                      job are only terminated, so that their logs remain.
                     type: string
                     enum:
                     - None
@@ -2556,6 +2620,10 @@ spec:
                         In a DDP job, the fraction of its backward passes that this rank skipped, over
                         all its attempts.
                       type: number
+                    batchSize:
+                      description: The worker's current batch size, if the job balances its batches.
+                      type: integer
+                      format: int64
                     attempt:
                       description: >-
                         Number of workers created for this rank so far. The current pod is named JOB-worker-RANK-ATTEMPT.
@@ -2783,6 +2851,122 @@ spec:
                       In a DDP job, the estimated time saved over plain DDP. With b = 0, what b = 1 would
                       have saved.
                     type: number
+                  timeBreakdown:
+                    description: >-
+                      How much of the training time the ranks have spent waiting, for which ranks, and
+                      why.
+                    type: object
+                    properties:
+                      seconds:
+                        description: The training time that was analyzed.
+                        type: number
+                      waitingRatio:
+                        description: >-
+                          The fraction of that time for which the other ranks waited for the last one,
+                          on average.
+                        type: number
+                      communicationRatio:
+                        description: The fraction that communication took after the last rank was ready.
+                        type: number
+                      loadingRatio:
+                        description: The fraction for which a typical rank waited for its own data.
+                        type: number
+                      findings:
+                        description: The causes of the waiting, the largest first.
+                        type: array
+                        maxItems: 16
+                        x-kubernetes-list-type: atomic
+                        items:
+                          description: The causes of the waiting, the largest first.
+                          type: object
+                          properties:
+                            cause:
+                              description: >-
+                                One of compute, contention, throttling, push, data, batches, gc, extra
+                                and unknown.
+                              type: string
+                              maxLength: 1024
+                            ratio:
+                              description: >-
+                                The fraction of the training time that was spent waiting because of it.
+                              type: number
+                            ranks:
+                              description: >-
+                                Up to 16 of the ranks that were waited for. Empty if no rank stands out.
+                              type: array
+                              maxItems: 16
+                              x-kubernetes-list-type: atomic
+                              items:
+                                description: >-
+                                  Up to 16 of the ranks that were waited for. Empty if no rank stands
+                                  out.
+                                type: integer
+                                format: int64
+                            nodes:
+                              description: The nodes of these ranks.
+                              type: array
+                              maxItems: 16
+                              x-kubernetes-list-type: atomic
+                              items:
+                                description: The nodes of these ranks.
+                                type: string
+                                maxLength: 1024
+                            message:
+                              description: The ranks and the cause, in words.
+                              type: string
+                              maxLength: 1024
+                            remedy:
+                              description: What to do about it.
+                              type: string
+                              maxLength: 1024
+                  hang:
+                    description: >-
+                      In a DDP job, set while ranks have waited for a minute and far longer than an iteration
+                      takes, or while they wait for a silent worker.
+                    type: object
+                    properties:
+                      cause:
+                        description: >-
+                          Stuck (in the script's code), DataLoader, OutOfData, Exited, Mismatch (of collectives),
+                          Unresponsive (the rank's process does not answer), Silent (nor does its worker's
+                          agent) or Unknown.
+                        type: string
+                        maxLength: 1024
+                      seconds:
+                        description: How long no rank has made progress.
+                        type: number
+                      ranks:
+                        description: >-
+                          Up to 16 of the missing ranks, as the script's process group numbers them. Empty
+                          if unknown.
+                        type: array
+                        maxItems: 16
+                        x-kubernetes-list-type: atomic
+                        items:
+                          description: >-
+                            Up to 16 of the missing ranks, as the script's process group numbers them.
+                            Empty if unknown.
+                          type: integer
+                          format: int64
+                      workers:
+                        description: The workers of these ranks.
+                        type: array
+                        maxItems: 16
+                        x-kubernetes-list-type: atomic
+                        items:
+                          description: The workers of these ranks.
+                          type: integer
+                          format: int64
+                      message:
+                        description: >-
+                          The missing ranks with their nodes and lines, and the collective in which the
+                          others wait.
+                        type: string
+                        maxLength: 1024
+                      remedy:
+                        description: What to do about it.
+                        type: string
+                        maxLength: 1024
                   iterations:
                     description: Total number of updates, exact or estimated, if known.
                     type: integer

@@ -22,6 +22,7 @@ from backupsync_client.formatting import (
     clock,
     count,
     evaluation_text,
+    hang_text,
     number,
     plural,
     seconds,
@@ -35,7 +36,9 @@ from backupsync_client.status_view import (
     Title,
     WorkerRow,
     WorkerTable,
+    breakdown_lines,
     device_line,
+    hang_lines,
     metrics_line,
     progress_bar,
 )
@@ -58,7 +61,11 @@ def render_job(job: Job, rows: int = _MAX_ROWS, now: datetime | None = None) -> 
     parts: list[RenderableType] = [_title(job, now)]
     if job.progress is not None:
         status = _as_aggregator_status(job)
-        parts += [progress_bar(status), metrics_line(status)]
+        parts += [
+            progress_bar(status),
+            metrics_line(status),
+            *hang_lines(status, active=job.state == "Running"),
+        ]
     elif not job.conditions:
         parts.append(Text("no operator has reconciled the job yet", style="dim"))
     parts.append(Text())
@@ -73,6 +80,8 @@ def render_job(job: Job, rows: int = _MAX_ROWS, now: datetime | None = None) -> 
         parts.append(_chief(job, job.chief))
     parts.append(ConditionLines(job.conditions, suspending=job.suspend))
     parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]
+    if job.progress and job.progress.time_breakdown:
+        parts += [Text(), *breakdown_lines(job.progress.time_breakdown)]
     return Group(*parts)
 
 
@@ -116,6 +125,7 @@ def job_line(job: Job) -> str:
         ),
         f"{job.workers.live} of {job.workers.desired} workers live" if not job.finished else "",
         skipping_text(progress, job.aggregation.backup_workers),
+        hang_text(progress) if job.state == "Running" else "",
         f"eta {clock(progress.eta_seconds)}"
         if progress.eta_seconds is not None and job.state == "Running"
         else "",

@@ -154,6 +154,15 @@ class JobOptions(NamedTuple):
             "restarted when one is lost.",
         ),
     ] = False
+    hang_timeout: Annotated[
+        int | None,
+        typer.Option(
+            "--hang-timeout",
+            metavar="SECONDS",
+            help="With --ddp, how long ranks may wait for a stuck rank. Then the job fails, or restarts with "
+            "--script-resumes. Allow for your longest evaluation or save. (default: no limit)",
+        ),
+    ] = None
     skip_policy: Annotated[
         SkipPolicy | None,
         typer.Option(
@@ -188,7 +197,11 @@ class JobOptions(NamedTuple):
             )
         if module and re.search(r"^\.|/|\.(py|yaml)$", str(file)):
             raise BackupSyncError(f"-m {file}: is a path; omit -m, or name a module such as package.train")
-        needs_ddp = {"--script-resumes": source.enables("resumes"), "--skip-policy": self.skip_policy}
+        needs_ddp = {
+            "--script-resumes": source.enables("resumes"),
+            "--hang-timeout": self.hang_timeout,
+            "--skip-policy": self.skip_policy,
+        }
         for option, given in needs_ddp.items():
             if given and source.is_script and not source.enables("ddp"):
                 raise BackupSyncError(f"{option}: applies only to a torchrun script; put --ddp before it")
@@ -198,6 +211,7 @@ class JobOptions(NamedTuple):
         fields = {
             "--ddp": ("program.ddp", self.ddp or None),
             "--script-resumes": ("program.resumes", self.script_resumes or None),
+            "--hang-timeout": ("runPolicy.hangTimeoutSeconds", self.hang_timeout),
             "--workers": ("aggregation.workers", self.workers),
             "--backup-workers": ("aggregation.backupWorkers", self.backup_workers),
             "--skip-policy": ("aggregation.skipPolicy", self.skip_policy and self.skip_policy.value),

@@ -308,8 +308,8 @@ def _flags_as_code(text: str) -> str:
 
 def _program() -> Iterator[str]:
     """Yield the program API's sections. The source is parsed, because importing it needs torch."""
-    yield "## DDP scripts\n\nImport this function from `backupsync.ddp`.\n"
-    yield function_section(_source("backupsync.ddp"), "enable")
+    yield "## DDP scripts\n\nImport these functions from `backupsync.ddp`.\n"
+    yield from (function_section(_source("backupsync.ddp"), name) for name in ("enable", "balance"))
     yield "## Scripts with their own optimizer\n"
     loop = _source("backupsync_worker.chief.loop.api")
     yield from (function_section(loop, name) for name in ("prepare", "backward", "logged_metrics"))

@@ -27,6 +27,7 @@ from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.references import Reference, check_references
 from backupsync_client.cluster.replacement import replace_job
+from backupsync_client.cluster.saved_logs import read_worker_log
 from backupsync_client.cluster.submission import (
     Submission,
     check_on_server,
@@ -258,7 +259,8 @@ class Client:
             follow: Stream until the job ends, including pods that start later.
 
         Returns:
-            The lines, merged by time. More than 64 pods are read one after another instead.
+            The lines, merged by time. More than 64 pods are read one after another instead. With `rank`, the
+            log of a DDP worker whose pod was deleted is read from the job's volume, and has no times.
 
         Raises:
             NotFound: The job does not exist, or no selected pod has a log.
@@ -268,7 +270,10 @@ class Client:
         wanted = Selection(role=role, rank=rank, attempt=attempt, previous=previous)
         if follow:
             return follow_logs(self._connection, self.get(name), wanted)
-        return read_logs(self._connection, self.get(name), wanted)
+        job = self.get(name)
+        if job.ddp and role == "worker" and rank is not None:
+            return read_worker_log(self._connection, job, rank, wanted)
+        return read_logs(self._connection, job, wanted)
 
     def events(self, name: str) -> Sequence[Event]:
         """List the Events of a job and its pods. Clusters usually keep Events for an hour.

@@ -273,6 +273,11 @@ def _no_log_message(job: Job, pods: list[tuple[ReplicaId, Pod]], wanted: Selecti
         if job.finished
         else "use --follow to wait for it"
     )
+    if job.ddp and not waiting and (job.finished or wanted.previous or wanted.attempt):
+        remedy = (
+            "--rank reads the output of a deleted worker from the job's volume, which must be ReadWriteMany "
+            "for workers other than 0"
+        )
     if job.finished and waiting:
         remedy = f"none of its containers started: see `backupsync explain {job.name}`"
     logs = (

@@ -337,6 +337,7 @@ def _exit_event(replica: Replica, status: JobStatus) -> Event:
     if (failure := parse_rank_failure(replica.message)) is not None:
         # All ranks fail together, and the planner shows the traceback of the first.
         cause = "lost its connection to another rank" if failure.lost_a_peer else failure.cause
+        cause = "timed out while it waited for another rank" if failure.timed_out else cause
         return event("Warning", reasons.EXITED, f"{name_of(replica.id)} exited: rank {failure.rank} {cause}")
     message = f"{name_of(replica.id)} exited with code {replica.exit_code}"
     # With a chief, this code means that the chief has saved, or that a worker follows it to a checkpoint.

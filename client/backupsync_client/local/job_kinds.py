@@ -114,7 +114,7 @@ class _ChiefJob(_ScriptJob):
 class _DdpJob(_ScriptJob):
     description = "is a DDP job"
     network_fields = ()
-    before_first_step = "waiting for the script's first DDP step"
+    before_first_step = "waiting for the script's first training step"
     logs_hint = "for the output of all ranks: backupsync logs {job} --local --all"
 
     def __init__(self, spec: JobSpec) -> None:

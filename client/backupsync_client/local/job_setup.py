@@ -222,6 +222,9 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
     if kept:
         _check_seed(job, stopped)
         _check_local_steps(job, stopped)
+        job.spec.training.check_balanced_resume(
+            stopped.training.min_batch_size and stopped.training.batch_size
+        )
         _check_weights(job, stopped, status)
         if job.spec.training.epochs is not None:
             _check_batch_size(job, stopped)

@@ -225,7 +225,9 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
     kept["aggregation"]["shards"] = given.aggregation.shards or 1
     for name in ("mirrorShards", "adaptiveWait", "overlapForward"):
         kept["aggregation"].pop(name, None)
-    kept["training"] = {k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom")}
+    kept["training"] = {
+        k: v for k, v in spec["training"].items() if k not in (*_END, "initFrom", "minBatchSize")
+    }
     kept["worker"] = {"processes": given.worker.process_count}
     return kept
 

@@ -18,6 +18,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.report import CurvePoint, EvaluationPoint, LoggedPoint, Report
 from backupsync_client.plotting import report_panels
 from backupsync_client.plotting.report_panels import metric_panel
+from backupsync_client.plotting.waiting_panel import shares_of, time_shares
 
 _LONG: Final = 5
 """A gap of more than this many median gaps counts as a pause."""
@@ -93,13 +94,15 @@ def check_format(out: Path) -> None:
 
 def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
     """Return the figure, without using pyplot's global state. Each of `names` gets an extra panel."""
-    heights = [4.5, 4.5] + [3.0] * -(-len(names) // 3)
-    figure = Figure(figsize=(17, sum(heights)), layout="constrained")
-    grid = figure.add_gridspec(len(heights), _COLUMNS, height_ratios=heights)
     runs = [
         report_panels.PlottedRun(without_pauses(report), COLOURS[index])
         for index, report in enumerate(reports)
     ]
+    shares = shares_of(runs)
+    heights = [4.5, 4.5] + [3.0] * -(-len(names) // 3)
+    heights += [0.6 + 1.2 * sum(one.height for one in shares)] if shares else []
+    figure = Figure(figsize=(17, sum(heights)), layout="constrained")
+    grid = figure.add_gridspec(len(heights), _COLUMNS, height_ratios=heights)
     drawn: list[report_panels.Panel] = [
         *(report_panels.DDP_PANELS if all(report.ddp for report in reports) else report_panels.PANELS),
         *(partial(metric_panel, name=name) for name in names),
@@ -110,6 +113,9 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
         axes = figure.add_subplot(grid[row, place * span : (place + 1) * span])
         apply_style(axes)
         panel(axes, runs)
+    if shares:
+        apply_style(axes := figure.add_subplot(grid[-1, :]))
+        time_shares(axes, shares)
     handles = [report_panels.legend_entry(run) for run in runs]
     figure.legend(handles=handles, loc="outside upper center", ncols=min(len(runs), 4), frameon=False)
     return figure

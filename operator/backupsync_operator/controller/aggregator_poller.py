@@ -242,6 +242,8 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         tuple(remark.reason for remark in status.remarks),
         status.after_loop,
         status.choice,
+        tuple((m.rank, m.finished, bool(m.silent_seconds)) for m in status.members),
+        tuple(hang and (hang.cause, hang.ranks) for hang in (status.hang, status.standstill)),
         status.iteration > 0,
         status.checkpoint_iteration is not None,
     )

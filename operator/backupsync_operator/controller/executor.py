@@ -31,7 +31,7 @@ from backupsync_operator.controller.child_objects import (
 )
 from backupsync_operator.controller.dry_run import DryRunValidator
 from backupsync_operator.controller.workqueue import loop_time
-from backupsync_operator.k8s.api import Api, ApiError, Invalid
+from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import JOBS, PODS
@@ -123,7 +123,7 @@ class Executor:
     ) -> None:
         name = names.pod_name(record.key.name, action.replica)
         pod = self._store.owned(PODS, record.key, record.uid).get(name)
-        if pod is None:
+        if pod is None or (action.keep_pod and pod["spec"].get("activeDeadlineSeconds") == 1):
             return
         _log.info("job %s: stopping %s: %s", record.key, name, action.reason)
         # Use the pod's own grace period, or the shortest graceful one; force deletion only on lost nodes.
@@ -132,7 +132,18 @@ class Executor:
         if grace is None and saves:  # suspendGraceSeconds may have changed since
             grace = math.ceil(action.grace_seconds)
         async with gate:
-            await self._children.delete(PODS, pod, grace)
+            if not (action.keep_pod and await self._end_pod(record, name)):
+                await self._children.delete(PODS, pod, grace)
+
+    async def _end_pod(self, record: JobRecord, name: str) -> bool:
+        """Give a pod a deadline that has passed, so that the kubelet ends it. Return whether that worked."""
+        body = {"spec": {"activeDeadlineSeconds": 1}}
+        try:
+            self._store.put(PODS, await self._api.patch(PODS, record.key.namespace, name, body))
+        except (Invalid, NotFound) as error:  # the Role of an earlier version does not allow it
+            _log.info("job %s: cannot keep %s for its log: %s", record.key, name, error)
+            return False
+        return True
 
     async def _sync_children(self, record: JobRecord, memory: JobStatus, context: JobContext) -> None:
         if memory.active and memory.aggregator.attempt:

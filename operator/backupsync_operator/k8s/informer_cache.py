@@ -25,7 +25,7 @@ _METADATA: Final = (
     "deletionGracePeriodSeconds",
 )
 _LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
-_POD_SPEC: Final = ("nodeName", "terminationGracePeriodSeconds")
+_POD_SPEC: Final = ("activeDeadlineSeconds", "nodeName", "terminationGracePeriodSeconds")
 _POD_STATUS: Final = (
     "phase",
     "reason",

@@ -32,6 +32,7 @@ from backupsync.status_fields import (
     values_of,
 )
 from backupsync.stragglers import WorkerHealth
+from backupsync.waiting.parameter_server import with_nodes
 from backupsync_operator.render import Images
 from backupsync_operator.status.planner_state import dump_state, finite, load_state
 
@@ -143,7 +144,7 @@ def status_of(
         "chief": _chief(memory, view),
         "ranks": _ranks(memory, view),
         "shards": _shards(memory, view) or None,
-        "progress": _progress(memory.progress, now),
+        "progress": _progress(memory.progress, view, now),
         "remarks": _with_planner_remarks(_remarks(view, old), memory),
         "images": {role: image for role, image in vars(view.images).items() if image},
         "operatorVersion": view.operator_version,
@@ -366,9 +367,13 @@ def _pod(view: StatusInputs, id_: ReplicaId) -> tuple[str, str, str]:
     return replica.phase, names.pod_name(view.job.metadata.name, id_), replica.node
 
 
-def _progress(status: AggregatorStatus | None, now: float) -> dict[str, Any] | None:
+def _progress(status: AggregatorStatus | None, view: StatusInputs, now: float) -> dict[str, Any] | None:
     if status is None:
         return None
+    if status.time_breakdown and not view.job.spec.program.ddp:
+        # The node of a later attempt may not be the one that was slow.
+        nodes = {r.id.rank: r.node for r in view.replicas if (r.id.role, r.id.attempt) == ("worker", 1)}
+        status = structs.replace(status, time_breakdown=with_nodes(status.time_breakdown, nodes))
     total = status.iterations_total
     progress = Progress(
         **values_of(TrainingMetrics, status),

@@ -59,7 +59,7 @@ def finite(value: Any) -> Any:
     """Remove NaN and infinity: they become None in a list and are dropped from a mapping."""
     if isinstance(value, dict):
         return {key: finite(item) for key, item in value.items() if not _is_non_finite(item)}
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):  # a tuple would never equal the list that the API server returns
         return [finite(item) for item in value]
     return None if _is_non_finite(value) else value
 
@@ -75,7 +75,7 @@ def _known(given: Mapping[str, Any], kind: type[Struct]) -> dict[str, Any]:
 def _plain(value: Any) -> Any:
     if isinstance(value, Struct):
         defaults = _defaults(type(value))
-        fields = ((name, getattr(value, name)) for name in value.__struct_fields__)
+        fields = zip(value.__struct_encode_fields__, structs.astuple(value), strict=True)
         return {name: _plain(item) for name, item in fields if name not in defaults or item != defaults[name]}
     if isinstance(value, tuple | list):
         return [_plain(item) for item in value]
@@ -89,9 +89,9 @@ def _defaults(kind: type[Struct]) -> dict[str, Any]:
     found = {}
     for field in structs.fields(kind):
         if field.default is not NODEFAULT:
-            found[field.name] = field.default
+            found[field.encode_name] = field.default
         elif field.default_factory is not NODEFAULT:
-            found[field.name] = field.default_factory()
+            found[field.encode_name] = field.default_factory()
     return found
 
 

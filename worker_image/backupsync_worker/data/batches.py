@@ -18,6 +18,7 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
+from backupsync.batch_ranges import BatchRange
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
@@ -94,8 +95,13 @@ class Batches:
         create_pool: Callable[..., LoaderPool] = LoaderPool,
         pin_for: torch.device | None = None,
         sizes: Sizes | None = None,
+        balanced: bool = False,
     ) -> None:
-        """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each."""
+        """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each.
+
+        With `balanced`, tickets are those of a job with `minBatchSize`.
+        """
+        self._balanced = balanced
         self._step_size, batch_size = batch_size, batch_size * steps
         self._batch_size, self._seed, self._progress, self._notice = batch_size, seed, progress, notice
         self._warned: set[str] = set()
@@ -154,9 +160,16 @@ class Batches:
 
     def indices(self, ticket: int) -> list[int]:
         """Return the example indices of `ticket`, in order (map-style datasets only)."""
+        epoch, places = self._locate(ticket)
+        return self._order(epoch)[places].tolist()
+
+    def _locate(self, ticket: int) -> tuple[int, slice]:
+        """Return a ticket's epoch, and its examples' places in that epoch's order."""
         assert self.batches_per_epoch is not None
-        epoch, number = divmod(ticket, self.batches_per_epoch)
-        return self._order(epoch)[number * self._batch_size : (number + 1) * self._batch_size].tolist()
+        full = self._batch_size
+        start, size = BatchRange.of(ticket, full) if self._balanced else (ticket * full, full)
+        epoch, first = divmod(start, self.batches_per_epoch * full)
+        return epoch, slice(first, first + size)
 
     def get(self, ticket: int, next_ticket: int | None = None) -> list[MicroBatch]:
         """Return the mini-batch of `ticket` on the device, and prefetch that of `next_ticket`.
@@ -207,7 +220,7 @@ class Batches:
     def _collated(self, number: int, ahead: int | None) -> list[Collated] | None:
         """Return a mini-batch's micro-batches: [] at the end of a stream, None if it is not reached yet."""
         if self.batches_per_epoch is not None:
-            self._start_epoch(number // self.batches_per_epoch)
+            self._start_epoch(self._locate(number)[0])
         if not self._loader.workers:
             return self._collator(number, [self._read(task) for task in self._tasks(number)])
         wanted = self._pending.pop(number, None) or self._submit(number)

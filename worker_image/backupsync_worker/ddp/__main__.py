@@ -10,6 +10,7 @@ import msgspec
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.spec import BackupSyncJob
+from backupsync_worker.ddp.agent_link import offer_stack
 from backupsync_worker.ddp.one_machine import explain_missing_gpu, present_one_node
 from backupsync_worker.ddp.rank_files import RankFiles
 from backupsync_worker.ddp.start import in_job, run_script
@@ -20,6 +21,7 @@ def main(files: RankFiles) -> None:
     """Run the script, and record its failure before this process closes its connections to other ranks."""
     rank, world, pid = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), os.getpid()
     faulthandler.enable(os.open(files.crash_output(rank), os.O_WRONLY | os.O_CREAT), all_threads=False)
+    offer_stack(files.directory, rank)
     launch = msgspec.json.decode(files.launch.read_bytes(), type=WorkerLaunch)
     if launch.standalone:
         present_one_node()

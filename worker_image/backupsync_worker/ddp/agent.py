@@ -30,6 +30,8 @@ from backupsync_worker.ddp.rendezvous import Rendezvous
 POLL_SECONDS: Final = 0.1
 _NO_TIMEOUT: Final = timedelta(days=20)
 """The planner has the deadlines. This fits into the 32 bits of milliseconds that the store waits for."""
+_STORE_TIMEOUT: Final = timedelta(seconds=300)
+"""How long worker 0 keeps the store open for the others after its own script has ended, as under torchrun."""
 _CLEAN_UP: Final = 'read _ || rm -rf -- "$0"; kill -s KILL -- "$@"'
 
 
@@ -53,7 +55,8 @@ class Agent(LocalElasticAgent):
             monitor_interval=0.001,
         )
         logs = DefaultLogsSpecs(str(files.directory))
-        super().__init__(node, logs, exit_barrier_timeout=_NO_TIMEOUT.total_seconds())
+        super().__init__(node, logs)
+        self._rank, self._nodes = launch.rank, nodes
         self._files = files
         self._has_processes = False
         self._stop_time: float | None = None
@@ -88,6 +91,15 @@ class Agent(LocalElasticAgent):
             result: RunResult = super()._monitor_workers(worker_group)
         self._has_processes = False
         return result
+
+    def _exit_barrier(self) -> None:
+        """Let only worker 0 wait, because it hosts the store. The others exit and free their GPUs."""
+        store: Any = self.get_worker_group().store
+        keys = [f"backupsync/finished/{rank}" for rank in range(self._nodes)]
+        with suppress(RuntimeError):  # a worker is gone, which the planner handles
+            store.set(keys[self._rank], "1")
+            if self._rank == 0:
+                store.wait(keys, _STORE_TIMEOUT)
 
     def _wait(self, pids: dict[int, int]) -> dict[int, int | None]:
         """Return the exit codes by rank once one process has failed or all have exited.

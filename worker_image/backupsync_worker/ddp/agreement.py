@@ -30,9 +30,12 @@ class AgreeingHooks(Hooks):
         reporter: Reporter,
         on_all_reduce: Callable[[Any], None],
         on_plain_backward: Callable[[], None],
+        on_plain_iteration: Callable[[], None],
         on_use: Callable[[], None],
     ) -> None:
-        super().__init__(reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward)
+        super().__init__(
+            reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward, on_plain_iteration
+        )
         self._on_use = on_use
         self._announced = ""
         self._verdict: bool | None = None
@@ -96,6 +99,14 @@ def claim_warnings() -> bool:
 def all_use_loopback() -> bool:
     """Whether `MASTER_ADDR` is a loopback address in every rank. Valid once all ranks agree."""
     return not _store().check(["remote"])
+
+
+def share_address(address: str | None) -> str | None:
+    """Publish the address of an aggregator that only observes or, given None, read it if it is there."""
+    key = f"observer/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
+    if address is not None:
+        _store().set(key, address)
+    return _store().get(key).decode() if _store().check([key]) else None
 
 
 def _store() -> Any:

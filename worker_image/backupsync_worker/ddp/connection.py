@@ -4,10 +4,12 @@ import secrets
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import zmq
 
+from backupsync import reasons
 from backupsync.connector import Connector
 from backupsync.errors import Refused
 from backupsync.run_warnings import Remark
@@ -19,6 +21,8 @@ from backupsync.zmq_client import SLICE, ConnectionLost, Link
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5
 """How long a slow rank waits for a decision before it computes the pass."""
+_HEARTBEATS: Final = 3
+"""The first protocol version that has heartbeats and agents."""
 _NEVER_ASKS: Final = wire.Pace(slow=False)
 
 
@@ -31,6 +35,8 @@ class Credentials(NamedTuple):
     rank: int
     attempt: int = 1
     wire: WireSpec = WireSpec()
+    agent: bool = False
+    """Whether this is the agent of that rank's worker."""
 
 
 def say(message: str) -> None:
@@ -38,12 +44,25 @@ def say(message: str) -> None:
     sys.stderr.write(f"backupsync: {message}\n")
 
 
+def observation_failed(what: str, error: Exception) -> Remark:
+    """Return the warning that `what` is missing because of an error."""
+    fact = f"the job cannot see {what}, because observing the script failed with {error!r:.300}"
+    return Remark(reasons.OBSERVATION_LIMITED, fact, "training is not affected; please report this error")
+
+
 class Connection:
     """Connects in the background, and again after a loss. No method raises, and all are thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_backups: bool = True) -> None:
+        self.has_backups = has_backups
+        """Whether the job has had backup workers at any time."""
         self.pace = _NEVER_ASKS
         """When the rank should `ask`."""
+        self.heartbeat: Callable[[], wire.Heartbeat] | None = None
+        """Called in the background a few times per second, also without a connection."""
+        self.read_stack: Callable[[int], wire.Position | None] = lambda _: None
+        self._credentials: Credentials | None = None
+        self._heartbeat_due = 0.0
         self._protocol = wire.DDP_PROTOCOL
         self._lock = threading.RLock()
         self._link: Link[wire.ToRank] | None = None
@@ -54,9 +73,23 @@ class Connection:
 
     def open(self, credentials: Credentials) -> None:
         """Connect. Returns once connected, or after `wire.timeoutSeconds` while the attempts go on."""
-        self._thread = threading.Thread(target=self._run, args=(credentials,), name="backupsync", daemon=True)
-        self._thread.start()
+        self.start(credentials)
         self._connected.wait(credentials.wire.timeout_seconds)
+
+    def start(self, credentials: Credentials | None) -> None:
+        """Run the background thread, and have it use these credentials in place of any earlier ones."""
+        with self._lock:
+            self._disconnect()
+            self._credentials = credentials
+            self._connected.clear()
+            if self._thread is None or not self._thread.is_alive():  # a forked rank has no thread yet
+                self._thread = threading.Thread(target=self._run, name="backupsync", daemon=True)
+                self._thread.start()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the aggregator is connected now."""
+        return self._link is not None
 
     def send(self, message: wire.FromRank) -> None:
         """Send a message if there is a connection."""
@@ -113,6 +146,9 @@ class Connection:
                         self._decisions[iteration, index] = skip
                     case wire.PaceV1() as pace:
                         self.pace = wire.convert(pace, wire.Pace)
+                        self.has_backups |= self.pace.slow or self.pace.asks_if_late
+                    case wire.Stack(rank):
+                        self.send(wire.Stack(rank, self.read_stack(rank)))
                     case _:
                         self._disconnect()
         except ConnectionLost:
@@ -124,11 +160,22 @@ class Connection:
             self._link.close(linger)
         self._link, self.pace, self._decisions = None, _NEVER_ASKS, {}
 
-    def _run(self, credentials: Credentials) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    def _run(self) -> None:
+        while not self._closing.is_set():
+            if (credentials := self._credentials) is None:
+                self._send_heartbeat(1.0)
+                time.sleep(_RETRY_SECONDS)  # holds no lock, as the script may fork its ranks
+                continue
+            context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+            self._serve(context, credentials)
+            with self._lock:
+                self._disconnect(linger=2.0)
+            context.term()
+
+    def _serve(self, context: "zmq.Context[zmq.Socket[bytes]]", credentials: Credentials) -> None:
         connector = Connector(context, credentials.endpoint, credentials.key, credentials.wire, wire.TO_RANK)
         reported, patience = False, time.monotonic() + credentials.wire.timeout_seconds
-        while not self._closing.is_set():
+        while not self._closing.is_set() and credentials is self._credentials:
             try:
                 if self._link is None:
                     self._connect(connector, credentials)
@@ -136,33 +183,49 @@ class Connection:
                         say(f"rank {credentials.rank} has connected to the aggregator")
                     reported, patience = False, 0.0
             except (ConnectionLost, Refused, zmq.ZMQError) as error:
-                if not reported and time.monotonic() > patience and not self._closing.is_set():
+                if credentials.agent:  # its ranks report the problem
+                    if isinstance(error, Refused) and error.code == RefusalCode.PROTOCOL:
+                        self._closing.wait()
+                elif not reported and time.monotonic() > patience and not self._closing.is_set():
                     reported = True
                     say(
                         f"rank {credentials.rank} trains as plain DDP until it can connect to "
                         f"{credentials.endpoint}: {error.detail if isinstance(error, Refused) else error}"
                     )
-            self._closing.wait(_RETRY_SECONDS)
+            self._send_heartbeat(interval := min(1.0, credentials.wire.heartbeat_seconds))
+            self._closing.wait(min(_RETRY_SECONDS, interval))
             with self._lock:
                 self._receive()
-        with self._lock:
-            self._disconnect(linger=2.0)
-        context.term()
+
+    def _send_heartbeat(self, interval: float) -> None:
+        try:
+            beat = self.heartbeat() if self.heartbeat else None
+        except Exception as error:
+            self.warn(observation_failed("where a rank hangs", error))
+            beat = wire.Heartbeat(progress=time.monotonic_ns())  # so that nobody is blamed
+        if beat and self._link and self._protocol >= _HEARTBEATS and time.monotonic() >= self._heartbeat_due:
+            self._heartbeat_due = time.monotonic() + 0.9 * interval
+            self.send(beat)
 
     def _connect(self, connector: Connector[wire.ToRank], own: Credentials) -> None:
-        for protocol in reversed(wire.SUPPORTED_DDP_PROTOCOLS):
+        proof = wire.AgentProof if own.agent else wire.RankProof
+        protocols = [one for one in wire.SUPPORTED_DDP_PROTOCOLS if one >= _HEARTBEATS or not own.agent]
+        for protocol in reversed(protocols):
             hello = wire.RankHello(own.job, own.rank, own.attempt, protocol, secrets.token_bytes(32))
             try:
-                link, _ = connector.connect(hello, wire.RankProof, wire.RankWelcome, 0, self._check_open)
+                link, _ = connector.connect(hello, proof, wire.RankWelcome, 0, self._check_open)
                 break
             except Refused as error:
-                if error.code != RefusalCode.PROTOCOL or protocol == wire.SUPPORTED_DDP_PROTOCOLS[0]:
+                if error.code != RefusalCode.PROTOCOL or protocol == protocols[0]:
                     raise
         with self._lock:
+            if own is not self._credentials:
+                link.close()
+                return
             self._link, self._protocol = link, protocol
             for notice in self._notices.values():
                 self.send(notice)
-        self._connected.set()
+            self._connected.set()
 
     def _check_open(self) -> None:
         if self._closing.is_set():

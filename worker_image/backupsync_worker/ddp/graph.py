@@ -2,9 +2,11 @@
 
 import sys
 import traceback
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import fields, is_dataclass
 from functools import cache, lru_cache
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -18,6 +20,8 @@ from backupsync.runtime.patches import Patch
 from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
+_MAX_INPUTS: Final = 256
+"""The items of one list, dictionary or object that are searched for tensors."""
 _BUILT_IN: Final = frozenset(kind for kind in vars(torch._C._functions).values() if isinstance(kind, type))
 
 
@@ -168,3 +172,20 @@ class CommunicationCounter:
 
     def _pause(self, *_: Any) -> None:
         self.count += self._before is None or count_collectives() != self._before
+
+
+def tensors_in(value: Any, depth: int = 4) -> list[Tensor]:
+    """Find the tensors in containers, dataclasses and other objects that hold a batch."""
+    if isinstance(value, Tensor):
+        return [value]
+    parts: Iterable[Any] = ()
+    if isinstance(value, list | tuple):
+        parts = value
+    elif isinstance(value, Mapping):
+        parts = value.values()
+    elif not callable(value):  # a module, a class or a tokenizer holds no data
+        names = [one.name for one in fields(value)] if is_dataclass(value) else ()
+        parts = [getattr(value, name, None) for name in names] or getattr(value, "__dict__", {}).values()
+    return (
+        [one for part in islice(parts, _MAX_INPUTS) for one in tensors_in(part, depth - 1)] if depth else []
+    )

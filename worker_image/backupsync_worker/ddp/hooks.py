@@ -1,13 +1,13 @@
 """Wraps DDP's forward pass and `torch.autograd.backward`, and computes or skips each backward pass."""
 
+import gc
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Hashable, Iterable, Mapping
+import time
+from collections.abc import Callable, Hashable
 from contextlib import ExitStack
-from dataclasses import fields, is_dataclass
 from functools import partial
-from itertools import islice
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
+from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
@@ -22,9 +23,10 @@ from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP
 from backupsync.run_warnings import Remark
 from backupsync.runtime.patches import Function, Patch, around
-from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of, script_line
+from backupsync_worker.ddp.graph import CommunicationCounter, Graph, kind_of, script_line, tensors_in
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
+from backupsync_worker.ddp.without_ddp import StepObserver
 
 _REINSPECT: Final = 20
 """Iterations after which a graph that could not be skipped is inspected again."""
@@ -35,10 +37,14 @@ _COLLECTIVES: Final = (
     "all_gather_single",
     "broadcast",
     "barrier",
+    "monitored_barrier",
     "reduce",
+    "reduce_scatter",
+    "_reduce_scatter_base",
+    "reduce_scatter_single",
+    "alltoall_base",
+    "all_to_all_single",
 )
-_MAX_INPUTS: Final = 256
-"""The items of one list, dictionary or object that are searched for tensors."""
 _OPTIONS: Final = Problem(
     "the script calls backward with retain_graph, create_graph or inputs",
     "add up the losses, and call backward once without these options",
@@ -54,7 +60,8 @@ class Hooks:
 
     `agree` is called once per DDP model, after its first all-reduce, and says whether all ranks have these
     hooks. Only then do they add collectives. All ranks call `on_all_reduce` after DDP's, so it may use them
-    too. `on_plain_backward` follows each backward pass until the script runs a DDP model.
+    too. Until the script runs a DDP model, `on_plain_backward` follows each backward pass, and
+    `on_plain_iteration` each iteration. The latter also follows an all-reduce that some ranks may miss.
     """
 
     def __init__(
@@ -63,14 +70,17 @@ class Hooks:
         on_all_reduce: Callable[[Any], None] = lambda _: None,
         agree: Callable[[Any], bool] = lambda _: True,
         on_plain_backward: Callable[[], None] = lambda: None,
+        on_plain_iteration: Callable[[], None] = lambda: None,
     ) -> None:
         self.reporter, self._on_all_reduce = reporter, on_all_reduce
         self._agree, self._on_plain_backward = agree, on_plain_backward
+        self._on_plain_iteration = on_plain_iteration
         self.used = False
         """Whether the script has run a DDP model."""
+        self.balances = False
+        """Whether the script balances its batches, which rules out skipping."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
-        self._thread: int | None = None
-        """The thread of the last DDP forward pass with gradients."""
+        self.steps = StepObserver(reporter, on_plain_iteration)
         self._in_backward = self._observing = False
         self._reads_activations = ""
         """The line that has asked for the gradient of an activation since the last backward pass."""
@@ -79,7 +89,7 @@ class Hooks:
         """Those registered since the last backward pass, which its graph does not show."""
         self._unscaled: Tensor | None = None
         self._gradient_watch, self._patches = ExitStack(), ExitStack()
-        self._loading: ExitStack | None = None
+        self._times_loading = self._times_streams = False
 
     def install(self) -> None:
         """Patch torch."""
@@ -91,6 +101,8 @@ class Hooks:
             (Patch.DDP_OBSERVATION, Tensor, "register_hook", self._register_hook),
             (Patch.DDP_OBSERVATION, Tensor, "retain_grad", self._retain_grad),
             (Patch.DDP_OBSERVATION, dist.Work, "wait", self._collective),
+            (Patch.DDP_OBSERVATION, Join, "__exit__", self._collective),
+            (Patch.DDP_OBSERVATION, DistributedDataParallel, "_match_all_reduce_for_bwd_pass", self._joined),
             *(
                 (Patch.DDP_OBSERVATION, dist.ProcessGroup, name, self._collective)
                 for name in _COLLECTIVES
@@ -111,25 +123,37 @@ class Hooks:
     def _uninstall(self) -> None:
         """With the Python reducer, torch.compile traces DDP itself, and the hooks would break its graph."""
         self.used = True
+        self.steps.stop()
         self._patches.close()
         self._report(_OTHER_REDUCER)
 
     def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.used = True
+        self.steps.stop()
         self._gradient_watch.close()
         if self._in_backward or not torch.is_grad_enabled() or not self._supports(ddp):
             return original(ddp, *args, **kwargs)
-        self._thread = threading.get_native_id()
         buffers = ddp.named_module_buffers if ddp.will_sync_module_buffers() else ()
         self.reporter.before_forward(ddp.device, next(iter(buffers), "")[:200])
         result = original(ddp, *args, **kwargs)
         if (model := self._models.get(ddp)) is None:
             model = self._models[ddp] = Model(ddp, self._agree)
         self._report(model.on_forward())
-        self.reporter.begin_forward(_tensors((args, kwargs)))
-        if self.reporter.injects and self._loading is None:
-            self._loading = Patch.DDP_INJECTION.wrap(_BaseDataLoaderIter, "__next__", _uncompiled(self._load))
+        self.reporter.begin_forward(tensors_in((args, kwargs)))
+        self._time_host()
         return result
+
+    def _time_host(self) -> None:
+        if not self._times_loading:
+            self._times_loading = True
+            Patch.DDP_STEPS.wrap(_BaseDataLoaderIter, "__next__", _uncompiled(self._load))
+            Patch.DDP_STEPS.add_hook(gc.callbacks.append, self.reporter.host.on_gc)
+            functional = sys.modules.get("torch.distributed._functional_collectives")  # DTensor uses them
+            for name in ("wait", "trigger_wait"):
+                if not self.used and hasattr(
+                    owner := getattr(functional, "AsyncCollectiveTensor", None), name
+                ):
+                    Patch.DDP_STEPS.wrap(owner, name, _uncompiled(self._collective))
 
     def _supports(self, ddp: Any) -> bool:
         if ddp._use_python_reducer or ddp._delay_all_reduce_all_params:
@@ -149,14 +173,22 @@ class Hooks:
         return original(ddp, output)
 
     def _collective(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if self._in_backward or threading.get_native_id() != self._thread:
+        if not self.reporter.is_timed():
             return original(*args, **kwargs)
         return self.reporter.collective(partial(original, *args, **kwargs))
 
+    def _joined(self, original: Function, ddp: Any) -> None:
+        original(ddp)
+        self.reporter.count_joined_iteration()
+
     def _load(self, original: Function, iterator: Any) -> Any:
-        if threading.get_native_id() == self._thread:
-            self.reporter.load_data()
-        return original(iterator)
+        self.reporter.host.fetched_at = time.monotonic()
+        if self.reporter.host.in_loader or not self.reporter.is_timed():
+            return original(iterator)
+        self.steps.before_fetch()
+        batch = self.reporter.fetch(getattr(iterator, "_dataset", None), partial(original, iterator))
+        self.steps.after_fetch(batch)
+        return batch
 
     def _scale_loss(self, original: Function, scaler: Any, outputs: Any) -> Any:
         self._unscaled = outputs.detach() if isinstance(outputs, Tensor) else None
@@ -175,17 +207,19 @@ class Hooks:
         original(tensor)
 
     def _backward(self, original: Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
-        roots, compute = _tensors(tensors), partial(original, tensors, *args, **kwargs)
+        self.reporter.count_backward()
+        roots, compute = tensors_in(tensors), partial(original, tensors, *args, **kwargs)
         if self._observing and torch._C._current_graph_task_id() != -1:  # reentrant checkpointing
             hidden = [leaf for leaf in Graph(roots).leaves if isinstance(leaf, nn.Parameter)]
             self._nested = [*(self._nested or ()), *hidden]
-        ours = roots and not self._in_backward and threading.get_native_id() == self._thread
+        ours = roots and not self._in_backward and threading.get_native_id() == self.reporter.thread
         # This also keeps a discarded DDP model from being collected during the pass.
         pending = {ddp: model for ddp, model in self._models.items() if model.pending} if ours else {}
         if not (models := list(pending.values())):
-            compute()
-            if not self.used and torch._C._current_graph_task_id() == -1:
-                self._on_plain_backward()
+            if self.used or torch._C._current_graph_task_id() != -1:
+                compute()
+            else:
+                self._backward_without_ddp(roots, compute)
             return
         self._gradient_watch.close()
         options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
@@ -198,6 +232,26 @@ class Hooks:
             self._in_backward, self._observing, self._reads_activations = False, False, ""
             self._unscaled = self._nested = None
             self._activation_hooks.clear()
+            self.reporter.resume()
+
+    def _backward_without_ddp(self, roots: list[Tensor], compute: Callable[[], None]) -> None:
+        unscaled, self._unscaled = self._unscaled, None
+        self._activation_hooks.clear()
+        on_gpu = bool(roots) and roots[0].is_cuda
+        if not (roots and dist.is_initialized()) or (on_gpu and torch.cuda.is_current_stream_capturing()):
+            compute()
+        else:
+            self._time_host()
+            if on_gpu and not self._times_streams:  # FSDP waits for the streams of its collectives
+                self._times_streams = True
+                Patch.DDP_STEPS.wrap(torch.cuda.Stream, "wait_event", _uncompiled(self._wait_for_stream))
+            self.steps.backward(roots[0] if unscaled is None else unscaled, compute)
+        self._on_plain_backward()
+
+    def _wait_for_stream(self, original: Function, stream: Any, event: Any) -> Any:
+        if self.used or stream != self.reporter.stream:
+            return original(stream, event)
+        return self._collective(original, stream, event)
 
     def _compute_or_skip(
         self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Function | None
@@ -208,6 +262,9 @@ class Hooks:
                 self._mark(model, problem)
         permitted = self.reporter.may_skip()
         due = self.reporter.iteration % _REINSPECT == 0
+        if self.balances:
+            self._run(roots, compute)
+            return None
         if not permitted and not any(
             model.inspections[model.synchronizes] < WARM_UP or (due and model.unsafe) for model in models
         ):
@@ -265,6 +322,7 @@ class Hooks:
         engine: Any = torch.autograd.Variable._execution_engine
         end, node = partial(self.reporter.end_backward, skipped=skipped), roots[0].grad_fn
         handle = node.register_prehook(lambda _: engine.queue_callback(end)) if node else None
+        self.reporter.host.phase = "waiting" if skipped else "backward"
         try:
             backward()
         finally:
@@ -272,15 +330,23 @@ class Hooks:
                 handle.remove()
 
     def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None) -> None:
-        iteration = self.reporter.iteration
-        reduced = [model for model in models if model.after_backward(iteration, skipped=model is skipped)]
+        iteration, backups = self.reporter.iteration, self.reporter.connection.has_backups
+        reduced = [
+            model
+            for model in models
+            if model.after_backward(iteration, skipped=model is skipped, has_backups=backups)
+        ]
         common = None
         for model in reduced:
             if model.iteration is not None:
                 common = model.iteration
                 self._on_all_reduce(model.ddp)
+            elif not model.spans_all_ranks:
+                self._on_plain_iteration()
         if counted := [model for model in models if not model.pending]:
-            safe = len(counted) == 1 and counted[0].synchronizes not in counted[0].unsafe
+            safe = (
+                not self.balances and len(counted) == 1 and counted[0].synchronizes not in counted[0].unsafe
+            )
             self.reporter.end_pass(
                 loss, last=bool(reduced), skipped=bool(skipped), skippable=safe, iteration=common
             )
@@ -306,10 +372,13 @@ class Hooks:
         self._report(problem)
 
     def _report(self, problem: Problem | None) -> None:
-        if problem:
+        if problem and not (self.balances and self._models):
             line = problem.line or script_line()
             fact = f"backward passes are computed even by a late rank, because {problem.cause} ({line})"
             remedy = f"training is correct, but waits for slow workers; to allow skipping, {problem.remedy}"
+            if not self.reporter.connection.has_backups:
+                fact = f"backup workers could not skip backward passes, because {problem.cause} ({line})"
+                remedy = f"no action is needed while the job has none; to allow skipping, {problem.remedy}"
             self.reporter.connection.warn(Remark(reasons.SKIPPING_UNSAFE, fact, remedy))
 
 
@@ -324,18 +393,3 @@ def _reads_argument(hook: Function) -> bool:
         return not next(iter(inspect.signature(hook).parameters), "").startswith("_")
     except (TypeError, ValueError):
         return True
-
-
-def _tensors(value: Any, depth: int = 4) -> list[Tensor]:
-    """Find the tensors in containers, dataclasses and other objects that hold a batch."""
-    if isinstance(value, Tensor):
-        return [value]
-    parts: Iterable[Any] = ()
-    if isinstance(value, list | tuple):
-        parts = value
-    elif isinstance(value, Mapping):
-        parts = value.values()
-    elif not callable(value):  # a module, a class or a tokenizer holds no data
-        names = [one.name for one in fields(value)] if is_dataclass(value) else ()
-        parts = [getattr(value, name, None) for name in names] or getattr(value, "__dict__", {}).values()
-    return [one for part in islice(parts, _MAX_INPUTS) for one in _tensors(part, depth - 1)] if depth else []

@@ -23,6 +23,7 @@ from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync_worker.ddp.agent import POLL_SECONDS, Agent
+from backupsync_worker.ddp.agent_link import agent_connected
 from backupsync_worker.ddp.rank_files import RankFiles
 from backupsync_worker.tensors.gpu_check import find_gpu_problem
 
@@ -48,7 +49,8 @@ def main(launch: WorkerLaunch) -> int:
     with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
         files = RankFiles(Path(directory))
         files.launch.write_bytes(msgspec.json.encode(launch))
-        code = _supervise(Agent(launch, spec, files), launch)
+        with agent_connected(launch, spec, files.directory):
+            code = _supervise(Agent(launch, spec, files), launch)
     if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
         signal.raise_signal(signal.SIGKILL)
     return code

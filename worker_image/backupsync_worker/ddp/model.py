@@ -2,7 +2,8 @@
 
 DDP divides the sum of all gradients by the world size. After each of its all-reduces, the ranks also exchange
 which share of their passes they skipped, and scale the gradient to make up for it. The result therefore never
-depends on a message from the aggregator.
+depends on a message from the aggregator. Until a rank has heard of backup workers, none skips, and they make
+that exchange only now and then.
 """
 
 import sys
@@ -24,6 +25,8 @@ _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints w
     ("torch.distributed.algorithms.ddp_comm_hooks.default_hooks", name)
     for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
 }
+_EXCHANGE_EVERY: Final = 16
+"""The all-reduces between two exchanges in a job without backup workers, which may be added later."""
 
 
 class Problem(NamedTuple):
@@ -75,6 +78,10 @@ class Model:
         """The highest number that any rank gave the last all-reduce, if the ranks have exchanged it."""
         self._agree = agree
         self._agreed: bool | None = None
+        self._scales, self._all_reduces = False, 0
+        """Whether an exchange follows each all-reduce, and how many those were. All ranks agree on both."""
+        self._backups_added: Callable[[], bool] | None = None
+        """Tells whether some rank knew of backup workers at the last exchange."""
         self._observed: dict[bool, set[Hashable]] = {}
         """The custom nodes of the observed passes, by `synchronizes`."""
         self._observed_problem: Problem | None = None
@@ -101,7 +108,7 @@ class Model:
     @property
     def warmed_up(self) -> bool:
         """Whether enough iterations have shown how the script uses the model."""
-        return bool(self._agreed) and self._regular >= WARM_UP and self.synchronizes in self._observed
+        return self._scales and self._regular >= WARM_UP and self.synchronizes in self._observed
 
     def on_forward(self) -> Problem | None:
         """Note a forward pass with gradients. Returns why an earlier all-reduce went unseen, if one did."""
@@ -255,7 +262,7 @@ class Model:
         if trees and (manager := trees.get_manager(device.index or 0, create_if_none_exists=False)):
             manager.set_to_running_backward()  # else it would record a new CUDA graph for each forward pass
 
-    def after_backward(self, iteration: int, *, skipped: bool) -> bool:
+    def after_backward(self, iteration: int, *, skipped: bool, has_backups: bool) -> bool:
         """Count the pass if it reached this model. Returns whether DDP has all-reduced the gradients."""
         before, self._versions, self.iteration = self._versions, self._current_versions(), None
         known, self._reductions = self._reductions, self.ddp.reducer.get_backward_stats()
@@ -272,7 +279,9 @@ class Model:
             if self.spans_all_ranks and self._agreed is None:
                 self._agreed = self._agree(self.ddp)
             if self.spans_all_ranks and self._agreed:
-                self._scale(iteration)
+                if self._scales or self._all_reduces % _EXCHANGE_EVERY == 0:
+                    self._scale(iteration, has_backups)
+                self._all_reduces += 1
             self._passes = self._computed = 0
             self._regular += 1
         return reduced
@@ -282,15 +291,21 @@ class Model:
         communicated = self._collectives is None or count_collectives() != self._collectives
         return self.synchronizes and reached and bool(communicated or self.ddp._comm_hooks)
 
-    def _scale(self, iteration: int) -> None:
+    def _scale(self, iteration: int, has_backups: bool) -> None:
         """Turn DDP's mean over all passes into the mean over the computed ones, without waiting for a GPU."""
         group, ranks = self.ddp.process_group, self.ddp.process_group.size()
-        values = torch.zeros(ranks + 1, dtype=torch.float64, device=self.ddp.device)
-        values[ranks:].fill_(iteration)
+        values = torch.zeros(ranks + 2, dtype=torch.float64, device=self.ddp.device)
+        values[ranks].fill_(iteration)
+        if has_backups and not self._scales:
+            values[-1].fill_(1)
         if self._computed != self._passes:
             values[group.rank()].fill_(1 - self._computed / self._passes)
         group.allreduce([values], dist.ReduceOp.MAX).wait()
         self.iteration, computed = values[ranks], ranks - values[:ranks].sum()
+        if not self._scales:  # after the first exchange, use the previous answer, which the GPU already has
+            previous, self._backups_added = self._backups_added, _read_later(values[-1])
+            self._scales = previous() if previous else has_backups or self._backups_added()
+            return
         if values.is_cpu:
             if computed != ranks and (gradients := _gradients(self.parameters)):
                 torch._foreach_mul_([one.detach() for one in gradients], ranks / computed.item())
@@ -306,6 +321,19 @@ class Model:
         """Return the versions of the gradients, and of the parameters for an optimizer inside backward."""
         gradients = [(id(grad), grad._version) for one in self.parameters if (grad := one.grad) is not None]
         return gradients, sum(one._version for one in self.parameters)
+
+
+def _read_later(flag: Tensor) -> Callable[[], bool]:
+    """Return a function that reads a flag, without waiting for the work that the GPU is given meanwhile."""
+    copy = flag.to("cpu", non_blocking=True)
+    copied = torch.cuda.current_stream(flag.device).record_event() if flag.is_cuda else None
+
+    def read() -> bool:
+        if copied is not None:
+            copied.synchronize()
+        return bool(copy)
+
+    return read
 
 
 def _gradients(parameters: Iterable[Tensor]) -> list[Tensor]:

@@ -1,4 +1,9 @@
-"""DDP mode under the user's own launcher: rank 0 starts the aggregator, and tells the others where it is."""
+"""DDP mode under the user's own launcher: rank 0 starts the aggregator, and tells the others where it is.
+
+With a DDP model, the aggregator's key goes through the process group. Until then, and with FSDP, no
+collective is safe to add. An aggregator that only observes therefore has its key in torch's store, which
+others can read. It permits no skip, and sends out nothing of what it learns.
+"""
 
 import atexit
 import multiprocessing.util
@@ -7,6 +12,8 @@ import secrets
 import socket
 import subprocess
 import sys
+import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,8 +21,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from backupsync.ddp import standalone
+from backupsync.ddp.hangs import HANG_SECONDS
 from backupsync.errors import BackupSyncError
 from backupsync.spec import SkipPolicy
+from backupsync.wire.ddp_messages import Heartbeat
 from backupsync_worker.ddp.connection import Credentials, say
 from backupsync_worker.ddp.start import USE_DDP, Rank, launcher_rank
 
@@ -24,6 +33,10 @@ if TYPE_CHECKING:
     from backupsync_worker.ddp.reporter import Reporter
 
 _BROADCAST_BYTES: Final = 512
+_ADDRESS_SECONDS: Final = 15.0
+"""How long a rank waits in its first iteration for an aggregator that only observes."""
+_STANDSTILL_SECONDS: Final = 10.0
+"""Without progress for this long before the first iteration, rank 0 starts such an aggregator."""
 _MARKER: Final = "BACKUPSYNC_DDP_MARKER"
 """Names a file that child processes create, to tell their parent that they have used DDP mode."""
 
@@ -87,6 +100,14 @@ def _processes_per_worker(world: int, options: Options) -> int:
     return processes
 
 
+def _credentials(address: str, rank: int) -> Credentials | None:
+    if not (words := address.split()):
+        return None
+    port, key, *host = words  # rank 0's name for its own machine may mean nothing on this one
+    endpoint = f"tcp://{os.environ.get('MASTER_ADDR') or host[0] if host else '127.0.0.1'}:{int(port)}"
+    return Credentials(endpoint, standalone.JOB, bytes.fromhex(key), rank)
+
+
 class _OwnRank(Rank):
     def __init__(self, options: Options) -> None:
         self.options = options
@@ -96,12 +117,59 @@ class _OwnRank(Rank):
         self._parent = None if _MARKER in os.environ else self._pid
         marker = Path(os.environ.get("TMPDIR", "/tmp"), f"backupsync-{secrets.token_hex(16)}")  # noqa: S108
         self._marker = Path(os.environ.setdefault(_MARKER, str(marker)))
-        super().__init__()
+        self._lock, self._iterated, self._printed = threading.Lock(), False, -1
+        self._observer: str | None = None
+        """The address of the aggregator that only observes."""
+        super().__init__(backups=options.backup_workers, node=socket.gethostname())
+        self.connection.start(None)
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":
         from backupsync_worker.ddp.agreement import AgreeingHooks  # noqa: PLC0415 -- it imports torch
 
-        return AgreeingHooks(reporter, self._connect, self._on_plain_backward, self._note_use)
+        return AgreeingHooks(
+            reporter, self._connect, self._on_plain_backward, self._on_plain_iteration, self._note_use
+        )
+
+    def _on_plain_iteration(self) -> None:
+        if not (self._iterated or self._started) and self._pid is not None:
+            self._iterated, deadline = True, time.monotonic() + _ADDRESS_SECONDS
+            self._note_use()
+            while self._observer != "" and not self.connection.is_open and time.monotonic() < deadline:
+                self._observe()
+                time.sleep(0.05)
+
+    def _heartbeat(self) -> Heartbeat:
+        beat = super()._heartbeat()
+        idle, at = time.monotonic() - self._monitor.progressed, beat.position
+        if at and at.started and idle > _STANDSTILL_SECONDS and not self.connection.is_open:
+            self._observe()
+            if at.collective and idle > HANG_SECONDS and self._printed != beat.progress:
+                self._printed = beat.progress
+                say(
+                    f"rank {launcher_rank() or '?'} has waited for {idle:.0f} s in {at.collective} at "
+                    f"{at.line}, and cannot reach the aggregator beside rank 0; check rank 0 and its machine"
+                )
+        return beat
+
+    def _observe(self) -> None:
+        """Start or find an aggregator that only observes, unless DDP mode has its own."""
+        import torch.distributed as dist  # noqa: PLC0415 -- the script has imported it
+
+        from backupsync_worker.ddp.agreement import share_address  # noqa: PLC0415
+
+        if self._started or not self._lock.acquire(blocking=False):
+            return
+        try:
+            rank, world, own = dist.get_rank(), dist.get_world_size(), None
+            if rank == 0 and self._observer is None:
+                own = self._start_aggregator(world, self.options._replace(backup_workers=0), local=False)
+            if (address := share_address(own)) not in (None, self._observer):
+                self._observer = address
+                self.connection.start(_credentials(address or "", rank))
+        except (BackupSyncError, RuntimeError, ValueError):  # the group or its store is gone
+            self._observer = ""
+        finally:
+            self._lock.release()
 
     def _note_use(self) -> None:
         if not self._used:
@@ -120,7 +188,7 @@ class _OwnRank(Rank):
             self._prints = claim_warnings()
 
     def _warn_unused(self, fact: str, remedy: str) -> None:
-        """Print the warning, because the aggregator starts only with DDP's first all-reduce."""
+        """Print the warning, because there may be no aggregator."""
         self._claim_warnings()
         if self._prints:
             say(f"warning: {fact}; {remedy}")
@@ -143,25 +211,30 @@ class _OwnRank(Rank):
             return
         import torch  # noqa: PLC0415 -- the script imports it first
 
-        self._started, rank, world = True, torch.distributed.get_rank(), torch.distributed.get_world_size()
-        processes = _processes_per_worker(world, self.options)
-        text = self._start_aggregator(world, processes) if rank == 0 else ""
+        from backupsync_worker.ddp.agreement import all_use_loopback  # noqa: PLC0415
+
+        rank, world = torch.distributed.get_rank(), torch.distributed.get_world_size()
+        _processes_per_worker(world, self.options)
+        with self._lock:
+            self._started = True
+        self.connection.start(None)
+        if self._aggregator is not None:  # it only observed
+            self._aggregator.kill()
+            self._aggregator.wait()
+        text = self._start_aggregator(world, self.options, local=all_use_loopback()) if rank == 0 else ""
         shared = torch.tensor(
             list(text.encode().ljust(_BROADCAST_BYTES)), dtype=torch.uint8, device=ddp.device
         )
         torch.distributed.broadcast(shared, 0, group=ddp.process_group)
-        if words := bytes(shared.tolist()).decode().split():
-            port, key, *host = words  # rank 0's name for its own machine may mean nothing on this one
-            endpoint = f"tcp://{os.environ.get('MASTER_ADDR') or host[0] if host else '127.0.0.1'}:{port}"
-            self.connection.open(Credentials(endpoint, standalone.JOB, bytes.fromhex(key), rank))
+        if credentials := _credentials(bytes(shared.tolist()).decode(), rank):
+            self.connection.open(credentials)
 
-    def _start_aggregator(self, world: int, processes: int) -> str:
+    def _start_aggregator(self, world: int, options: Options, *, local: bool) -> str:
         """Return its port, its key and, for other machines, a host. A thread would compete for the GIL."""
-        from backupsync_worker.ddp.agreement import all_use_loopback  # noqa: PLC0415
-
-        local = os.environ.get("LOCAL_WORLD_SIZE") == str(world) or all_use_loopback()
+        local |= os.environ.get("LOCAL_WORLD_SIZE") == str(world)
+        processes = _processes_per_worker(world, options)
         key, workers = secrets.token_bytes(32), world // processes
-        wanted, _, port, trace, policy = self.options
+        wanted, _, port, trace, policy = options
         listen = f"tcp://{'127.0.0.1' if local else '*'}:{port}"
         if (backups := min(wanted, workers - 1)) < wanted:
             say(

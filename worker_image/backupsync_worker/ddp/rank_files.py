@@ -1,20 +1,28 @@
 """The files in which a DDP worker's processes find their job, and record why they failed."""
 
 import argparse
+import re
 import time
 import traceback
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from backupsync.runtime.crash_output import strip_module_list, summarize_crash
+from backupsync.runtime.crash_output import parse_frames, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
+from backupsync_worker.runtime.program_digests import is_user_file
 
 _SHARED_GPU: Final = (
     "NCCL needs one GPU for each process, including those of backup workers; run fewer workers or "
     "processes, and choose the GPU by LOCAL_RANK"
 )
+_FRAME: Final = re.compile(r'^  File "(.+)", line (\d+).*\n(?:    .*\n)*', re.MULTILINE)
+_MARKERS: Final = re.compile(r"^ +[~^]+\n", re.MULTILINE)
+_OTHER_PACKAGE: Final = re.compile(r"-packages/(?!torch/|backupsync)")
+_SUMMARY_LENGTH: Final = 200
+_SHORT_TRACEBACK: Final = 600
+"""A traceback of this length fits into an event with all its frames."""
 
 
 class RankFiles:
@@ -41,6 +49,7 @@ class RankFiles:
             return recorded
         cause = f"was {killed_by(code) or f'killed by signal {-code}'}" if code < 0 else _exited(code)
         stack = strip_module_list(_read(self.crash_output(rank)))
+        cause += _script_line([(file, line) for file, line, _ in parse_frames(stack)])
         return RankFailure(rank, time.time(), cause, f"{stack}\n{summarize_crash(stack)}")
 
 
@@ -57,10 +66,44 @@ def _describe(error: BaseException) -> tuple[str, str]:
     if not isinstance(error, SystemExit):
         if "Duplicate GPU detected" in str(error):
             error.add_note(_SHARED_GPU)
-        return f"raised {type(error).__name__}", "".join(traceback.format_exception(error))
+        return _with_traceback(f"raised {type(error).__name__}", error)
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     if frame.f_code is argparse.ArgumentParser.exit.__code__:
-        return _exited(error.code), str(frame.f_locals.get("message") or "")
+        message = str(frame.f_locals.get("message") or "")
+        return _exited(error.code) + _summary(message), message
     # Hydra and click catch the actual error, print it and exit.
     actual = error.__context__ if isinstance(error.code, int) else None
-    return _exited(error.code), "".join(traceback.format_exception(actual or error))
+    return _with_traceback(_exited(error.code), actual or error)
+
+
+def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
+    """Add the script's line and the error's text to `cause`. A long traceback loses its library frames."""
+    report = traceback.TracebackException.from_exception(error)
+    text = _MARKERS.sub("", "".join(report.format()))
+    frames = [(file, int(line)) for file, line in _FRAME.findall(text)]
+    if len(text) > _SHORT_TRACEBACK and (own := _script_files(frames)):
+        text = _FRAME.sub(lambda frame: frame[0] if frame[1] in own else "  ...\n", text)
+        text = re.sub(r"(?m)^(  \.\.\.\n)+", "  ... (library frames)\n", text)
+    is_code = isinstance(error, SystemExit) and isinstance(error.code, int)
+    return cause + _script_line(frames) + _summary("" if is_code else str(report)), text
+
+
+def _script_files(frames: list[tuple[str, int]]) -> set[str]:
+    """Return the user's files. Installed packages count only if the program itself is installed."""
+    files = {file for file, _ in frames if not file.startswith("<")}
+    return {file for file in files if is_user_file(Path(file))} or set(filter(_OTHER_PACKAGE.search, files))
+
+
+def _script_line(frames: list[tuple[str, int]]) -> str:
+    own = _script_files(frames)
+    return next((f" at {Path(file).name}, line {line}" for file, line in frames[::-1] if file in own), "")
+
+
+def _summary(message: str) -> str:
+    """Return one line of an error's text. A DataLoader puts the error of its process last."""
+    if not (lines := message.strip().splitlines()):
+        return ""
+    line = lines[-1 if "Original Traceback" in message else 0]
+    line = re.sub(r"^\[\S+:\d+\] ", "", line)  # Gloo starts with its own source file
+    kept = line.encode(errors="replace")
+    return f": {kept[:_SUMMARY_LENGTH].decode(errors='ignore')}{'...' * (len(kept) > _SUMMARY_LENGTH)}"

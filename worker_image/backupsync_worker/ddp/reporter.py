@@ -1,6 +1,7 @@
 """Tells the aggregator how far this rank is, and learns from it whether a pass may be skipped."""
 
 import multiprocessing
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from backupsync.inject import InjectedStep
 from backupsync.wire.ddp_messages import Done, Ready, Wait
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.graph import count_collectives, script_line
+from backupsync_worker.ddp.host_times import HostTimes
 from backupsync_worker.ddp.timing import Phase, PhaseTimer
 from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
@@ -24,7 +26,7 @@ _USAGE_SECONDS: Final = 0.2
 _BETWEEN_STALLS: Final = 16
 """If a loader that prefetches stalls more often than once in this many iterations, it cannot keep up."""
 _MAX_WAITS: Final = 8
-"""The collectives that are timed between two passes, and in one pass. An evaluation may have thousands."""
+"""The collectives that are reported one by one between two passes, and in one pass."""
 
 
 class Reporter:
@@ -35,8 +37,17 @@ class Reporter:
         connection: Connection,
         inject: Callable[[int], InjectedStep | None] = lambda _: None,
         on_done: Callable[[Done], None] = lambda _: None,
+        host: HostTimes | None = None,
     ) -> None:
-        self.connection, self._inject, self._on_done = connection, inject, on_done
+        self.connection, self._inject, self.host = connection, inject, host or HostTimes()
+        self.listeners = [on_done]
+        """Called with each report, on a GPU in another thread."""
+        self.thread: int | None = None
+        self.stream: object = None
+        """The thread and the CUDA stream of the last forward pass with gradients."""
+        self.has_waited = False
+        self.backward_passes = self._batch_size = self._usual_size = self._batch_examples = 0
+        self._batch_counted_in: int | None = None
         self.index = self._counted = self._offset = 0
         self.timer, self._device = PhaseTimer(torch.device("cpu")), "cpu"
         self._usage, self._usage_at = Usage.now(), 0.0
@@ -60,10 +71,27 @@ class Reporter:
         """The number of the current iteration, which is the same in all ranks."""
         return self._counted + self._offset
 
-    @property
-    def injects(self) -> bool:
-        """Whether there is a profile of slowness."""
-        return self._step is not None
+    def is_timed(self) -> bool:
+        """Whether the caller is part of the training step. On a GPU, backward runs in a thread of torch."""
+        in_backward = self.host.phase == "backward" and torch._C._current_graph_task_id() != -1
+        if self.host.phase == "waiting" or not (in_backward or threading.get_native_id() == self.thread):
+            return False
+        return self.stream is None or not torch.cuda.is_current_stream_capturing()
+
+    def fetch(self, dataset: object, load: Callable[[], Any]) -> Any:
+        """Fetch a batch. That counts as time between passes, also if it comes after the forward pass."""
+        if moved := (phase := self.host.phase) != "other" and self.stream == self._current_stream():
+            self.switch("other")
+
+        def delayed() -> Any:
+            self.load_data()
+            return load()
+
+        try:
+            return self.host.load(dataset, delayed)
+        finally:
+            if moved:
+                self.switch(phase)
 
     def load_data(self) -> None:
         """Call where the script loads data, or else before forward. The injected pause comes once."""
@@ -74,35 +102,86 @@ class Reporter:
 
     def collective(self, call: Callable[[], Any]) -> Any:
         """Start one of the script's collectives or wait for it, and keep a wait out of the rank's times."""
-        place: Literal["other", "forward"] = "other" if self._other is None else "forward"
-        if self._wait_counts[place] >= _MAX_WAITS or (
-            self.timer.device.type == "cuda" and torch.cuda.is_current_stream_capturing()
-        ):
+        if self.stream != self._current_stream():  # training waits only when it needs the result
             return call()
-        if place == "other":
-            self._end_other()
-        else:
-            self._end("forward")
-        self._collectives, result = None, call()
+        phase, began = self.host.phase, time.monotonic()
+        self.switch("waiting")
+        try:
+            self._collectives, result = None, call()
+        finally:
+            self.host.phase = phase
         if not isinstance(result, torch.distributed.Work):  # NCCL may wait in the call, and return None
-            self._end_wait(place, script_line())
+            self.has_waited = True
+            self.host.waited += time.monotonic() - began
+            if phase in ("other", "forward") and self._wait_counts[phase] < _MAX_WAITS:
+                self._end_wait("other" if phase == "other" else "forward", script_line())
+            else:
+                self.timer.end("waiting")
         return result
 
     def before_forward(self, device: torch.device, buffer: str) -> None:
         """Call before DDP broadcasts the buffers; `buffer` names one of them if it will."""
         if device.type == "cuda" and self.timer.device.type != "cuda":
             self.timer, self._device = PhaseTimer(device), f"{device} ({torch.cuda.get_device_name(device)})"
+        self.thread, self.host.thread = threading.get_native_id(), threading.get_ident()
+        self.stream, self.host.out_of_data = self._current_stream(), False
         self.load_data()
         other = self._end_other()
         if buffer and self._other is None:
             self._end_wait("buffers", buffer)
         self._other, self._waited_for_gpu = self._other or other, False
+        self.host.phase, self.host.after_model, self.timer.after_model = "forward", False, False
 
     def begin_forward(self, inputs: list[Tensor]) -> None:
         """Call when the module's own forward pass begins."""
         self.timer.end("waiting")
-        self._examples, self._in_forward = next((one.size(0) for one in inputs if one.dim()), 0), True
+        self._examples, self._in_forward = 0, True
+        self.add_inputs(inputs)
+
+    def add_inputs(self, inputs: list[Tensor]) -> None:
+        """Count the input of a forward pass."""
+        self._examples += next((one.size(0) for one in inputs if one.dim()), 0)
         self._size += sum(one.numel() for one in inputs)
+
+    def set_batch_size(self, size: int, usual: int = 0) -> None:
+        """Give the size of a balanced batch, which the model's inputs may not show, or 0 after its end."""
+        self._batch_size, self._usual_size, self._batch_counted_in = size, usual, None
+
+    def count_backward(self) -> None:
+        """Call before any backward pass. A balanced batch counts once in each iteration that uses it."""
+        self.backward_passes += 1
+        if self._batch_counted_in != self._counted:
+            self._batch_counted_in = self._counted
+            self._batch_examples += self._batch_size
+
+    def count_joined_iteration(self) -> None:
+        """Call when the other ranks have trained an iteration, while this one waits in `join()`."""
+        self._counted += 1
+
+    def switch(self, phase: Literal["other", "forward", "backward", "waiting"]) -> None:
+        """End the current phase, and begin this one."""
+        if self.host.phase == "other":
+            self._end_other()
+        elif self.host.phase == "waiting":
+            self.timer.end("waiting")
+        else:
+            self._end(self.host.phase)
+        self.host.phase = phase
+
+    def resume(self) -> None:
+        """Call after a backward pass of a DDP script, which may not have been the one that ends the pass."""
+        self.host.phase = "other" if self._other is None else "forward"
+
+    def discard_forward(self) -> None:
+        """Count the forward pass so far as time between passes, because no backward pass follows it."""
+        seconds = self.timer.seconds
+        self.timer.end(
+            "other",
+            lambda: seconds.update(
+                {"other": seconds["other"] + seconds["forward"], "forward": 0, "after_model": 0}
+            ),
+        )
+        self._examples, self._size, self._other, self.host.phase = 0, 0, None, "other"
 
     def end_forward(self) -> None:
         """Call when the forward pass ends."""
@@ -113,6 +192,7 @@ class Reporter:
                 count_collectives(),
             )
             self._end("forward", self._sender(self._ready()) if self._communicates else None)
+            self.timer.after_model = self.host.after_model = True
 
     def may_skip(self) -> bool:
         """Call when the backward pass begins. Only a rank that is slow or had late data waits here."""
@@ -135,13 +215,21 @@ class Reporter:
 
     def end_backward(self, *, skipped: bool) -> None:
         """Call when the gradients are computed, before DDP waits for its all-reduces."""
+        self.host.phase = "waiting"
         if skipped:
             self.timer.end("backward")
         else:
             self._end("backward")
 
     def end_pass(
-        self, loss: Tensor, *, last: bool, skipped: bool, skippable: bool, iteration: Tensor | None = None
+        self,
+        loss: Tensor | None,
+        *,
+        last: bool,
+        skipped: bool,
+        skippable: bool,
+        iteration: Tensor | None = None,
+        ddp: bool = True,
     ) -> None:
         """Report the pass, and go on to the next. `iteration` is the highest number in any rank."""
         done = Done(
@@ -150,19 +238,27 @@ class Reporter:
             last=last,
             skipped=skipped,
             skippable=skippable,
-            examples=self._examples,
+            examples=self._batch_examples if self._batch_size else self._examples,
             size=self._size,
             device=self._device,
+            ddp=ddp,
+            balanced_size=self._usual_size,
         )
-        plain = type(loss) is Tensor and loss.numel() == 1 and loss.is_floating_point()
-        known = plain and (loss.is_cpu or loss.device == self.timer.device)
-        copy = loss.detach().to("cpu", non_blocking=True) if known else None
+        done, copy = self.host.complete(done), None
+        if type(loss) is Tensor and loss.numel() == 1 and loss.is_floating_point():
+            known = loss.is_cpu or loss.device == self.timer.device
+            copy = loss.detach().to("cpu", non_blocking=True) if known else None
         common = None if iteration is None else iteration.to("cpu", non_blocking=True)
         self.timer.end("all_reduce", partial(self._send_done, done, copy, common, self._counted))
         self.index, self._size, self._other = self.index + 1, 0, None
+        self._examples = self._examples if ddp else 0  # one forward pass may serve two DDP models
+        self._batch_examples = 0
         self._wait_counts.clear()
         if last:
             self._counted, self.index, self._passes, self._began = self._counted + 1, 0, self.index, False
+
+    def _current_stream(self) -> object:
+        return torch.cuda.current_stream(self.timer.device) if self.timer.device.type == "cuda" else None
 
     def _end(self, phase: Phase, then: Callable[[], None] | None = None) -> None:
         if self._step is not None:
@@ -216,7 +312,9 @@ class Reporter:
             other=seconds["other"],
             forward=seconds["forward"],
             backward=seconds["backward"],
+            after_model=min(seconds["forward"], seconds["after_model"]),
             cpu=max(0.0, self._usage.cpu - before.cpu),
+            system=max(0.0, self._usage.system - before.system),
             run_queue=max(0.0, self._usage.run_queue - before.run_queue),
             throttled=max(0.0, self._usage.throttled - before.throttled),
             loss=None if loss is None else loss.item(),
@@ -224,4 +322,5 @@ class Reporter:
         seconds.clear()
         self._waits.clear()
         self.connection.send(done)
-        self._on_done(done)
+        for listener in self.listeners:
+            listener(done)

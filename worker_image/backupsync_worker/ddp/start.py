@@ -20,13 +20,15 @@ from backupsync_lightning_hook import after_import
 import backupsync.ddp.decisions  # noqa: F401 -- before a module of the script can shadow its imports
 from backupsync import reasons
 from backupsync.inject import InjectedStep
-from backupsync.launch_config import WorkerLaunch
+from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
 from backupsync.run_warnings import Remark
 from backupsync.runtime.import_path import prepend_import_path
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.ddp_messages import Done
+from backupsync.wire.ddp_messages import Done, Heartbeat
 from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials
+from backupsync_worker.ddp.heartbeat import RankMonitor
+from backupsync_worker.ddp.host_times import HostTimes
 from backupsync_worker.ddp.one_machine import watch_claimed_ranks
 from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 
 _PLAIN_PASSES: Final = 10
 """A script may run fewer backward passes before its DDP model without a warning, as to find a batch size."""
+_ONLY_OBSERVE: Final = "; to only find slow and hung ranks, run without backup workers"
 USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
 
 
@@ -60,11 +63,17 @@ class Rank:
         inject: Callable[[int], InjectedStep | None] = lambda _: None,
         on_done: Callable[[Done], None] = lambda _: None,
         *,
+        backups: int,
+        node: str,
         prints: bool = True,
     ) -> None:
         Rank.current = self
-        self.connection = Connection()
-        self._hooks: Hooks | None = None
+        self.backups = backups
+        """The value of b when the rank started."""
+        self.connection, host = Connection(has_backups=backups > 0), HostTimes()
+        self._monitor = RankMonitor(node, host, self.connection.warn)
+        self.connection.heartbeat = self._heartbeat
+        self.hooks: Hooks | None = None
         self._prints = prints
         """Whether this rank prints the warnings that have no aggregator to go to."""
         self._plain_passes = 0
@@ -73,10 +82,13 @@ class Rank:
         def install(*_: object) -> None:
             from backupsync_worker.ddp import reporter  # noqa: PLC0415 -- it imports torch
 
-            self._hooks = self._create_hooks(reporter.Reporter(self.connection, inject, on_done))
-            self._hooks.install()
+            self.hooks = self._create_hooks(reporter.Reporter(self.connection, inject, on_done, host))
+            self.hooks.install()
 
         after_import("torch", install)
+
+    def _heartbeat(self) -> Heartbeat:
+        return self._monitor.heartbeat()
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":
         from backupsync_worker.ddp.hooks import Hooks  # noqa: PLC0415
@@ -91,6 +103,8 @@ class Rank:
             self._collectives = count_collectives()
         elif self._plain_passes == _PLAIN_PASSES:
             alone = self._collectives is not None and self._collectives == count_collectives()
+            if not (alone or self.backups):
+                return
             self._warn_unused(
                 f"the script ran its first {_PLAIN_PASSES} backward passes without a DistributedDataParallel "
                 "model, and backup workers have no effect on such passes: "
@@ -99,14 +113,14 @@ class Rank:
                     if alone
                     else "its ranks communicated in another way, as with FSDP or a manual all-reduce"
                 ),
-                f"unless the script does so later, {USE_DDP}",
+                f"unless the script does so later, {USE_DDP}" + ("" if alone else _ONLY_OBSERVE),
             )
 
     def _warn_unused(self, fact: str, remedy: str) -> None:
         self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
 
     def _check_use(self) -> None:
-        if self._hooks is None or not self._hooks.used:
+        if self.hooks is None or not self.hooks.used:
             fact = (
                 "the script never ran a DistributedDataParallel model, so its ranks ran as independent "
                 "copies, unless it exchanges gradients in another way"
@@ -115,9 +129,12 @@ class Rank:
 
     def close(self, *, finished: bool) -> None:
         """Send the last reports. `finished` says that the script has ended without an error."""
-        if self._hooks is not None:
-            self._hooks.reporter.timer.close()
-        if finished and self._plain_passes < _PLAIN_PASSES:
+        if self.hooks is not None:
+            if finished:
+                self.hooks.steps.end_if_due()
+            self.hooks.reporter.timer.close()
+        observed = self.hooks is not None and self.hooks.reporter.iteration and not self.backups
+        if finished and self._plain_passes < _PLAIN_PASSES and not observed:
             self._check_use()
         self.connection.close(finished=finished, prints=self._prints)
 
@@ -133,6 +150,8 @@ def in_job(launch: WorkerLaunch) -> Iterator[None]:
     own = Rank(
         lambda iteration: injector.begin(iteration, iteration * aggregation.total + launch.rank),
         partial(_export, metrics),
+        backups=aggregation.backup_workers,
+        node=os.environ.get(NODE_VARIABLE, ""),
         prints=rank == 0,
     )
     watch_claimed_ranks(launch, own.connection.warn)

@@ -13,7 +13,7 @@ import torch
 from backupsync.inject import InjectedStep
 from backupsync_worker.training.slowness_injection import pause
 
-Phase = Literal["other", "forward", "backward", "all_reduce", "waiting"]
+Phase = Literal["other", "forward", "backward", "all_reduce", "waiting", "after_model"]
 _SHARES: Final = {"forward": 1 / 3, "backward": 2 / 3}
 """How an injected step time is divided."""
 _CLOSE_SECONDS: Final = 10.0
@@ -31,9 +31,11 @@ class PhaseTimer:
         self.device = device
         self.seconds: defaultdict[Phase, float] = defaultdict(float)
         """Valid in a callback of `end`, and after `synchronize`."""
+        self.after_model = False
+        """While this is set, time in `forward` also counts as `after_model`."""
         self._began: Any = None
         self._recorded: Any = None
-        self._events: queue.Queue[tuple[Any, Phase, Callable[[], None] | None] | None] = queue.Queue()
+        self._events: queue.Queue[tuple[Any, list[Phase], Callable[[], None] | None] | None] = queue.Queue()
         self._thread = threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True)
         if device.type == "cuda":
             self._thread.start()
@@ -43,15 +45,17 @@ class PhaseTimer:
 
         Returns a function that gives this time without waiting, or 0 if the device is not here yet.
         """
+        phases: list[Phase] = [phase, "after_model"] if phase == "forward" and self.after_model else [phase]
         if self._thread.is_alive():
             event: Any = torch.cuda.Event(enable_timing=True, blocking=True)  # type: ignore[no-untyped-call]
             event.record(torch.cuda.current_stream(self.device))
-            self._events.put((event, phase, then))
+            self._events.put((event, phases, then))
             before, self._recorded = self._recorded or event, event
             return lambda: before.elapsed_time(event) / 1000 if event.query() and before.query() else 0.0
         now = time.monotonic()
         seconds, self._began = now - (self._began or now), now
-        self.seconds[phase] += seconds
+        for one in phases:
+            self.seconds[one] += seconds
         if then is not None:
             then()
         return lambda: seconds
@@ -81,12 +85,13 @@ class PhaseTimer:
     def _follow_device(self) -> None:
         torch.cuda.set_device(self.device)
         while (item := self._events.get()) is not None:
-            event, phase, then = item
+            event, phases, then = item
             # A CUDA error also reaches the script, which must not hang on this queue.
             with suppress(Exception):
                 event.synchronize()
                 began, self._began = self._began or event, event
-                self.seconds[phase] += max(0.0, began.elapsed_time(event) / 1000)
+                for one in phases:
+                    self.seconds[one] += max(0.0, began.elapsed_time(event) / 1000)
                 if then is not None:
                     then()
             self._events.task_done()

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+import backupsync_lightning_hook
+
 import backupsync
 import backupsync_worker
 from backupsync.runtime.patches import Patch
@@ -24,7 +26,9 @@ _CONFIGURATION: Final = re.compile(r"(\.(py|ya?ml|toml|ini|cfg|gin)|(conf|param|
 _LARGEST: Final = 1 << 20
 """Maximum size of a configuration file in bytes; a larger file is treated as data."""
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
-_OURS: Final = Path(backupsync.__file__).parent, Path(backupsync_worker.__file__).parent
+_OURS: Final = tuple(
+    Path(str(one.__file__)).parent for one in (backupsync, backupsync_worker, backupsync_lightning_hook)
+)
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
 _MAX_NAME: Final = 512
 

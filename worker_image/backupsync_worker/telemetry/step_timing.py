@@ -4,6 +4,7 @@ Comparing CPU time with wall time distinguishes a slow program from a busy or th
 """
 
 import os
+import resource
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -28,11 +29,14 @@ class Usage:
     cpu: float
     run_queue: float
     throttled: float
+    system: float = 0.0
+    """The part of `cpu` that was spent in the kernel."""
 
     @staticmethod
     def now() -> "Usage":
         """Read the kernel's counters."""
-        return Usage(time.process_time(), _run_queue.seconds(), _throttled_seconds())
+        system = resource.getrusage(resource.RUSAGE_SELF).ru_stime
+        return Usage(time.process_time(), _run_queue.seconds(), _throttled_seconds(), system)
 
 
 @dataclass

@@ -94,6 +94,7 @@ class GradientTask:
         """Where it was read from."""
         self._member, self._attempt, self._injected = member, attempt, injected
         self._training, self._steps = spec.training, spec.aggregation.steps
+        self._share = spec.share_of(assign.ticket)
         self._parts = spec.training.accumulate
         """Micro-batches per mini-batch."""
         self._accumulation: Accumulation | None = None
@@ -121,8 +122,8 @@ class GradientTask:
 
     @property
     def size(self) -> int:
-        """The tensor elements in the mini-batch; 0 if the program loads it itself."""
-        return count_elements([one.data for one in self.batches or ()])
+        """The tensor elements in the mini-batch, scaled to a full one; 0 if the program loads it itself."""
+        return round(count_elements([one.data for one in self.batches or ()]) / self._share)
 
     def announce_start(self) -> None:
         """Tell the aggregator that the mini-batch is loaded. An injected pause counts as a stalled loader."""

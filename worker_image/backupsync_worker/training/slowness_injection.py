@@ -34,11 +34,11 @@ class SlownessInjector:
             else None
         )
 
-    def begin(self, iteration: int, ticket: int) -> InjectedStep | None:
+    def begin(self, iteration: int, ticket: int, share: float = 1.0) -> InjectedStep | None:
         """Return the step's injected slowness, if any. Kills this process if the profile requires it."""
         if self._injector is None:
             return None
-        step = self._injector.steps(iteration, ticket, self._steps)
+        step = self._injector.steps(iteration, ticket, self._steps).scaled(share)
         if step.kill:
             _log.warning(
                 "this worker kills itself at iteration %d to simulate a failure, as a Kill rule in the "

@@ -166,6 +166,7 @@ class WorkerLoop:
         if dataset is not self._dataset:
             training = self._spec.training
             settings = {"collate": self._collate, "loader": training.loader, "steps": self._steps}
+            settings["balanced"] = training.min_batch_size is not None
             self.open(
                 partial(Batches, dataset, training.batch_size, micro_batches=training.accumulate), **settings
             )
@@ -362,7 +363,7 @@ class WorkerLoop:
     def _begin(self, assign: Assign) -> GradientTask | None:
         """Read the ticket's mini-batch and prepare the model. Returns None if there is no data."""
         self._seen_iteration = assign.iteration
-        injected = self._pacer.begin(assign.iteration, assign.ticket)
+        injected = self._pacer.begin(assign.iteration, assign.ticket, self._spec.share_of(assign.ticket))
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
         if self._spec.aggregation.adaptive_wait and self._member.protocol >= OVERLAP:
             task.estimate = self._estimate

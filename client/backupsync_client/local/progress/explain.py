@@ -7,7 +7,7 @@ from backupsync.lifecycle.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
-from backupsync_client.formatting import chief_wait, plural
+from backupsync_client.formatting import chief_wait, explain_waiting, plural
 from backupsync_client.local.events import Event
 from backupsync_client.local.state_directory import FINISHED, JobDirectory
 
@@ -21,6 +21,7 @@ def explain_job(directory: JobDirectory, events: Iterable[Event]) -> Iterator[st
         -descriptions.EVENTS_SHOWN :
     ]
     yield from lines
+    lines += [condition.message for condition in status.conditions]
     for line in directory.read_explanation():
         if not any(shown.endswith(line) for shown in lines):
             yield f"decision: {line}"
@@ -51,6 +52,7 @@ def explain_stragglers(
 def explain_status(status: JobStatus) -> Iterator[str]:
     """Yield the conditions, the aggregator's state, crashes and rejected peers."""
     yield f"the job's state is {status.phase}"
+    yield from explain_waiting(status.progress, active=status.active)
     for condition in status.conditions:
         message = f": {condition.message}" if condition.message else ""
         yield f"condition {condition.type}={condition.status} ({condition.reason}){message}"

@@ -17,6 +17,7 @@ from backupsync_client.formatting import (
     clock,
     count,
     evaluation_text,
+    hang_text,
     metrics_text,
     number,
     skipping_text,
@@ -129,10 +130,13 @@ def progress_line(snapshot: Snapshot) -> str:
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
     if status is None or snapshot.starting:
         return f"{head} {snapshot.starting}".rstrip()
+    if status.hang is not None and snapshot.status.active:
+        return f"{head}  iteration {count(status.iteration)}  {hang_text(status)}"
     if not status.iteration and (waiting := kind_of(snapshot.job.spec).before_first_step):
         return f"{head}  {waiting}"
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
+    dropped = sum(member.dropped for member in status.members)
     refused = sum(member.refused for member in status.members)
     parts = [
         f"iteration {count(status.iteration)}{total}",
@@ -147,8 +151,8 @@ def progress_line(snapshot: Snapshot) -> str:
         f"N={status.required} b={status.backups}" if snapshot.job.spec.aggregation.chooses else "",
         f"{live} of {sum(snapshot.job.spec.aggregation.in_force(status.required, status.backups))} workers "
         "live",
-        skipping_text(status, status.backups)
-        or f"{count(sum(member.dropped for member in status.members))} gradients dropped",
+        skipping_text(status, status.backups),
+        f"{count(dropped)} gradients dropped" if status.skipped_ratio is None else "",
         f"{count(refused)} refused" if refused else "",
         chief_wait(status.chief),
         "the chief is lost" if status.chief is not None and status.chief.state == "Lost" else "",

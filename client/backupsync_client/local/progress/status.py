@@ -21,8 +21,10 @@ from backupsync_client.status_view import (
     Title,
     WorkerRow,
     WorkerTable,
+    breakdown_lines,
     chief_line,
     device_line,
+    hang_lines,
     heading,
     metrics_line,
     progress_bar,
@@ -72,7 +74,7 @@ def render(snapshot: Snapshot, rows: int = 40, width: int | None = None) -> Rend
     if status is None or snapshot.starting:
         parts.append(Text(snapshot.starting or _waiting(snapshot), style="dim"))
         return Group(*parts)
-    parts += [progress_bar(status), metrics_line(status)]
+    parts += [progress_bar(status), metrics_line(status), *hang_lines(status, active=snapshot.status.active)]
     if snapshot.job.spec.has_chief and (chief := chief_line(status.chief, active=snapshot.status.active)):
         parts.append(chief)
     parts.append(Text())
@@ -113,7 +115,8 @@ def render_status(
     remarks = () if status.progress is None else status.progress.remarks
     warnings = [Text(remark.message, style="yellow") for remark in (*remarks, *status.remarks)]
     devices = device_line(status.progress.members if status.progress else ())
-    return Group(render(snapshot), *devices, Text(), *warnings, conditions, where)
+    breakdown = breakdown_lines(aggregator.time_breakdown if aggregator else None)
+    return Group(render(snapshot), *devices, Text(), *breakdown, *warnings, conditions, where)
 
 
 def _interrupted(job: BackupSyncJob, status: JobStatus, manifest: str) -> RenderableType:

@@ -21,7 +21,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync_client.formatting import clock, count, format_metric, seconds
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.state_directory import has_checkpoint
-from backupsync_client.status_view import WrappedFields, device_line, heading
+from backupsync_client.status_view import WrappedFields, breakdown_lines, device_line, heading
 
 _ROWS = 40
 """Maximum number of workers listed."""
@@ -50,8 +50,10 @@ def render_summary(ending: RunSummary) -> RenderableType:
     if ending.report is not None and ending.report.iterations:
         parts += [_metrics(ending.report), _workers(ending.report)]
         parts += _idle_workers(ending.report, ending.job.spec.aggregation.total)
-        if ddp := ending.report.ddp:
-            backups = ending.report.final_backups
+        parts += breakdown_lines(ending.report.time_breakdown or None)
+        backups = ending.report.final_backups
+        balanced = any(worker.batch_size for worker in ending.report.workers)  # it cannot skip
+        if (ddp := ending.report.ddp) and (backups or ddp.saved_seconds) and not balanced:
             parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     parts += device_line(ending.status.progress.members if ending.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(ending)]
@@ -126,7 +128,11 @@ def _metrics(report: Report) -> RenderableType:
 def _workers(report: Report) -> RenderableType:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     refused = any(worker.refused for worker in report.workers)
-    rows = [_worker_cells(worker, refused=refused) for worker in report.workers[:_ROWS]]
+    skipped = any(worker.skipped for worker in report.workers)
+    rows = [_worker_cells(worker, refused=refused, skipped=skipped) for worker in report.workers[:_ROWS]]
+    if any(worker.batch_size for worker in report.workers):
+        for row, worker in zip(rows, report.workers, strict=False):
+            row["batch size"] = str(worker.batch_size or "–")
     for title in rows[0] if rows else ():
         table.add_column(title, justify="right", no_wrap=True)
     for row in rows:
@@ -136,11 +142,13 @@ def _workers(report: Report) -> RenderableType:
     return Group(table, Text(f"… and {len(report.workers) - _ROWS} more; see the report", style="dim"))
 
 
-def _worker_cells(worker: WorkerReport, *, refused: bool) -> dict[str, str]:
+def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict[str, str]:
     if worker.passes is UNSET or worker.skipped is UNSET:
         counts = {"accepted": count(worker.accepted), "dropped": count(worker.dropped)}
         counts |= {"refused": count(worker.refused)} if refused else {}
         compute = "compute p50"
+    elif not skipped:
+        counts, compute = {"backward passes": count(worker.passes)}, "compute p50"
     else:
         compute = "estimated compute p50"  # with the passes that were skipped
         share = percent(worker.skipped / max(1, worker.passes))

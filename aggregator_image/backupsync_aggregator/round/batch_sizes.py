@@ -1,0 +1,61 @@
+"""`training.minBatchSize`: measures the workers' steps, and sets their batch sizes between iterations.
+
+A late worker usually gives up its step, which hides its speed. It therefore computes two steps to the end,
+and the shorter of them counts for every iteration until it is on time again.
+"""
+
+from typing import Final
+
+from backupsync import balancing, reasons
+from backupsync.wire.messages import Commit, Outcome
+from backupsync_aggregator.round.job_length import warn_once
+from backupsync_aggregator.round.sized_tickets import SizedTickets
+from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.worker_state import WorkerState
+
+_LATE_STEPS: Final = 2
+
+
+def needs_measurement(worker: WorkerState) -> bool:
+    """Whether the worker must compute its next ticket to the end."""
+    speed = worker.speed
+    return (
+        speed.model is not None and worker.last_outcome == Outcome.DROPPED and len(speed.late) < _LATE_STEPS
+    )
+
+
+def measure(state: State, worker: WorkerState, commit: Commit, *, late: bool) -> None:
+    """Note the time of a complete step, unless its mini-batch had another size than the worker's."""
+    speed = worker.speed
+    if speed.model is not None and commit.examples == speed.model.batch_size * state.spec.batch_sizes.step:
+        speed.seconds = commit.timing.compute + commit.timing.data
+        speed.late = (*speed.late, speed.seconds)[-_LATE_STEPS:] if late else ()
+
+
+def rebalance(state: State) -> None:
+    """Update the batch sizes. `balancing` counts them in examples per micro-batch."""
+    if not isinstance(state.tickets, SizedTickets):
+        return
+    sizes = state.spec.batch_sizes
+    full = sizes[-1] // sizes.step
+    speeds = {one.member.rank: one.speed for one in state.roster.live_workers() if not one.candidate}
+    previous = {rank: balancing.Worker(full) for rank in state.tickets.sizes}
+    measured: dict[int, balancing.Measurement | None] = dict.fromkeys(speeds)
+    for rank, speed in speeds.items():
+        previous[rank] = speed.model or balancing.Worker(full)
+        if seconds := min(speed.late) if len(speed.late) == _LATE_STEPS else speed.seconds:
+            measured[rank] = balancing.Measurement(previous[rank].batch_size, seconds)
+    limits = balancing.Limits(full, sizes[0] // sizes.step, full, state.quorum.backups)
+    models = balancing.rebalance(previous, measured, limits)
+    for rank, speed in speeds.items():
+        speed.model, speed.seconds = models[rank], None
+        if speed.model.batch_size != previous[rank].batch_size:
+            speed.late = ()
+    state.tickets.sizes = {rank: model.batch_size * sizes.step for rank, model in models.items()}
+    drops = state.quorum.backups and not state.spec.aggregation.adaptive_wait
+    if drops and any(model.batch_size < full for model in models.values()):
+        fact = (
+            "with minBatchSize, the workers finish together, so the gradients of fast workers are dropped "
+            "too; that can be slower than equal batches"
+        )
+        warn_once(state, reasons.BALANCED_GRADIENTS_DROPPED, fact, "set aggregation.adaptiveWait: true")

@@ -1,0 +1,31 @@
+"""The examples that a ticket names in a job with `training.minBatchSize`.
+
+The ticket of a full mini-batch is its index, as in any job. Another range of examples has the index of the
+full mini-batch in which it starts, and its offset and size in the higher bits. A ticket thus still determines
+its examples, wherever it is sent or stored.
+"""
+
+from typing import Final, NamedTuple, Self
+
+INDICES: Final = 2**32
+MAX_BATCH_SIZE: Final = 2**15
+"""The largest `batchSize` whose tickets fit into the 62 bits of the wire protocol."""
+
+
+class BatchRange(NamedTuple):
+    """Consecutive examples of the shuffled epochs. An epoch's short last mini-batch counts as a full one."""
+
+    start: int
+    size: int
+
+    @classmethod
+    def of(cls, ticket: int, batch_size: int) -> Self:
+        """Return the range that a ticket names."""
+        shape, index = divmod(ticket, INDICES)
+        offset, missing = divmod(shape, batch_size)
+        return cls(index * batch_size + offset, batch_size - missing)
+
+    def ticket(self, batch_size: int) -> int:
+        """Return the ticket that names this range."""
+        index, offset = divmod(self.start, batch_size)
+        return (offset * batch_size + batch_size - self.size) * INDICES + index

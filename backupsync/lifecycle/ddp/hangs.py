@@ -1,0 +1,128 @@
+"""Reports a DDP job whose ranks wait for a silent worker or a stuck rank, and decides when to give up."""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.control_api import AggregatorStatus, MemberStatus
+from backupsync.lifecycle.aggregator import stopped_responding
+from backupsync.lifecycle.conditions import set_ready_with_ddp
+from backupsync.lifecycle.ddp.workers import update_group, why_no_restart
+from backupsync.lifecycle.descriptions import format_ranks
+from backupsync.lifecycle.failures import LOST_TIMEOUTS
+from backupsync.lifecycle.membership import id_of
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.status_fields import Hang
+
+_RECHECK_SECONDS: Final = 1.0
+
+
+def _current_status(draft: PlanBuilder) -> AggregatorStatus | None:
+    """Return the aggregator's status, unless it may be old or describe the workers before a restart."""
+    current = draft.status.members and draft.desired_applied and not draft.observed.aggregator_overdue
+    return draft.aggregator if current else None
+
+
+def standstill_of(draft: PlanBuilder) -> Hang | None:
+    """Return what the ranks are waiting for, or were waiting for when one of them failed."""
+    return agg.standstill if (agg := _current_status(draft)) else None
+
+
+def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
+    """Return each worker that runs and is not being terminated, with the aggregator's report on it."""
+    members = agg.members if (agg := _current_status(draft)) else ()
+    found = ((draft.replicas.get(ReplicaId("worker", m.rank, m.attempt)), m) for m in members)
+    wanted = set(draft.intended())
+    return [(r, m) for r, m in found if r and r.id in wanted and r.phase == "Running" and not r.stopping]
+
+
+def has_lasted(draft: PlanBuilder, seconds: float, limit: float) -> bool:
+    """Whether a growing duration has reached `limit`. If not, requeue for that."""
+    if seconds < limit:
+        draft.requeue_at(draft.now + max(limit - seconds, _RECHECK_SECONDS))
+    return seconds >= limit
+
+
+def silence_limit(draft: PlanBuilder) -> float:
+    """Return the seconds after which a silent worker is given up."""
+    return LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds
+
+
+def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
+    """Return the silent workers whose script has not finished, each with the seconds of its silence."""
+    found = {r.id: m.silent_seconds for r, m in running_workers(draft) if m.silent_seconds}
+    unanswered = draft.now - (draft.status.aggregator.history.lost_since or draft.now)
+    found |= dict.fromkeys(_lost_with_aggregator(draft), unanswered)
+    return {id_: seconds for id_, seconds in found.items() if id_.rank not in draft.status.group.finished}
+
+
+def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
+    """Return the workers on the aggregator's node if that node is down, so that nothing can report them.
+
+    Both Kubernetes and the operator have then lost the node, while another worker's node is still ready.
+    """
+    if not stopped_responding(draft) or (aggregator := draft.replicas[draft.aggregator_id]).node_ready:
+        return []
+    workers = [draft.replicas[id_] for id_ in map(id_of, draft.status.members) if draft.is_running(id_)]
+    return [r.id for r in workers if r.node == aggregator.node] if any(r.node_ready for r in workers) else []
+
+
+def silence_needs_restart(draft: PlanBuilder) -> bool:
+    """Whether a silent worker has blocked training for too long. It may have lost only the aggregator."""
+    if why_no_restart(draft) or not (silent := silent_workers(draft)):
+        return False
+    seconds, limit = max(silent.values()), silence_limit(draft)
+    if (standstill := standstill_of(draft)) is None:
+        return bool(_lost_with_aggregator(draft)) and has_lasted(draft, seconds, limit)
+    if standstill.workers and not any(worker.rank in standstill.workers for worker in silent):
+        return False  # the ranks wait for one that is heard, which may be evaluating
+    return has_lasted(draft, min(standstill.seconds, seconds), limit)
+
+
+def describe_silence(draft: PlanBuilder) -> str:
+    """Name the silent workers; return an empty string if there are none."""
+    if not (silent := sorted(silent_workers(draft))):
+        return ""
+    first, *others = silent
+    where = f" on node {node}" if (node := draft.replicas[first].node) else ""
+    more = f" (also silent: {format_ranks([id_.rank for id_ in others])})" if others else ""
+    return f"worker {first.rank}{where} is silent{more}"
+
+
+def _describe_hang(draft: PlanBuilder) -> tuple[reasons.Reason, str] | None:
+    hang = agg.hang if (agg := _current_status(draft)) else None
+    if silence := describe_silence(draft):
+        if why := why_no_restart(draft):
+            action = f"the workers are not restarted, because {why}"
+        else:
+            action = f"all workers restart once it has blocked training for {silence_limit(draft):g} s"
+        return reasons.WORKER_SILENT, "; ".join(filter(None, (silence, hang.message if hang else "", action)))
+    if hang is None or hang.cause == "Silent":  # a worker that has exited is silent too
+        return None
+    return reasons.RANKS_WAITING, "; ".join(filter(None, (hang.message, hang.remedy)))
+
+
+def _may_be_normal(draft: PlanBuilder, reason: reasons.Reason) -> bool:
+    """Whether the missing rank may just be evaluating or saving."""
+    return reason == reasons.RANKS_WAITING and draft.spec.run_policy.hang_timeout_seconds is None
+
+
+def report_hang(draft: PlanBuilder) -> None:
+    """Explain a hang, and emit one event for it."""
+    if (found := _describe_hang(draft)) is not None:
+        reason, message = found
+        if reason == draft.status.group.reported:
+            draft.note(message)
+        else:
+            draft.emit_event("Normal" if _may_be_normal(draft, reason) else "Warning", reason, message)
+        update_group(draft, reported=reason)
+    elif _current_status(draft) is not None:
+        update_group(draft, reported="")
+
+
+def set_ready(draft: PlanBuilder) -> None:
+    """Set Ready, which names a hang while it lasts."""
+    if draft.kind.cannot_train(draft) or (found := _describe_hang(draft)) is None:
+        set_ready_with_ddp(draft)
+    else:
+        draft.condition("Ready", str(_may_be_normal(draft, found[0])), *found)

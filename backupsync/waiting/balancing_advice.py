@@ -1,0 +1,122 @@
+"""Recommends balanced batches to a job that waits for slow machines or loaders, with the expected gain."""
+
+import math
+from collections.abc import Mapping
+from statistics import median
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct, structs
+
+from backupsync.balancing import Limits, expected_gain
+from backupsync.batch_ranges import MAX_BATCH_SIZE
+from backupsync.trace import Gradient, Iteration
+from backupsync.waiting.causes import SLOW_MACHINE
+from backupsync.waiting.totals import TimeBreakdown
+
+_KEPT: Final = 9
+_MIN_GAIN: Final = 0.05
+
+
+class Option(NamedTuple):
+    """How a job could balance its batches."""
+
+    limits: Limits
+    instruction: str
+
+
+def server_option(manifest: Mapping[str, Any], batches_per_epoch: int | None) -> Option | None:
+    """Return how a parameter server job could balance, or None if it cannot or already does."""
+    spec = manifest.get("spec", {})
+    training, aggregation = spec.get("training", {}), spec.get("aggregation", {})
+    processes = spec.get("worker", {}).get("processes")
+    parts = training.get("accumulate", 1) * (processes if isinstance(processes, int) else 1)
+    full = training.get("batchSize", 0) // parts  # a chief's manifest has none
+    averages = aggregation.get("mode") != "Async" and aggregation.get("localSteps") in (None, 1)
+    if training.get("minBatchSize") or not (
+        averages and batches_per_epoch and 2 < full <= MAX_BATCH_SIZE / parts
+    ):
+        return None
+    smallest = max(2, full // 4)
+    instruction = f"set training.minBatchSize: {smallest * parts}"
+    if aggregation.get("backupWorkers") and not aggregation.get("adaptiveWait"):
+        instruction += " and aggregation.adaptiveWait: true"
+    return Option(Limits(full, smallest, full), instruction)
+
+
+class RecentSteps(Struct, kw_only=True, omit_defaults=True):
+    """The times of a job's last few iterations."""
+
+    steps: dict[int, list[float]] = {}
+    """By worker, loading and computing."""
+    updates: list[tuple[float, float]] = []
+    """The time in which each worker could have trained one batch, and the time after the longest step."""
+    longest: float = 0.0
+    trained: float = 0.0
+    """The longest step and the number of batches in the current iteration."""
+    ddp_batch_size: int = 0
+    """0 unless it is a DDP job with equal batches."""
+    backups: bool = False
+    smaller: dict[int, bool] = {}
+    """By worker, whether balancing has made its latest batch smaller."""
+
+    def add_gradient(self, line: Gradient) -> None:
+        """Note a step, unless it was cut short."""
+        seconds = (line.compute_seconds or 0.0) + (line.data_seconds or 0.0)
+        if line.reason not in (None, "late") or not 0 < seconds < math.inf:
+            return
+        self.steps[line.rank] = [*self.steps.get(line.rank, ()), seconds][-_KEPT:]
+        if line.share:
+            self.smaller[line.rank] = line.share < 1
+        if line.outcome == "accepted":
+            computed = 1 - (line.skipped or 0) / (line.passes or 1)
+            self.longest, self.trained = max(self.longest, seconds * computed), self.trained + computed
+        if line.passes and not line.skipped:
+            self.ddp_batch_size = 0 if line.share else max(self.ddp_batch_size, line.examples // line.passes)
+
+    def add_update(self, line: Iteration) -> None:
+        """Note the end of an iteration."""
+        if self.trained and line.seconds > 0 and line.live:
+            times = line.seconds * line.live / self.trained, max(0.0, line.seconds - self.longest)
+            self.updates = [*self.updates, times][-_KEPT:]
+        self.longest, self.trained, self.backups = 0.0, 0.0, line.live > line.required
+
+    def advise(self, breakdown: TimeBreakdown, option: Option | None) -> TimeBreakdown:
+        """Extend the remedy of the largest finding that balancing would help. A DDP job needs no `option`."""
+        found = next((x for x in breakdown.findings if x.ranks and x.cause in {*SLOW_MACHINE, "data"}), None)
+        if not (found and (advice := self._advice(option or self._ddp_option()))):
+            return breakdown
+        remedy = f"{found.remedy}. {advice}"
+        findings = (
+            structs.replace(one, remedy=remedy) if one is found else one for one in breakdown.findings
+        )
+        return structs.replace(breakdown, findings=tuple(findings))
+
+    def _advice(self, option: Option | None) -> str:
+        if any(self.smaller.values()):
+            return "The slower ranks now have smaller batches; this share includes the waiting before that"
+        if not (option and self.updates) or (gain := self._gain(option.limits)) < _MIN_GAIN:
+            return ""
+        return (
+            f"Smaller batches for the slower ranks would save an estimated {gain:.0%} of this job's time "
+            f"per example: {option.instruction}"
+        )
+
+    def _ddp_option(self) -> Option | None:
+        if (size := self.ddp_batch_size) < 2:
+            return None
+        instruction = (
+            "if the loader has a DistributedSampler, wrap it with backupsync.ddp.balance(loader, "
+            f"max_batch_size={size * 3 // 2}) and multiply every loss by loader.weight"
+        )
+        limits = Limits(size, min(2, size - 1), size * 3 // 2)
+        return Option(limits, instruction + (", and set the backup workers to 0" if self.backups else ""))
+
+    def _gain(self, limits: Limits) -> float:
+        steps = list(map(median, self.steps.values()))
+        now, communication = map(median, zip(*self.updates, strict=True))
+        if (gain := expected_gain(steps, limits)) < _MIN_GAIN:
+            return 0.0
+        computing = max(steps) * (1 - gain)
+        # A parameter server needs more iterations for the same examples.
+        iterations = 1.0 if limits.maximum > limits.batch_size else computing / min(steps)
+        return float(1 - (computing + iterations * communication) / now)

@@ -1,0 +1,45 @@
+"""The causes of waiting and their remedies, in the words that every kind of job uses."""
+
+from typing import Final, NamedTuple
+
+
+class Wording(NamedTuple):
+    """How a cause is presented."""
+
+    title: str
+    remedy: str
+
+
+CAUSES: Final = {
+    "compute": Wording(
+        "slow machine",
+        "check that machine's clock speeds, temperature and other processes, or replace it",
+    ),
+    "contention": Wording(
+        "slow machine (busy CPUs)",
+        "request more CPUs, or run fewer processes on that machine",
+    ),
+    "throttling": Wording("slow machine (CPU limit)", "raise or remove its CPU limit"),
+    "push": Wording("slow network", "check that machine's link, or replace the machine"),
+    "data": Wording(
+        "data loading",
+        "use more loader processes (num_workers), prefetch more batches, or move the data to faster storage",
+    ),
+    "batches": Wording(
+        "uneven batches",
+        "give all ranks batches of similar cost, by grouping the examples by length or packing them",
+    ),
+    "gc": Wording(
+        "garbage collection",
+        "call gc.freeze() before training, or call gc.disable() and then gc.collect() in the same step on "
+        "all ranks",
+    ),
+    "extra": Wording(
+        "work that only one rank does",
+        "this is normal for evaluating, logging and saving; to shorten it, divide the evaluation among the "
+        "ranks, save in the background, or do it less often",
+    ),
+    "unknown": Wording("unknown cause", "record a few steps with torch.profiler, and compare the ranks"),
+}
+"""By the name that the trace, the status and the metrics use."""
+SLOW_MACHINE: Final = frozenset({"compute", "contention", "throttling"})

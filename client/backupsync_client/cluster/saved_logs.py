@@ -1,0 +1,56 @@
+"""Reads the log of a DDP job's worker, from the job's volume if its pod has been deleted."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from backupsync.kube.checkpoint_storage import can_share, checkpoint_location, run_uid
+from backupsync.kube.names import pod_name
+from backupsync.lifecycle.types import ReplicaId
+from backupsync.runtime.working_directory import saved_output_paths
+from backupsync_client.cluster.checkpoint_volume import parse_job, pod_with_checkpoints
+from backupsync_client.cluster.connection import Connection
+from backupsync_client.cluster.logs import Selection, read_logs
+from backupsync_client.cluster.pod_exec import CommandOutput
+from backupsync_client.cluster.pods import list_pods
+from backupsync_client.cluster.types import Job, LogLine
+from backupsync_client.cluster.watch import find_job
+
+_PRINT_FILES: Final = """
+import os, sys
+for path in filter(os.path.exists, sys.argv[1:]):
+    sys.stdout.buffer.write(open(path, "rb").read())
+"""
+
+
+def read_worker_log(connection: Connection, job: Job, rank: int, wanted: Selection) -> Iterator[LogLine]:
+    """Yield the lines of one attempt. Raises NotFound if neither a pod nor the volume has them."""
+    pods = dict(list_pods(connection, job.namespace, job.name, job.uid))
+    latest = max((0, *(r.attempt for r in pods if r.role == "worker"), *(m.attempt for m in job.ranks)))
+    worker = ReplicaId("worker", rank, wanted.attempt or latest - wanted.previous)
+    if 0 < worker.attempt <= latest:
+        wanted = Selection(role="worker", rank=rank, attempt=worker.attempt)
+        ended = worker.attempt < latest or job.finished or job.suspend
+        deleted = worker not in pods or "deletionTimestamp" in pods[worker]["metadata"]
+        if ended and deleted and (saved := _saved_output(connection, job, worker)):
+            pod = pod_name(job.name, worker)
+            for text in saved.removesuffix("\n").split("\n"):
+                yield LogLine(pod=pod, role="worker", rank=rank, attempt=worker.attempt, time="", text=text)
+            return
+    yield from read_logs(connection, job, wanted)
+
+
+def _saved_output(connection: Connection, job: Job, worker: ReplicaId) -> str:
+    if (resource := find_job(connection, job.name)) is None:
+        return ""
+    parsed, uid = parse_job(resource), run_uid(resource)
+    place = checkpoint_location(parsed, uid)
+    if not place.durable or (worker.rank and not can_share(parsed, place, "worker")):
+        return ""
+    paths = saved_output_paths(place.directory, uid, worker.rank, worker.attempt)
+    with (
+        pod_with_checkpoints(connection, resource, place, None) as reader,
+        CommandOutput(connection, job.namespace, *reader, ["python3", "-c", _PRINT_FILES, *paths]) as output,
+    ):
+        saved = output.read() or b""
+        output.finish()
+    return saved.decode(errors="replace")

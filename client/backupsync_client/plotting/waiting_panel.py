@@ -1,0 +1,63 @@
+"""The panel of the report plot that shows where the training time went."""
+
+from collections.abc import Sequence
+from textwrap import shorten, wrap
+from typing import Final, NamedTuple
+
+from matplotlib.axes import Axes
+from matplotlib.ticker import PercentFormatter
+
+from backupsync_client.plotting.report_panels import PlottedRun
+
+_COLUMNS: Final = 150
+
+
+class Share(NamedTuple):
+    """One bar of the panel."""
+
+    label: str
+    ratio: float
+    colour: str
+    remedy: str = ""
+
+    @property
+    def lines(self) -> list[str]:
+        """The text beside the bar."""
+        remedy = wrap(f"remedy: {self.remedy}", _COLUMNS) if self.remedy else []
+        return [f"{self.ratio:.0%} {shorten(self.label, _COLUMNS)}", *remedy]
+
+    @property
+    def height(self) -> float:
+        """The height of its row, in inches."""
+        return max(0.42, 0.1 + 0.16 * len(self.lines))
+
+
+def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
+    """Return the bars of all runs whose reports have a time breakdown."""
+    shares = []
+    for run in runs:
+        if time := run.report.time_breakdown:
+            colour, name = run.colour, f": {run.label}" if len(runs) > 1 else ""
+            shares += [
+                Share(f"waiting for other ranks, in total{name}", time.waiting_ratio, colour),
+                *(Share(one.message, one.ratio, colour, one.remedy) for one in time.findings),
+                Share("communicating", time.communication_ratio, colour),
+                Share("loading data", time.loading_ratio, colour),
+            ]
+    return shares
+
+
+def time_shares(axes: Axes, shares: Sequence[Share]) -> None:
+    """Plot the bars. The causes of the waiting are paler than its total."""
+    top = 0.0
+    for one in shares:
+        bar = axes.barh(
+            top + one.height / 2, one.ratio, 0.33, color=one.colour, alpha=0.45 if one.remedy else 1
+        )
+        text, size = "\n".join(one.lines), 9 if one.remedy else 10
+        axes.bar_label(bar, [text], padding=5, size=size, parse_math=False, in_layout=False)
+        top += one.height
+    end = max([1, *(3 * one.ratio for one in shares if one.remedy)])  # room for the text
+    axes.set(title="Where the time went", xlabel="share of the training time", xlim=(0, 1.1 * end), yticks=[])
+    axes.set(ylim=(top, 0), xticks=[0, 0.25, 0.5, 0.75, 1])
+    axes.xaxis.set_major_formatter(PercentFormatter(1))

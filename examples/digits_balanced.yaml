@@ -1,0 +1,88 @@
+# Slower workers get smaller mini-batches. The profile makes two of the four workers twice as slow.
+#   backupsync run examples/digits_balanced.yaml --inject examples/profiles/two-speeds.yaml
+#   kubectl apply -f examples/digits_balanced.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: digits-balanced-program
+data:
+  # digits.py, by embed.py
+  digits.py: |
+    """The smallest real job: a two-layer perceptron on the scikit-learn digits (1,797 images of 8 × 8)."""
+
+    import torch
+    from sklearn.datasets import load_digits
+    from torch import nn
+    from torch.utils.data import TensorDataset
+
+    from backupsync_worker import Program
+
+    TRAIN = 1440
+
+
+    class Digits(Program):
+        """Classify digits; the last 357 images are held out for `evaluate`."""
+
+        def __init__(self, hidden: int = 64) -> None:
+            self.hidden = hidden
+            images, labels = load_digits(return_X_y=True)
+            order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
+            self.images = torch.tensor(images / 16.0, dtype=torch.float32)[order]
+            self.labels = torch.tensor(labels)[order]
+
+        def model(self) -> nn.Module:
+            return nn.Sequential(nn.Linear(64, self.hidden), nn.ReLU(), nn.Linear(self.hidden, 10))
+
+        def dataset(self) -> TensorDataset:
+            return TensorDataset(self.images[:TRAIN], self.labels[:TRAIN])
+
+        def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
+            images, labels = batch
+            return nn.functional.cross_entropy(model(images), labels)
+
+        def evaluate(self, model: nn.Module) -> dict[str, float]:
+            device = next(model.parameters()).device
+            images, labels = self.images[TRAIN:].to(device), self.labels[TRAIN:].to(device)
+            logits = model(images)
+            return {
+                "accuracy": (logits.argmax(1) == labels).float().mean().item(),
+                "test_loss": nn.functional.cross_entropy(logits, labels).item(),
+            }
+  # end of digits.py
+---
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata:
+  name: digits-balanced
+spec:
+  program:
+    entrypoint: digits:Digits
+    args: {hidden: 64}
+  aggregation:
+    workers: 3
+    backupWorkers: 1
+    adaptiveWait: true  # Also use the backup worker's gradient if it is only just late.
+  training:
+    iterations: 300
+    batchSize: 32  # for the fastest workers
+    minBatchSize: 8  # A slower worker gets fewer examples, down to this many.
+    seed: 1
+    optimizer: {name: SGD, lr: 0.1, momentum: 0.9}
+    evaluation: {everyIterations: 100}
+  stragglers:
+    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    minimumPeers: 2  # lets detection work with fewer than five workers
+  checkpoint:
+    path: out/digits-balanced
+    everyIterations: 50
+    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
+    volumeClaimTemplate:
+      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+  worker:
+    template:
+      spec:
+        containers:
+          - name: worker
+            volumeMounts: [{name: program, mountPath: /program}]
+        volumes:
+          - {name: program, configMap: {name: digits-balanced-program}}

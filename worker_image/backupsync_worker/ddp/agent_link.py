@@ -1,0 +1,64 @@
+"""The connection of a worker's agent to the aggregator.
+
+Its heartbeats show that the worker's machine is alive, even while a rank holds the GIL. On request, it reads
+the stack of such a rank, which `faulthandler` writes to a file when it gets a signal.
+"""
+
+import faulthandler
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.crash_output import parse_frames
+from backupsync.spec import JobSpec
+from backupsync.wire.ddp_messages import Heartbeat, Position
+from backupsync_worker.ddp.connection import Connection, Credentials
+from backupsync_worker.ddp.heartbeat import position_of
+
+_SIGNAL: Final = getattr(signal, "SIGRTMAX", 0) - 2
+_DUMP_SECONDS: Final = 0.3
+
+
+@contextmanager
+def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[None]:
+    """Send heartbeats during the block."""
+    connection, rank = Connection(), launch.rank * spec.worker.process_count
+    connection.heartbeat, connection.read_stack = Heartbeat, partial(_read_stack, directory)
+    own = Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, spec.aggregation.wire)
+    connection.start(own._replace(agent=True))
+    try:
+        yield
+    finally:
+        connection.close(finished=True, prints=False)
+
+
+def offer_stack(directory: Path, rank: int) -> None:
+    """Call in a rank. The signal goes to a thread of its own, so it interrupts none of the script's calls."""
+    if sys.platform == "linux" and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
+        (
+            thread := threading.Thread(target=threading.Event().wait, name="backupsync-stack", daemon=True)
+        ).start()
+        file = directory / f"stack-{rank}-{thread.native_id}"
+        faulthandler.register(_SIGNAL, os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND))
+
+
+def _read_stack(directory: Path, rank: int) -> Position | None:
+    for file in directory.glob(f"stack-{rank}-*"):
+        with suppress(OSError):
+            thread = int(file.name.rpartition("-")[2])
+            # A stopped process would get the signal when it continues, while its stacks are changing.
+            if Path(f"/proc/{thread}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"S":
+                file.write_bytes(b"")
+                os.kill(thread, _SIGNAL)
+                time.sleep(_DUMP_SECONDS)
+                if frames := parse_frames(file.read_text(errors="replace").rpartition("\n\n")[2]):
+                    return position_of(frames)  # the main thread comes last
+    return None

@@ -1,0 +1,286 @@
+"""A loader that divides each global batch among the ranks by their speed, and checks how it is used."""
+
+import copy
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any, ClassVar, Final
+
+import torch.distributed as dist
+from torch.utils import data
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from backupsync import reasons
+from backupsync.balancing import Limits
+from backupsync.errors import BackupSyncError
+from backupsync.run_warnings import Remark
+from backupsync_worker.ddp.balancer import Balancer, TrainedBatch
+from backupsync_worker.ddp.start import Rank
+
+_BLOCK: Final = 4
+"""The consecutive batches that share their sizes, and one request to the store."""
+_FIRST_STEPS: Final = 4
+"""After this many steps with a weight, a step without one is an error."""
+_USE_WEIGHT: Final = (
+    "fetch one batch at a time in the training loop, without a wrapper that fetches ahead, and multiply "
+    "every loss by the weight, as in (loss * loader.weight).backward(); read it also for a batch that you "
+    "leave out"
+)
+_balancer: Final = cache(Balancer)
+"""A script that makes a new loader in each epoch keeps its sizes."""
+
+
+@dataclass
+class _Batch:
+    size: int
+    weight: float | None
+    """None if the ranks could not agree on it."""
+    key: str
+    first: bool
+    usual_size: int
+    """Differs from `size` in a short last batch."""
+    loading: float = 0.0
+    fetched: tuple[int, int] = (0, 0)
+    """The iteration and the number of backward passes when the script got it."""
+    read: bool = False
+    abandoned: bool = False
+    """Whether the script left the loop before a backward pass."""
+
+
+@dataclass
+class _Epoch:
+    number: int
+    """How many epochs were trained before it, which identifies it in all ranks."""
+    drawn: deque[_Batch] = field(default_factory=deque)
+    in_step: bool = True
+    """False once the script may be training on another batch than the last one that it fetched."""
+
+
+class BalancedLoader:
+    """The result of `backupsync.ddp.balance`. Attributes such as `sampler` are the original loader's."""
+
+    def __init__(self, loader: DataLoader[Any], max_batch_size: int) -> None:
+        self._loader, self._batches = loader, _Batches(_batch_sampler(loader))
+        self._limits = _limits(self._batches.original.batch_size, max_batch_size)
+        self._thread = threading.get_ident()
+        self._balancer: Balancer | None = None
+        self._current: tuple[_Epoch, _Batch] | None = None
+        self._end_iteration: Callable[[], None] = lambda: None
+        self._ended_at: int | None = None
+        """The number of backward passes when the loader was last exhausted."""
+        self._weight: float | None = 1.0
+        self._divided = copy.copy(loader)
+        self._divided._iterator = None
+        self._start()
+
+    @property
+    def weight(self) -> float:
+        """The factor for every loss of the last batch: its size over the mean size in all ranks."""
+        if self._weight is None:
+            raise BackupSyncError(
+                "the ranks cannot agree on their batch sizes, because torch's store has failed; "
+                "see why rank 0 or its launcher has ended, and restart the script"
+            )
+        if self._current and self._balancer:
+            epoch, batch = self._current
+            if batch.fetched[1] == self._balancer.reporter.backward_passes:
+                batch.read = True
+                self._balancer.on_weight(epoch.number)
+        elif self._balancer and self._ended_at not in (None, self._balancer.reporter.backward_passes):
+            self._report_misuse(self._balancer, "trains on stored batches, as with itertools.cycle(loader)")
+        return self._weight
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("_") or name == "weight":
+            super().__setattr__(name, value)
+        else:
+            setattr(self._loader, name, value)
+
+    def __iter__(self) -> Iterator[Any]:
+        if (balancer := self._start()) is None:
+            return iter(self._loader)
+        if (size := self._batches.original.batch_size) != self._limits.batch_size:
+            raise BackupSyncError(
+                f"loader.batch_sampler.batch_size = {size}: it was {self._limits.batch_size} when balance() "
+                "was called; after a change, call balance() again with the original loader"
+            )
+        # The script may have changed attributes. Only the iterator, with its persistent workers, is ours.
+        collate = partial(_TimedIndices.collate, self._loader.collate_fn)
+        ours = {"batch_sampler": self._batches, "collate_fn": collate, "_iterator": self._divided._iterator}
+        vars(self._divided).update(vars(self._loader) | ours)
+        epoch = _Epoch(balancer.trained_epochs())
+        self._batches.next_epoch = balancer, epoch
+        return self._iterate(iter(self._divided), balancer, epoch)
+
+    def _start(self) -> Balancer | None:
+        """A script may turn on DDP mode, or create its process group, after its loader."""
+        rank = Rank.current
+        if self._balancer or not (
+            rank and rank.hooks and dist.is_initialized() and dist.get_world_size() > 1
+        ):
+            return self._balancer
+        sampler: Any = _batch_sampler(self._loader).sampler
+        if (sampler.rank, sampler.num_replicas) != (dist.get_rank(), dist.get_world_size()):
+            raise BackupSyncError(
+                f"loader.sampler has rank = {sampler.rank} and num_replicas = {sampler.num_replicas}, but "
+                f"this is rank {dist.get_rank()} of {dist.get_world_size()}; leave out both arguments, as "
+                "balance() divides each batch among all ranks"
+            )
+        if rank.backups:
+            raise BackupSyncError(
+                f"backup workers = {rank.backups}: balance() trains on every example, so no rank can skip a "
+                "pass; set --backup-workers, aggregation.backupWorkers or enable(backup_workers=...) to 0"
+            )
+        rank.hooks.balances, self._end_iteration = True, rank.hooks.steps.end_if_due
+        self._balancer = _balancer(rank.hooks.reporter, len(sampler.dataset), self._limits)
+        return self._balancer
+
+    def _iterate(self, batches: Iterator[Any], balancer: Balancer, epoch: _Epoch) -> Iterator[Any]:
+        reporter, processes = balancer.reporter, self._loader.num_workers
+        self._end_batch(balancer, None)
+        for examples, seconds in batches:
+            batch = epoch.drawn.popleft()
+            batch.loading = seconds / processes if processes else 0.0
+            batch.fetched = reporter.iteration, reporter.backward_passes
+            epoch.in_step &= threading.get_ident() == self._thread
+            self._current, self._weight = (epoch, batch), batch.weight
+            reporter.set_batch_size(batch.size, batch.usual_size)
+            try:
+                yield examples
+            except GeneratorExit:  # after next(iter(loader)), the script may still train on the first batch
+                if not batch.first and self._current and self._current[1] is batch:
+                    batch.abandoned = batch.fetched[1] == reporter.backward_passes
+                raise
+            self._end_batch(balancer, epoch)
+        self._ended_at = reporter.backward_passes
+
+    def _end_batch(self, balancer: Balancer, fetching: _Epoch | None) -> None:
+        """Check what the script has done with its last batch. `fetching` is None at the start of an epoch."""
+        if self._current is None:
+            return
+        (epoch, batch), self._current, reporter = self._current, None, balancer.reporter
+        if threading.get_ident() == self._thread:
+            self._end_iteration()
+        reporter.set_batch_size(0)
+        epoch.in_step &= fetching is None or fetching.in_step
+        if batch.abandoned or batch.fetched[1] == reporter.backward_passes:
+            epoch.in_step &= batch.read or (fetching is epoch and not batch.first)  # it was left out
+        elif batch.read and epoch.in_step:
+            iterations = range(batch.fetched[0], reporter.iteration)
+            balancer.add(TrainedBatch(batch.size, iterations, batch.loading, batch.key))
+        else:
+            cause = "ran a backward pass without reading loader.weight for its batch"
+            if not epoch.in_step:
+                cause = "fetched a batch before it had read loader.weight for the previous one"
+            if threading.get_ident() != self._thread:
+                cause = "fetches batches in another thread than the one that called balance()"
+            epoch.in_step = False
+            self._report_misuse(balancer, cause)
+
+    def _report_misuse(self, balancer: Balancer, cause: str) -> None:
+        if self._weight != 1 or balancer.measurements >= _FIRST_STEPS:
+            raise BackupSyncError(f"the script {cause}; {_USE_WEIGHT}")
+        fact = f"all ranks keep equal batches, because the script {cause}"
+        balancer.reporter.connection.warn(Remark(reasons.BATCHES_NOT_BALANCED, fact, _USE_WEIGHT))
+
+
+class _Batches:
+    """The batch sampler that gives this rank its part of each of the original's global batches."""
+
+    next_epoch: tuple[Balancer, _Epoch]
+
+    def __init__(self, original: BatchSampler) -> None:
+        self.original = original
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return self._draw(*self.next_epoch)
+
+    def _draw(self, balancer: Balancer, epoch: _Epoch) -> Iterator[list[int]]:
+        whole: Any = copy.copy(self.original.sampler)
+        rank, ranks, size = whole.rank, whole.num_replicas, self.original.batch_size
+        whole.rank, whole.num_replicas, whole.num_samples = 0, 1, whole.total_size
+        # With the sampler's epoch, an evaluation on this loader does not fix the next epoch's sizes.
+        prefix = f"sizes/{epoch.number}/{whole.epoch if whole.shuffle else 0}"
+        for number, indices in enumerate(BatchSampler(whole, ranks * size, self.original.drop_last)):
+            if number % _BLOCK == 0:
+                agreed = balancer.sizes(key := f"{prefix}/{number}")
+            equal = len(indices) // ranks
+            sizes = agreed if agreed and equal == size else [equal] * ranks
+            epoch.drawn.append(
+                _Batch(
+                    sizes[rank],
+                    sizes[rank] / equal if agreed else None,
+                    key,
+                    number == 0,
+                    (agreed or sizes)[rank],
+                )
+            )
+            places = range(start := sum(sizes[:rank]), start + sizes[rank])
+            # In this order, equal sizes give each rank the batch of its original loader.
+            yield _TimedIndices(indices[place % equal * ranks + place // equal] for place in places)
+
+
+class _TimedIndices(list[int]):
+    """Times a batch in a loader process, from unpickling its indices to collating, with the same dataset."""
+
+    _received: ClassVar[float] = 0.0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._receive, (list(self),)
+
+    @classmethod
+    def _receive(cls, indices: list[int]) -> list[int]:
+        cls._received = time.monotonic()
+        return indices
+
+    @classmethod
+    def collate(cls, original: Callable[[Any], Any], examples: Any) -> tuple[Any, float]:
+        return original(examples), time.monotonic() - cls._received
+
+
+def _batch_sampler(loader: Any) -> BatchSampler:
+    """Raises BackupSyncError unless every rank can compute the loader's global batches."""
+
+    def iterates_as(value: object, *kinds: Any) -> bool:
+        return any(getattr(type(value), "__iter__", None) is kind.__iter__ for kind in kinds)
+
+    def refusal(name: str, value: object, remedy: str) -> BackupSyncError:
+        kind = "None" if value is None else type(value).__name__
+        return BackupSyncError(f"{name} = {kind}: balance() cannot divide it among the ranks; {remedy}")
+
+    if not iterates_as(loader, DataLoader):
+        raise refusal("loader", loader, "pass a plain torch.utils.data.DataLoader")
+    if isinstance(loader.dataset, data.IterableDataset):
+        remedy = "instead of a stream, use a dataset with __getitem__ and __len__, and a DistributedSampler"
+        raise refusal("loader.dataset", loader.dataset, remedy)
+    batches: BatchSampler = loader.batch_sampler
+    if not iterates_as(batches, BatchSampler):
+        raise refusal("loader.batch_sampler", batches, "pass batch_size and a DistributedSampler instead")
+    ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
+    defaults = (data.RandomSampler, data.SequentialSampler) if ranks == 1 else ()
+    if not iterates_as(batches.sampler, DistributedSampler, *defaults):
+        raise refusal("loader.sampler", batches.sampler, "pass sampler=DistributedSampler(dataset)")
+    if not getattr(loader, "in_order", True):
+        raise BackupSyncError("loader.in_order = False: balance() needs the batches in order; set it to True")
+    return batches
+
+
+def _limits(size: int, maximum: int) -> Limits:
+    if size == 1:
+        raise BackupSyncError("loader.batch_size = 1: a slow rank cannot get fewer examples; use at least 2")
+    if type(maximum) is not int or maximum <= size:
+        raise BackupSyncError(
+            f"max_batch_size = {maximum!r}: must be a whole number above the loader's batch size, {size}, as "
+            f"the faster ranks take over examples; use the most that fits in memory, such as {size * 3 // 2}"
+        )
+    return Limits(size, min(2, size - 1), maximum)  # BatchNorm may need two examples

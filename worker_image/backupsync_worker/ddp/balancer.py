@@ -1,0 +1,129 @@
+"""Measures this rank's time per batch, and agrees with the other ranks on their batch sizes.
+
+Ranks write their times to torch's store, and rank 0 writes the sizes that follow from them. The first rank
+that needs the sizes of a batch fixes them for all. No rank waits for another or for its GPU, so loaders may
+prefetch by different amounts, and one rank may iterate alone.
+"""
+
+import json
+import os
+from collections import deque
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import torch.distributed as dist
+
+from backupsync.balancing import Limits, Measurement, Worker, rebalance
+from backupsync.errors import BackupSyncError
+from backupsync.wire.ddp_messages import Done
+from backupsync_worker.ddp.reporter import Reporter
+
+_REPORTED: Final = 4
+"""The measurements that a rank keeps in the store, as rank 0 may read just before or after it writes."""
+_MAX_LEAD: Final = 1024
+"""More passes than a host can be ahead of its GPU, and thereby of another rank."""
+
+
+class TrainedBatch(NamedTuple):
+    """A batch for which the script has read the weight and run a backward pass."""
+
+    size: int
+    iterations: range
+    """Those that ended while the script had the batch: none with accumulation, and two for a GAN."""
+    loading: float
+    """The time that a loader process took for it, over the number of such processes."""
+    key: str
+
+
+class Balancer:
+    """The batch sizes of one dataset. Raises BackupSyncError if the ranks have different limits."""
+
+    def __init__(self, reporter: Reporter, examples: int, limits: Limits) -> None:
+        self.reporter, self._limits = reporter, limits
+        self.measurements = 0
+        self._rank, self._ranks = dist.get_rank(), range(dist.get_world_size())
+        restart = os.environ.get("TORCHELASTIC_RESTART_COUNT")
+        prefix = f"backupsync/balance/{restart}/{len(self._ranks)}/{examples}/{limits.batch_size}"
+        c10d: Any = dist.distributed_c10d
+        self._store = c10d.PrefixStore(prefix, c10d._get_default_store())
+        if (other := int(self._store.compare_set("maximum", "", str(limits.maximum)))) != limits.maximum:
+            raise BackupSyncError(
+                f"max_batch_size = {limits.maximum}: another rank or an earlier call has {other}; "
+                "pass the same value everywhere"
+            )
+        self._store.compare_set("latest", "", json.dumps([limits.batch_size] * len(self._ranks)))
+        self._passes: deque[Done] = deque(maxlen=_MAX_LEAD)
+        self._steps: deque[list[TrainedBatch]] = deque([[]], maxlen=_MAX_LEAD)
+        self._reported: deque[tuple[int, int, float]] = deque(maxlen=_REPORTED)
+        self._keys: deque[str] = deque()
+        self._seen = dict.fromkeys(self._ranks, 0)
+        self._workers: dict[int, Worker] = {}
+        self._trained_epochs = 0
+        self._weighted = -1, 0
+        """The epoch and the number of backward passes when the script last read a weight for training."""
+        reporter.listeners.append(self._passes.append)
+
+    def trained_epochs(self) -> int:
+        """Count the epochs in which a backward pass has followed the reading of a weight.
+
+        This is the same in all ranks, even if one of them has also evaluated or run backward passes alone.
+        """
+        epoch, passes = self._weighted
+        if passes < self.reporter.backward_passes:
+            self._trained_epochs = max(self._trained_epochs, epoch + 1)
+        return self._trained_epochs
+
+    def on_weight(self, epoch: int) -> None:
+        """Note that the script has read the weight of a batch before its backward pass."""
+        self.trained_epochs()
+        self._weighted = epoch, self.reporter.backward_passes
+
+    def sizes(self, key: str) -> list[int] | None:
+        """Return every rank's size for the batches with this key, or None if the store has failed."""
+        try:
+            return list(json.loads(self._store.compare_set(key, "", self._store.get("latest").decode())))
+        except RuntimeError:
+            return None
+
+    def add(self, batch: TrainedBatch) -> None:
+        """Take note of a batch, and report the steps that the device has finished."""
+        self._steps[-1].append(batch)
+        if batch.iterations:
+            self._steps.append([])
+        with suppress(RuntimeError):  # the rank that hosts the store may have finished
+            while len(self._steps) > 1 and self._has_finished(self._steps[0][-1].iterations[-1]):
+                self._report(self._steps.popleft())
+                if self._rank == 0:
+                    self._decide()
+            if self._rank == 0 and (not self._keys or self._keys[-1] != batch.key):
+                self._keys.append(batch.key)
+                if len(self._keys) > _MAX_LEAD:
+                    self._store.delete_key(self._keys.popleft())
+
+    def _has_finished(self, iteration: int) -> bool:
+        return bool(self._passes) and ((done := self._passes[-1]).iteration + done.last > iteration)
+
+    def _report(self, batches: list[TrainedBatch]) -> None:
+        iterations, seconds = batches[-1].iterations, 0.0
+        while self._passes and self._passes[0].iteration < iterations.stop:
+            if (done := self._passes.popleft()).iteration in iterations:
+                seconds += done.other + done.forward + done.backward
+        # Nobody waits for slow loader processes once they have fewer examples, but they still set the limit.
+        seconds = max(seconds, sum(one.loading for one in batches))
+        if len({one.size for one in batches}) == 1:
+            self.measurements += 1
+            self._reported.append((self.measurements, batches[0].size, seconds / len(batches)))
+            self._store.set(f"times/{self._rank}", json.dumps(list(self._reported)))
+
+    def _decide(self) -> None:
+        keys = [f"times/{rank}" for rank in self._ranks]
+        if not self._workers and not self._store.check(keys):
+            return
+        reports = [json.loads(text) for text in self._store.multi_get(keys)]
+        measured: dict[int, Measurement | None] = dict.fromkeys(self._ranks)
+        for rank, report in enumerate(reports):
+            if new := [one for one in report if one[0] > self._seen[rank]]:
+                self._seen[rank], measured[rank] = new[0][0], Measurement(*new[0][1:])
+        self._workers = rebalance(self._workers, measured, self._limits)
+        if all(len(report) == _REPORTED for report in reports):  # every rank has been reading its weight
+            self._store.set("latest", json.dumps([one.batch_size for one in self._workers.values()]))

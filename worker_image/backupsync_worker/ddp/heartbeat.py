@@ -1,0 +1,153 @@
+"""A rank's heartbeats, which say where it is once it stands still. They are made in the connection's thread.
+
+This module does not import torch, because a script may first set variables for it.
+"""
+
+import gc
+import math
+import pickle
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from itertools import takewhile
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.run_warnings import Remark
+from backupsync.wire.ddp_messages import IDLE_SECONDS, Heartbeat, Position
+from backupsync_worker.ddp.host_times import HostTimes
+from backupsync_worker.runtime.program_digests import is_user_file
+
+Frames = list[tuple[str, int, str]]
+"""The file, line and function of each frame, the innermost last."""
+
+_MAX_FRAMES: Final = 24
+_INNERMOST: Final = 12
+"""Of the frames outside these, a stack has only those of the user's own code."""
+_OURS: Final = (
+    "/backupsync_worker/ddp/",
+    "/backupsync/ddp/",
+    "/backupsync/runtime/",
+    "<frozen runpy>",
+    "/torch/_compile.py",
+    "/_dynamo/eval_frame.py",
+)
+"""The files of our hooks and their wrappers, which stacks leave out."""
+_NO_RECORDER: Final = Remark(
+    reasons.OBSERVATION_LIMITED,
+    "torch's flight recorder has no records, so the report of a hang may lack the collective, and cannot "
+    "show mismatched collectives",
+    "training is not affected; set TORCH_FR_BUFFER_SIZE=2000 (TORCH_NCCL_TRACE_BUFFER_SIZE in older versions "
+    "of torch, which record only NCCL)",
+)
+
+
+class RankMonitor:
+    """Watches the training thread."""
+
+    def __init__(self, node: str, host: HostTimes, warn: Callable[[Remark], None]) -> None:
+        self._node, self._host, self._warn = node[:253], host, warn
+        self._progress, self.progressed = 0, time.monotonic()
+        self._started: dict[str, int] = {}
+        self._pending: tuple[object, dict[str, Any] | None, bool] = None, None, True
+
+    def heartbeat(self) -> Heartbeat:
+        """Return the current state."""
+        before, self._started = self._started, _started_collectives()
+        if any(count > before.get(group, -1) for group, count in self._started.items()):
+            self._progress, self.progressed = self._progress + 1, time.monotonic()
+        if self._host.phase == "other" or (self._host.phase == "forward" and self._host.after_model):
+            # For an evaluation, name the call of the model, and not a line inside it.
+            outer = takewhile(lambda frame: not frame[0].endswith("nn/modules/module.py"), self._frames())
+            self._host.lines[_user_line(list(outer))] += 1
+        idle = time.monotonic() - self.progressed >= IDLE_SECONDS
+        return Heartbeat(self._node, self._progress, self._position() if idle else None)
+
+    def _frames(self) -> Frames:
+        # In these versions, a garbage collection inside `_current_frames` can deadlock.
+        if pauses := sys.version_info[:3] < (3, 11, 9) and gc.isenabled():
+            gc.disable()
+        frames = sys._current_frames()
+        if pauses:
+            gc.enable()
+        del frames[threading.get_ident()]  # a reference cycle would keep the script's variables alive
+        frame = frames.get(self._host.thread or 0) or frames.get(threading.main_thread().ident or 0)
+        stack = traceback.walk_stack(frame) if frame else ()
+        return [(one.f_code.co_filename, line, one.f_code.co_name) for one, line in stack][::-1]
+
+    def _position(self) -> Position:
+        frames, (entry, recorded) = self._frames(), self._read_recorder()
+        called = next((name for file, _, name in frames if file.endswith("/distributed_c10d.py")), "")
+        at = position_of(frames)
+        at = structs.replace(
+            at,
+            # An evaluation may spend most of its time in a loader that keeps delivering.
+            in_loader=at.in_loader and time.monotonic() - self._host.fetched_at >= IDLE_SECONDS,
+            collective="" if called.startswith(("destroy", "get_", "is_", "_", "<")) else called,
+            started=self._started,
+            recorded=recorded,
+            out_of_data=self._host.out_of_data,
+        )
+        if entry is None:
+            return at
+        name = str(entry["profiling_name"]).partition(":")[2][:100]
+        if name in ("all_reduce", "broadcast"):  # in others, the ranks' sizes may differ
+            size = sum(map(math.prod, entry["input_sizes"]))
+            name += f" of {size:,} element{'s' * (size != 1)}"
+        number = None if entry.get("is_p2p") else entry["collective_seq_id"]
+        return structs.replace(at, collective=name, group=str(entry["process_group"][0]), number=number)
+
+    def _read_recorder(self) -> tuple[dict[str, Any] | None, bool]:
+        """Return the oldest unfinished collective, and whether torch records collectives at all."""
+        if not any(self._started.values()):
+            return None, True
+        # Reading the entries holds the GIL for tens of milliseconds, so it is not repeated without a change.
+        state = self._progress, [one.get("pg_status") for one in _dumps(entries=False)]
+        if state != self._pending[0]:
+            entries = [entry for one in _dumps(entries=True) for entry in one.get("entries", ())]
+            pending = (one for one in entries if not one["retired"] and one["state"] != "completed")
+            self._pending = state, next(pending, None), bool(entries)
+            if not entries:
+                self._warn(_NO_RECORDER)
+        return self._pending[1:]
+
+
+def position_of(frames: Frames) -> Position:
+    """Describe a stack, without source code or values."""
+    shown = [frame for frame in frames if not any(part in frame[0] for part in _OURS)]
+    shown[:-_INNERMOST] = [frame for frame in shown[:-_INNERMOST] if _user_line([frame])]
+    lines = [f'  File "{file}", line {line}, in {name}' for file, line, name in shown[-_MAX_FRAMES:]]
+    while len(stack := _printable("\n".join(lines))) > 4096:
+        del lines[0]
+    in_loader = any(file.endswith("/utils/data/dataloader.py") for file, _, _ in frames)
+    return Position(line=_user_line(frames), stack=stack, in_loader=in_loader)
+
+
+def _user_line(frames: Frames) -> str:
+    for file, line, _ in reversed(frames):
+        if not file.startswith("<") and is_user_file(path := Path(file)):
+            return _printable(f"{path.name[:100]}, line {line}")
+    return ""
+
+
+def _printable(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+def _started_collectives() -> dict[str, int]:
+    """Return how many collectives this rank has started in each of its first process groups."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    groups = list(world.pg_names.copy().items())[:64] if world else []
+    return {str(name): int(group._get_sequence_number_for_group()) for group, name in groups}
+
+
+def _dumps(*, entries: bool) -> list[dict[str, Any]]:
+    """Read this process's flight recorders, of which NCCL has its own."""
+    c10d = sys.modules["torch._C._distributed_c10d"]
+    readers = filter(None, (getattr(c10d, name, None) for name in ("_dump_nccl_trace", "_dump_fr_trace")))
+    return [pickle.loads(read(includeCollectives=entries, includeStackTraces=False)) for read in readers]  # noqa: S301

@@ -1,0 +1,75 @@
+"""Measures the parts of a pass that only the host sees: data loading and garbage collection."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final, Literal
+
+from msgspec import structs
+
+from backupsync.wire.ddp_messages import Done
+
+_RECENT: Final = 4
+"""A dataset is training data if it was also read this many iterations ago, or fewer. A step of a script with
+several models is several iterations."""
+
+
+class HostTimes:
+    """What the training thread is doing, and what it has done since the last report."""
+
+    def __init__(self) -> None:
+        self.thread: int | None = None
+        self.phase: Literal["other", "forward", "backward", "waiting"] = "other"
+        self.lines: Counter[str] = Counter()
+        """The script's lines at which the thread was seen outside the model."""
+        self.in_loader = self.after_model = self.out_of_data = False
+        self.fetched_at = -math.inf
+        """When any data loader was last asked for a batch."""
+        self.waited = 0.0
+        """The total time in collectives, which a loader may call too."""
+        self._loading: dict[int, float] = {}
+        """By the identity of the dataset."""
+        self._read_in: dict[int, int] = {}
+        """The last iteration in which each dataset was read."""
+        self._trained_in = -_RECENT - 1
+        self._gc = dict.fromkeys(("other", "forward", "backward", "waiting"), 0.0)
+        self._gc_began = 0.0
+
+    def on_gc(self, event: str, _: object) -> None:
+        """The callback for `gc.callbacks`."""
+        if event == "start":
+            self._gc_began = time.monotonic()
+        elif self._gc_began:
+            self._gc[self.phase] += time.monotonic() - self._gc_began
+
+    def load(self, dataset: object, fetch: Callable[[], Any]) -> Any:
+        """Fetch a batch."""
+        began, self.in_loader = self._own_clock(), True
+        try:
+            return fetch()
+        except StopIteration:
+            self.out_of_data |= id(dataset) in self._read_in
+            raise
+        finally:
+            seconds, self.in_loader = max(0.0, self._own_clock() - began), False
+            self._loading[id(dataset)] = self._loading.get(id(dataset), 0.0) + seconds
+
+    def _own_clock(self) -> float:
+        return time.monotonic() - self._gc["other"] - self.waited
+
+    def complete(self, done: Done) -> Done:
+        """Add these times to a report, and begin anew."""
+        self._read_in = {key: at for key, at in self._read_in.items() if done.iteration - at <= _RECENT}
+        if training := [seconds for key, seconds in self._loading.items() if key in self._read_in]:
+            self._trained_in = done.iteration
+        self._read_in |= dict.fromkeys(self._loading, done.iteration)
+        lines, self.lines, self._loading = dict(self.lines), Counter(), {}
+        collected, self._gc = self._gc, dict.fromkeys(self._gc, 0.0)
+        return structs.replace(
+            done,
+            loading=sum(training, 0.0) if done.iteration - self._trained_in <= _RECENT else None,
+            gc_other=collected["other"],
+            gc_compute=collected["forward"] + collected["backward"],
+            line=max(lines, key=lines.__getitem__, default=""),
+        )

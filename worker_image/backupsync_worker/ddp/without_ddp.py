@@ -1,0 +1,196 @@
+"""Counts and times the iterations of a script without a DDP model, as with FSDP or a manual all-reduce.
+
+An iteration ends with an optimizer's step, if the ranks have communicated since its first backward pass. In a
+script without an optimizer, it ends before the next forward pass. Nothing here changes what is trained.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+
+from backupsync import reasons
+from backupsync.run_warnings import Remark
+from backupsync.runtime.patches import Patch
+from backupsync_worker.ddp.connection import observation_failed
+from backupsync_worker.ddp.graph import count_collectives, tensors_in
+from backupsync_worker.ddp.reporter import Reporter
+
+_MAX_PASSES: Final = 256
+"""After this many passes without any step, the optimizer is taken to be one whose steps cannot be seen."""
+_UNSEEN_WAITS: Final = Remark(
+    reasons.OBSERVATION_LIMITED,
+    "the ranks wait for each other where that cannot be timed, as in compiled collectives, so "
+    "their waiting counts as computing, and a slow rank is not found",
+    "training and the detection of hangs are not affected; compare the ranks with torch.profiler",
+)
+
+
+class _Hook(partial[None]):
+    """A module's hook that is pickled as a no-op, as a script may save its model after an interruption."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (nullcontext(), "__exit__")
+
+
+class StepObserver:
+    """Reports each iteration as one pass, after calling `on_iteration`."""
+
+    def __init__(self, reporter: Reporter, on_iteration: Callable[[], None]) -> None:
+        self._reporter, self._host, self._on_iteration = reporter, reporter.host, on_iteration
+        self._step_hook, self._forward_hook, self._return_hook = ExitStack(), ExitStack(), ExitStack()
+        self._device = torch.device("cpu")
+        self._active = self._stopped = self._has_optimizer = self._stepped = self._compiled = False
+        self._loss: Tensor | None = None
+        self._collectives: int | None = None
+        self._passes = self._fetches = 0
+
+    def backward(self, loss: Tensor, compute: Callable[[], None]) -> None:
+        """Run a backward pass."""
+        if not self._stopped:
+            with self._guarded():
+                self._before_backward(loss)
+        try:
+            compute()
+        finally:
+            if self._active:
+                with self._guarded():
+                    self._after_backward()
+
+    def before_fetch(self) -> None:
+        """Call before a data loader fetches a batch."""
+        if self._active:
+            with self._guarded():
+                self.end_if_due()
+                self._fetches += self._host.phase == "forward"
+                if self._fetches > 1 and self._host.phase == "forward":  # it was an evaluation
+                    self._reporter.discard_forward()
+                    self._await_forward()
+
+    def after_fetch(self, batch: object) -> None:
+        """Compiled code must not see a hook on all modules, so there the forward pass begins here."""
+        if self._active and self._compiled and self._host.phase == "other":
+            with self._guarded():
+                self._begin_forward()
+                self._reporter.add_inputs(tensors_in(batch))
+
+    def end_if_due(self) -> None:
+        """End the iteration of a script whose optimizer, if any, cannot be seen."""
+        if self._active and not self._has_optimizer and self._host.phase == "other":
+            self._end()
+
+    def stop(self) -> None:
+        """Stop for good, as when the script runs a DDP model."""
+        if self._active:
+            self._reporter.discard_forward()
+            self._step_hook.close()
+            self._forward_hook.close()
+        self._active, self._stopped = False, True
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+            self._active, self._stopped, self._host.phase = False, True, "waiting"
+            self._forward_hook.close()
+            self._reporter.connection.warn(observation_failed("iterations", error))
+
+    def _before_backward(self, loss: Tensor) -> None:
+        if not self._active:
+            self._active, self._has_optimizer = True, _has_instances(Optimizer)
+            hook = Patch.DDP_STEPS.add_hook(register_optimizer_step_post_hook, self._on_step)
+            self._step_hook.callback(hook.remove)
+        self._device = loss.device
+        self._return_hook.close()
+        self._forward_hook.close()
+        if self._host.phase != "forward":
+            self._begin_forward()
+        if not self._passes:
+            self._collectives, self._loss = count_collectives(), None
+        if type(loss) is Tensor and not loss.dim():
+            self._loss = loss.detach() + (0 if self._loss is None else self._loss)
+        self._passes, self._fetches = self._passes + 1, 0
+        self._reporter.switch("backward")
+
+    def _after_backward(self) -> None:
+        self._reporter.switch("other")
+        self._has_optimizer &= self._stepped or self._passes < _MAX_PASSES
+        if self._reporter.iteration:
+            self._await_forward()
+
+    def _await_forward(self) -> None:
+        self._forward_hook.close()
+        self._compiled = bool(getattr(sys.modules.get("torch._dynamo.utils"), "counters", {}).get("stats"))
+        if not self._compiled:
+            hook = Patch.DDP_STEPS.add_hook(register_module_forward_pre_hook, self._on_module)
+            self._forward_hook.callback(hook.remove)
+
+    def _on_module(self, module: nn.Module, inputs: Any) -> None:
+        """Note the forward pass, and remove this hook once the model or one of its modules gets a tensor."""
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or not self._in_training_thread():
+            return
+        with self._guarded():
+            if torch.jit.is_tracing():  # type: ignore[no-untyped-call, attr-defined]
+                return
+            if (
+                self._host.phase == "other"
+                and module.training
+                and next(module.parameters(), None) is not None
+            ):
+                self._begin_forward()
+                if not isinstance(module, torch.jit.ScriptModule):
+                    self._return_hook.callback(module.register_forward_hook(_Hook(self._on_return)).remove)
+            if self._host.phase == "forward" and (tensors := tensors_in(inputs)):
+                self._reporter.add_inputs(tensors)
+                self._forward_hook.close()
+
+    def _on_return(self, *_: object) -> None:
+        self._return_hook.close()
+        if self._host.phase == "forward" and self._in_training_thread():
+            self._reporter.switch("forward")
+            self._reporter.timer.after_model = self._host.after_model = True
+
+    def _on_step(self, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            return
+        if self._host.phase == "backward":  # an optimizer for each parameter
+            self._has_optimizer = False
+        elif self._in_training_thread():
+            self._stepped = self._has_optimizer = True
+            with self._guarded():
+                self._end()
+                if self._reporter.iteration:
+                    self._await_forward()
+
+    def _in_training_thread(self) -> bool:
+        return self._active and not self._host.in_loader and self._reporter.is_timed()
+
+    def _begin_forward(self) -> None:
+        self.end_if_due()
+        self._reporter.before_forward(self._device, "")
+
+    def _end(self) -> None:
+        alone = dist.is_initialized() and dist.get_world_size() == 1
+        if not self._passes or (
+            self._collectives is not None and self._collectives == count_collectives() and not alone
+        ):
+            return
+        self._reporter.switch("other")
+        self._on_iteration()
+        if self._reporter.iteration == 2 and not self._reporter.has_waited and not alone:
+            self._reporter.connection.warn(_UNSEEN_WAITS)
+        self._passes = 0
+        self._reporter.end_pass(self._loss, last=True, skipped=False, skippable=False, ddp=False)
+
+
+def _has_instances(kind: type[Optimizer]) -> bool:
+    """Whether such an optimizer was created, at which torch marks the `step` of its class."""
+    return getattr(kind.step, "hooked", False) or any(map(_has_instances, kind.__subclasses__()))
