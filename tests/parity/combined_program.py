@@ -9,9 +9,12 @@ from pathlib import Path
 
 import torch
 from held_back import hold_back_parameters
+from msgspec import structs
 from torch import nn
 
 import backupsync
+from backupsync.wire.messages import Timing
+from backupsync_worker.connection.membership import Membership
 
 EXAMPLES = 37
 GENERATOR = torch.Generator().manual_seed(0)
@@ -49,9 +52,24 @@ def measure(model, batch, weighted):
     )
 
 
+def report_uneven_speeds():
+    """Make worker 0 report twice the others' time per example, however loaded the machine is."""
+    send = Membership.commit
+
+    def commit(self, message, buffers):
+        timing = Timing(compute=message.examples * (1e-4 if self._joiner._launch.rank else 2e-4))
+        send(self, structs.replace(message, timing=timing), buffers)
+
+    Membership.commit = commit
+
+
 class Combined:
-    def __init__(self, weighted=False, compiled=None, gate=None, log_after_push=False, held_back=False):
+    def __init__(
+        self, weighted=False, compiled=None, gate=None, log_after_push=False, held_back=False, uneven=False
+    ):
         """`gate`: a count of forward passes, and a file that must exist before training goes beyond it."""
+        if uneven:
+            report_uneven_speeds()
         if held_back:
             hold_back_parameters()
         self.weighted, self.compiled, self.gate, self.log_after_push = (

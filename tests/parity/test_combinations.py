@@ -69,6 +69,16 @@ FACTORS = {
         },
     },
     "average": {"": {}, "ema": {"training.emaDecay": 0.9}},
+    "sizes": {
+        "": {},
+        "minBatchSize": {
+            "training.minBatchSize": 4,
+            "program.args.uneven": True,
+            "training.iterations": 16,
+            # The longer run must not converge, as rounding is a large share of a loss that is nearly zero.
+            "training.optimizer.lr": 0.003,
+        },
+    },
 }
 
 
@@ -124,7 +134,8 @@ def test_the_rows_cover_every_pair_but_those_that_are_refused():
     assert pairs - covered == {
         (("compression", name), ("bfloat16", "bfloat16_wire")) for name in ("Int8", "BFloat16")
     } | {
-        (("steps", "localSteps"), cell) for cell in (("wait", "adaptiveWait"), ("overlap", "overlapForward"))
+        (("steps", "localSteps"), cell)
+        for cell in (("wait", "adaptiveWait"), ("overlap", "overlapForward"), ("sizes", "minBatchSize"))
     }
 
 
@@ -137,7 +148,9 @@ def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     spec = spec_of(row)
     history = train(job, spec)
     loop = PlainLoop(spec)
-    for iteration in range(ITERATIONS):
+    if row["sizes"] and not row["backups"]:  # with a backup, the slow worker may never be measured
+        assert any(g.share < 1 and g.outcome == "accepted" for g in history.gradients)
+    for iteration in range(iterations := spec["training"]["iterations"]):
         if any(line.iteration == iteration for line in job.lines(Resumed)):
             loop.restart_workers()
         gradients = [g for g in history.gradients if (g.iteration, g.outcome) == (iteration, "accepted")]
@@ -148,19 +161,22 @@ def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     assert_same_model(job.home.checkpoints / "model.safetensors", loop.model, loop.initial, within)
     if row["average"]:
         assert_same_model(job.home.checkpoints / "model-ema.safetensors", loop.average, loop.initial, within)
-    for line, expected in zip(history.iterations, loop.updates, strict=True):
+    for line, usual, after_drop in zip(history.iterations, loop.updates, loop.logged_after_drop, strict=True):
         ours = {"loss": line.loss, **(line.logged or {})}
+        expected = usual if ours.get("number") == pytest.approx(usual.get("number")) else after_drop
         assert ours == pytest.approx(expected, rel=within)
         assert ours.get("number") == pytest.approx(expected.get("number")), "rounding does not affect it"
     evaluations = [line for line in history.evaluations if not (line.error or "").startswith("aborted")]
     for line in evaluations:
         assert line.metrics == pytest.approx(loop.evaluations[line.iteration], rel=within), line.error
     assert job.report["final"]["held_out"] == pytest.approx(
-        loop.evaluations[ITERATIONS]["held_out"], rel=within
+        loop.evaluations[iterations]["held_out"], rel=within
     )
     possible = {"CompiledKeys", "DataNeverApplied"}
     if row["overlap"] and (row["processes"] or row["compile"]):
         possible.add("ForwardNotOverlapped")
+    if row["sizes"] and row["backups"] and not row["wait"]:
+        possible.add("BalancedGradientsDropped")
     assert {remark["reason"] for remark in job.report["remarks"]} <= possible
 
 
@@ -170,6 +186,7 @@ def train(job, spec):
     training, args, gate = spec["training"], spec["program"]["args"], job.gate("resumed")
     if "initFrom" in training:
         training["initFrom"] = str(job.directory / training["initFrom"])
+        torch.manual_seed(1)
         torch.save(combined_program.Net().state_dict(), training["initFrom"])
     if "gate" in args:
         passes = training["accumulate"] * spec["aggregation"].get("localSteps", 1)
