@@ -104,7 +104,7 @@ e2e: setup ## Test the acceptance path and common faults on Kubernetes (SHARD=CO
 e2e-full: setup ## Run all end-to-end tests
 	$(BIN)/python e2e/run.py --full $(if $(ARGS),-- $(ARGS))
 
-bench: setup ## Benchmark iteration time, throughput and memory against PyTorch DDP and raw ZeroMQ (155 minutes; some need root)
+bench: setup ## Benchmark iteration time, throughput and memory against PyTorch DDP and raw ZeroMQ (180 minutes; some need root)
 	$(BIN)/python bench/bench.py $(ARGS)
 
 bench-full: setup ## Also benchmark scaling, slow networks and wire options (the networks need root)

@@ -19,9 +19,12 @@ import plots
 from figures import (
     aggregator_cpus,
     aggregator_throughput,
+    balanced_batches,
     chief_cost,
     ddp_overhead,
+    ddp_scale,
     ddp_time_to_loss,
+    diagnosis,
     gpu_host_work,
     iteration_time,
     local_steps,
@@ -67,7 +70,7 @@ BENCHMARKS: Final = {
     "memory": Benchmark(peak_memory.measure, 6),
     "traffic": Benchmark(aggregator_throughput.measure, 4.5),
     "tail": Benchmark(straggler_speedup.measure, 5.5),
-    "patterns": Benchmark(pattern_times.measure, 17, root=True),
+    "patterns": Benchmark(pattern_times.measure, 19, root=True),
     "shards": Benchmark(shard_links.measure, 25, root=True),
     "overlap-gain": Benchmark(overlap.measure_gain, 3, root=True),
     "overlap-loss": Benchmark(overlap.measure_loss, 5, root=True),
@@ -82,9 +85,14 @@ BENCHMARKS: Final = {
         for name in DDP_PATTERNS
     },
     "ddp-loss": Benchmark(ddp_time_to_loss.measure, 4, root=True),
+    "balance-loss": Benchmark(balanced_batches.measure, 7, root=True),
     "ddp-cpu": Benchmark(ddp_overhead.measure_cpu, 1.5),
     "ddp-memory": Benchmark(ddp_overhead.measure_memory, 1.5),
+    "ddp-scale": Benchmark(ddp_scale.measure, 12, always=False),
     "chief": Benchmark(chief_cost.measure, 4),
+    "diagnosis-causes": Benchmark(diagnosis.measure_causes, 10),
+    "diagnosis-healthy": Benchmark(diagnosis.measure_healthy, 4),
+    "diagnosis-cost": Benchmark(diagnosis.measure_cost, 3),
     "trainer-steps": Benchmark(trainer_steps.measure, 8),
     "trainer": Benchmark(trainer_speedup.measure, 8),
     "cost": Benchmark(
@@ -104,7 +112,7 @@ BENCHMARKS: Final = {
 }
 GROUPS: Final = {
     group: [name for name in BENCHMARKS if name.startswith(f"{group}-")]
-    for group in ("ddp", "mirror", "overlap")
+    for group in ("ddp", "diagnosis", "mirror", "overlap")
 }
 ROWS: Final = {"patterns": PATTERNS, "shards": shard_links.ROWS}
 ALIASES: Final = {"ddp-healthy": "equal", "ddp-straggler": "one-2.36"}
@@ -186,7 +194,7 @@ def main() -> int:
         default=[],
         help="run only these benchmarks",
     )
-    parser.add_argument("--minutes", type=float, help="total time budget (default: 155, or 255 with --full)")
+    parser.add_argument("--minutes", type=float, help="total time budget (default: 180, or 290 with --full)")
     parser.add_argument("--repeats", type=int, default=Config._field_defaults["repeats"])
     parser.add_argument("--million", type=int, default=25, help="model size in millions of parameters")
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 4, 8])
@@ -208,7 +216,7 @@ def main() -> int:
     args = parser.parse_args()
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    minutes = args.minutes or (255.0 if args.full else 155.0)
+    minutes = args.minutes or (290.0 if args.full else 180.0)
     config = Config(out, args.repeats, minutes * 60, args.million, tuple(args.workers))
     chosen, chosen_rows = select(args.figures, args.rows)
     config = config._replace(rows=chosen_rows, against=args.against, congestion=args.congestion)

@@ -1,6 +1,6 @@
 """Plots the benchmark results that exist in a directory.
 
-`python bench/plots.py bench/results out` draws them again. The documentation shows `tail` and `growth`.
+`python bench/plots.py bench/results out` draws them again. The documentation shows some of them.
 """
 
 import json
@@ -10,10 +10,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from figures.pattern_times import PER_EXAMPLE
 from figures.saturation_model import BOUND
+from harness.pattern_sides import BOTH, BOTH_BALANCED, DDP_BALANCED, DDP_MODE
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
+from programs.slowness_patterns import PATTERNS
 
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 
@@ -41,6 +44,17 @@ SUMMARY_BARS: Final = {
     "the same over TCP, still on one host": ("iteration / DDP, ", "Tcp float32"),
 }
 """Bar labels, with the prefix and suffix of their row's name. The last match has the most workers."""
+PATTERN_ORDER: Final = (
+    "one-5", "one-2.36", "one-1.4", "one-1.15", "half-2", "slow-loader", "stalls", "uneven", "equal"
+)  # fmt: skip
+PATTERN_PANELS: Final = {
+    "DDP mode": (DDP_MODE, DDP_BALANCED),
+    "Parameter server with eight shards,\nadaptiveWait and overlapForward": (BOTH, BOTH_BALANCED),
+}
+PATTERN_BARS: Final = (
+    ("one backup worker", -0.2, COLOURS[0]),
+    ("balanced batches (the parameter server keeps its backup worker)", 0.2, COLOURS[1]),
+)
 
 
 def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
@@ -63,6 +77,27 @@ def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
     axes[0].invert_yaxis()
     axes[0].set(title="Compared with PyTorch DDP over gloo", xlabel="time relative to DDP")
     axes[0].margins(x=0.12)
+
+
+def patterns(results: Data, axes: Sequence[Axes]) -> None:
+    """Plot the time per trained example under each kind of slowness, with a panel for each mode."""
+    values = {row["name"]: row["median"] for row in results["rows"]}
+    titles = [PATTERNS[name].title for name in PATTERN_ORDER]
+    titles = [title for title in titles if any(name.endswith(title) for name in values)]
+    longest = 1.0
+    for one, (mode, sides) in zip(axes, PATTERN_PANELS.items(), strict=True):
+        for side, (label, shift, colour) in zip(sides, PATTERN_BARS, strict=True):
+            names = (f"{side}: {PER_EXAMPLE}, {title}" for title in titles)
+            if found := {place + shift: values[name] for place, name in enumerate(names) if name in values}:
+                bars = one.barh(list(found), list(found.values()), 0.38, color=colour, label=label)
+                one.bar_label(bars, fmt="%.2f", padding=-26, color="white", fontsize=9, fontweight="bold")
+                longest = max(longest, *found.values())
+        one.axvline(1, color="0.15", linewidth=1, label="plain DDP", zorder=0.9)
+        one.set_yticks(range(len(titles)), titles if one is axes[0] else [""] * len(titles), fontsize=11)
+        one.set(title=mode, xlabel="time per trained example relative to plain DDP (lower is better)")
+        one.grid(visible=False, axis="y")
+    for one in axes:
+        one.set(xlim=(0, longest + 0.05), ylim=(max(1, len(titles)) - 0.5, -0.5))
 
 
 def cost(results: Data, axes: Sequence[Axes]) -> None:
@@ -158,6 +193,7 @@ def slower(results: Data, axes: Sequence[Axes]) -> None:
 
 PLOTS: Final[dict[str, tuple[Callable[[Any, Sequence[Axes]], None], int]]] = {
     "summary": (summary, 1),
+    "patterns": (patterns, 2),
     "cost": (cost, 2),
     "tail": (tail, 2),
     "growth": (growth, 2),

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +31,7 @@ from backupsync_worker.data.batches import Batches
 from backupsync_worker.program import build_model, load_program
 
 NO_STEP: Final = ", no optimizer step"
+_PORTS: Final = iter(range(20_000 + os.getpid() % 100 * 80, 30_000))
 
 
 class Task(NamedTuple):
@@ -143,10 +145,11 @@ def peak_bytes(pid: int | str = "self") -> int:
 
 
 def free_port() -> int:
-    """Return an unused TCP port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """Return an unused TCP port below the ephemeral range, where no other job's connection can take it."""
+    while True:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("", next(_PORTS)))
+            return int(probe.getsockname()[1])
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ all-reduce to last 0.4 of a step.
 import json
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
@@ -40,7 +40,9 @@ STEPS: Final = 48
 
 
 @contextmanager
-def _machines(name: str, config: Config) -> Iterator[tuple[Workload, float]]:
+def quota_machines(
+    name: str, config: Config, cpus: Sequence[float] = CPUS
+) -> Iterator[tuple[Workload, float]]:
     """Create the machines for a model, and yield its workload and the seconds of a step."""
     network.require()
     torch.set_num_threads(1)
@@ -49,12 +51,12 @@ def _machines(name: str, config: Config) -> Iterator[tuple[Workload, float]]:
     for _ in range(4):
         real_script.loss(model, batch).backward()
         times.append(time.process_time())
-    step = min(after - before for before, after in pairwise(times)) / CPUS[0]
+    step = min(after - before for before, after in pairwise(times)) / cpus[0]
     size = sum(one.nbytes for one in model.parameters())
-    gigabits = 2 * (len(CPUS) - 1) / len(CPUS) * 8 * size / (FAST.all_reduce * step) / 1e9
+    gigabits = 2 * (len(cpus) - 1) / len(cpus) * 8 * size / (FAST.all_reduce * step) / 1e9
     print(f"{name}: {size / 4e6:.2f} M parameters, steps of {step:.2f} s, {gigabits:.3f} Gbit/s", flush=True)
     bucket = min(size // BUCKETS // 64 * 64, WireSpec().chunk_bytes)
-    with network.machines(len(CPUS), gigabits, MTU, config.congestion), cpu_quotas(CPUS) as groups:
+    with network.machines(len(cpus), gigabits, MTU, config.congestion), cpu_quotas(cpus) as groups:
         yield Workload(name, cgroups=groups, bucket_bytes=bucket), step
 
 
@@ -72,9 +74,9 @@ def _training(
             sizes = {"mode": "BackupSync", "workers": len(CPUS), "shards": len(CPUS), "wire": wire}
             program = {"script": real_script.__file__, "argv": [name, json.dumps(work)]}
             optimizer = {"name": "AdamW", "lr": ADAMW_LEARNING_RATE}
-            calls = job_calls(
-                endless(program, sizes | fields, batchSize=BATCH, seed=work.seed, optimizer=optimizer), 0
-            )
+            training = {"batchSize": BATCH, "seed": work.seed, "optimizer": optimizer}
+            training |= {"minBatchSize": BATCH // 4} if work.balanced else {}
+            calls = job_calls(endless(program, sizes | fields, **training), 0)
 
         def ends() -> list[float]:
             if (file := directory / network.TRACE).exists():
@@ -94,7 +96,7 @@ def measure_gain(config: Config) -> list[Row]:
     found, details = [], {}
     for name in (RESNET, LARGE_EMBEDDING):
         seconds = details[name] = list[list[float]]()
-        with _machines(name, config) as (work, _):
+        with quota_machines(name, config) as (work, _):
             for overlaps in (True, False):
                 with _training(work, {"overlapForward": overlaps}) as (wait, _):
                     ends = wait(WARM_UP + min(TRIALS, config.repeats) * SERIES)[WARM_UP - 1 :]
@@ -106,7 +108,7 @@ def measure_gain(config: Config) -> list[Row]:
     return found
 
 
-def _curve(
+def loss_curve(
     work: Workload, fields: dict[str, Any] | None, steps: int, target: float = 0.0
 ) -> list[tuple[float, float]]:
     """Return the held-out loss over the seconds since the first update, until it falls to `target`."""
@@ -125,13 +127,13 @@ def _curve(
 def measure_loss(config: Config) -> list[Row]:
     """Compare the time to DDP's lowest loss, with N = 3 and b = 1. Raises RuntimeError without root."""
     found, details, fields = [], [], BOTH_FIELDS | {"workers": len(CPUS) - 1, "backupWorkers": 1}
-    with _machines(CHARACTERS, config) as (work, step):
+    with quota_machines(CHARACTERS, config) as (work, step):
         for title, stall in (("no slow machine", 0.0), ("a loader stalls in every fourth step", 2 * step)):
             ratios = []
             for seed in range(min(TRIALS, config.repeats)):
-                plain = _curve(seeded := work._replace(seed=seed, stall_seconds=stall), None, STEPS)
+                plain = loss_curve(seeded := work._replace(seed=seed, stall_seconds=stall), None, STEPS)
                 seconds, target = min(plain, key=lambda point: point[1])
-                ours = _curve(seeded, fields, 3 * STEPS, target)
+                ours = loss_curve(seeded, fields, 3 * STEPS, target)
                 ratios.append(steps_to(ours, target) / seconds)
                 details.append({"pattern": title, "DDP": plain, "ours": ours})
             found.append(row(f"both fields: time to the same held-out loss / DDP, {title}", ratios, "DDP"))

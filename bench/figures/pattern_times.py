@@ -7,7 +7,6 @@ in only one of them.
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 from harness import network_namespaces as network
@@ -27,6 +26,7 @@ PER_EXAMPLE: Final = "time per trained example"
 PER_ITERATION: Final = "time per iteration"
 LEFT_OUT: Final = "work left out"
 COSTLY_TRAINED: Final = "costly batches trained"
+OVER_UNBALANCED: Final = "time per trained example over that without balancing"
 
 Results = dict[str, dict[str, Row]]
 """The rows of one pattern, by side and measure."""
@@ -75,8 +75,24 @@ def side_rows(
         peer, own_goal = BASELINE if unit == "ratio" else "", goal if side == DDP_MODE else ""
         if (side, what) == (BOTH, PER_EXAMPLE):
             own_goal = pattern.server_goal
+        elif SIDES[side].balances and what == PER_EXAMPLE:
+            own_goal = pattern.balanced_goal
         rows[what] = Row(name, unit, own_goal, value(whole), min(trials), max(trials), peer)
     return rows
+
+
+def pattern_rows(name: str, histories: Mapping[str, History], work: Workload) -> Results:
+    """Compare every side with plain DDP, and on equal machines a balanced side with its counterpart."""
+    pattern, blocks, results = ALL_PATTERNS[name], work.schedule.blocks(name), Results()
+    for side in (side for side in histories if side != BASELINE):
+        own = pattern_sides.workload(SIDES[side], work).schedule.blocks(name)
+        ours = histories[side].since(own[0].start - blocks[0].start)
+        results[side] = side_rows(pattern, side, ours, histories[BASELINE], blocks)
+        if pattern.has_equal_machines and (other := SIDES[side].balances) in histories:
+            row = side_rows(pattern, side, ours, histories[other], blocks)[PER_EXAMPLE]
+            title = f"{side}: {OVER_UNBALANCED}, {pattern.title}"
+            results[side][OVER_UNBALANCED] = row._replace(name=title, goal="<= 1.02", peer=other)
+    return results
 
 
 def _cell(row: Row | None) -> str:
@@ -99,6 +115,9 @@ def markdown(results: Mapping[str, Results]) -> str:
         if ALL_PATTERNS[name].setup.uneven:
             shares = [f"{_cell(rows[COSTLY_TRAINED])} with {side}" for side, rows in found.items()]
             notes.append(f"The share of the costly batches that are trained is {' and '.join(shares)}.")
+        notes += [
+            f"{row.name}: {_cell(row)}." for rows in found.values() if (row := rows.get(OVER_UNBALANCED))
+        ]
     return "\n\n".join([markdown_table(headings, lines, right=range(1, len(headings))), *notes]) + "\n"
 
 
@@ -108,13 +127,12 @@ def _measure_job(setup: Setup, names: list[str], config: Config) -> tuple[dict[s
     scale = FAST if setup.micro_batches == 1 else FAST_ONE
     bucket_bytes, trials = 4 * scale.parameters // BUCKETS, min(TRIALS, config.repeats)
     work = Workload(scale.parameters, scale.step_seconds, bucket_bytes, names, trials)
-    sides = {name: side for name, side in SIDES.items() if side.ddp or not setup.ddp_only}
+    sides = {
+        name: side for name, side in SIDES.items() if (side.ddp and not side.balances) or not setup.ddp_only
+    }
     with network.machines(len(sides) * setup.machines, scale.gigabits, MTU, config.congestion):
         histories, load = pattern_sides.run(sides, work)
-    results, plain = dict[str, Results](), histories[BASELINE]
-    for name in names:
-        compare = partial(side_rows, ALL_PATTERNS[name], plain=plain, blocks=work.schedule.blocks(name))
-        results[name] = {side: compare(side, ours) for side, ours in histories.items() if side != BASELINE}
+    results = {name: pattern_rows(name, histories, work) for name in names}
     print(f"{', '.join(names)}: the host's CPUs were {statistics.median(load):.0f} % busy", flush=True)
     raw = {side: history._asdict() for side, history in histories.items()}
     return results, {"workload": work._asdict(), "CPU load": load, "sides": raw}

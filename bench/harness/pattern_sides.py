@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 from programs import pattern_script
-from programs.pattern_script import BATCH, START, Batch, Workload, log_file, read_batches
+from programs.pattern_script import BATCH, MIN_BATCH, START, Batch, Workload, log_file, read_batches
 
 from backupsync.trace import Gradient, Iteration, Line, read_trace
 from harness import network_namespaces as network
@@ -31,18 +31,24 @@ class Variant(NamedTuple):
     ddp: bool
     """Whether it runs the DDP loop, and not that of a parameter server's worker."""
     aggregation: Mapping[str, Any] | None
-    """Its fields of `spec.aggregation` besides N and b = 1; None for plain DDP."""
+    """Its fields of `spec.aggregation` besides N and b; None for plain DDP."""
+    balances: str = ""
+    """If it balances its batches, the side that does the same without that."""
 
 
 BASELINE: Final = "plain DDP"
 DDP_MODE: Final = "DDP mode"
 BOTH: Final = "8 shards, both fields"
+DDP_BALANCED: Final = "DDP mode, balanced"
+BOTH_BALANCED: Final = f"{BOTH}, balanced"
 BOTH_FIELDS: Final[dict[str, Any]] = {"adaptiveWait": True, "overlapForward": True}
 SIDES: Final = {
     BASELINE: Variant(ddp=True, aggregation=None),
     DDP_MODE: Variant(ddp=True, aggregation={}),
     "8 shards": Variant(ddp=False, aggregation={"shards": 8}),
     BOTH: Variant(ddp=False, aggregation={"shards": 8} | BOTH_FIELDS),
+    DDP_BALANCED: Variant(ddp=True, aggregation={}, balances=DDP_MODE),
+    BOTH_BALANCED: Variant(ddp=False, aggregation={"shards": 8} | BOTH_FIELDS, balances=BOTH),
 }
 """Each entry gets its own machines, rows and columns."""
 
@@ -54,17 +60,33 @@ class History(NamedTuple):
     """The time at which each iteration ended."""
     batches: list[Batch]
 
+    def since(self, first: int) -> "History":
+        """Return the history from an iteration on, which gets the number 0."""
+        later = [one._replace(iteration=one.iteration - first) for one in self.batches]
+        return History(self.ends[first:], [one for one in later if one.iteration >= 0])
+
+
+def workload(variant: Variant, work: Workload) -> Workload:
+    """Return a side's own workload. One that balances stays longer in each pattern, but is also faster."""
+    return work._replace(balanced=bool(variant.balances))
+
 
 def manifest(variant: Variant, work: Workload, directory: Path) -> dict[str, Any]:
     """Return the manifest of a side that is a job."""
-    argv = ["ddp" if variant.ddp else "session", str(directory), json.dumps(work)]
+    argv = ["ddp" if variant.ddp else "session", str(directory), json.dumps(workload(variant, work))]
     program = {"script": str(BENCH / "programs/pattern_script.py"), "argv": argv}
-    sizes = {"mode": "BackupSync", "workers": work.schedule.setup.machines - 1, "backupWorkers": 1}
+    backups = 0 if variant.ddp and variant.balances else 1  # balance() skips nothing
+    sizes = {
+        "mode": "BackupSync",
+        "workers": work.schedule.setup.machines - backups,
+        "backupWorkers": backups,
+    }
     aggregation = {**sizes, **(variant.aggregation or {})}
     if variant.ddp:
         return endless(program | {"ddp": True}, aggregation)
     wire = {"transport": "Tcp", "chunkBytes": work.bucket_bytes, **aggregation.get("wire", {})}
-    return endless(program, aggregation | {"wire": wire}, batchSize=BATCH)
+    smallest = MIN_BATCH if variant.balances else None
+    return endless(program, aggregation | {"wire": wire}, batchSize=BATCH, minBatchSize=smallest)
 
 
 def ddp_calls(train: Callable[..., None], arguments: tuple[Any, ...], ranks: int, first: int) -> list[Call]:
@@ -105,7 +127,7 @@ def server_history(logs: Sequence[Sequence[Batch]], trace: Sequence[Line]) -> Hi
     """Combine the workers' logs with the trace, which says whose gradients were applied."""
     gradients = {(line.rank, line.iteration): line for line in trace if isinstance(line, Gradient)}
     # A worker may give up a mini-batch without loading it, which then counts as a typical one.
-    batches = {key: Batch(line.iteration, 1.0) for key, line in gradients.items()}
+    batches = {key: Batch(line.iteration, line.share or 1.0) for key, line in gradients.items()}
     batches |= {(rank, batch.iteration): batch for rank, log in enumerate(logs) for batch in log}
     applied = {line.ticket for line in gradients.values() if line.outcome == "accepted"}
     for key, line in gradients.items():
@@ -148,7 +170,8 @@ def run(sides: Mapping[str, Variant], work: Workload) -> tuple[dict[str, History
         load = []
         for count in range(1, work.schedule.iterations + 1):
             for name, side in running.items():
-                side.wait(count, partial(ends, name), POLL_SECONDS)
+                own = workload(sides[name], work).schedule.iterations
+                side.wait(count * own // work.schedule.iterations, partial(ends, name), POLL_SECONDS)
             load.append(psutil.cpu_percent())
         return {name: _history(sides[name], directories[name], machines) for name in sides}, load
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -23,15 +23,19 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import backupsync
+import backupsync.ddp
 from backupsync_worker.data.batches import Batches
 from programs.paced_model import Paced, backward_passes, set_step_seconds
 from programs.slowness_patterns import Schedule
 
-BATCH: Final = 8
+BATCH: Final = 32
+MIN_BATCH: Final = 4
+MAX_BATCH: Final = 48
+"""The limits of balancing: the first for a parameter server, and the second for DDP."""
 LENGTH: Final = 128
 """A mini-batch of `BATCH` sequences of this length takes one step."""
-EXAMPLES: Final = 16_384
-LOG_LENGTH: Final = (-0.57, 0.41)
+EXAMPLES: Final = 65_536
+LOG_LENGTH: Final = (-1.05, 0.51)
 """Mean and deviation of log(length / LENGTH). The longest of a mini-batch then has about 0 and 0.25."""
 START: Final = "start"
 """The file that appears once all sides have started, so that none is measured while another imports torch."""
@@ -45,11 +49,12 @@ class Workload(NamedTuple):
     bucket_bytes: int
     names: list[str]
     trials: int
+    balanced: bool = False
 
     @property
     def schedule(self) -> Schedule:
         """When each pattern applies."""
-        return Schedule(self.names, self.trials)
+        return Schedule(self.names, self.trials, self.balanced)
 
 
 class Batch(NamedTuple):
@@ -90,12 +95,18 @@ def cost(inputs: Tensor) -> float:
     return inputs.numel() / (BATCH * LENGTH)
 
 
-def rank_batches(dataset: Sequences, rank: int, ranks: int) -> Iterator[Tensor]:
-    """Yield the mini-batches of a DDP rank."""
+def rank_batches(
+    dataset: Sequences, rank: int, ranks: int, *, balanced: bool = False
+) -> Iterator[tuple[Tensor, float]]:
+    """Yield the mini-batches of a DDP rank, each with the weight of its loss."""
     sampler = DistributedSampler[Tensor](dataset, ranks, rank)
+    loader: Any = DataLoader(dataset, BATCH, sampler=sampler, collate_fn=pad, drop_last=True)
+    if balanced:
+        loader = backupsync.ddp.balance(loader, max_batch_size=MAX_BATCH)
     for epoch in itertools.count():
         sampler.set_epoch(epoch)
-        yield from DataLoader(dataset, BATCH, sampler=sampler, collate_fn=pad, drop_last=True)
+        for inputs in loader:
+            yield inputs, loader.weight if balanced else 1.0
 
 
 def in_ddp_order(dataset: Sequences, ranks: int, seed: int) -> Subset[Tensor]:
@@ -154,23 +165,23 @@ def train_ddp(directory: Path, work: Workload) -> None:
     machine = Machine(work, rank := dist.get_rank())
     model = DistributedDataParallel(machine.model, bucket_cap_mb=work.bucket_bytes / 2**20)
     optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
-    loader = rank_batches(machine.dataset, rank, dist.get_world_size())
+    loader = rank_batches(machine.dataset, rank, dist.get_world_size(), balanced=work.balanced)
     with _started(directory, rank) as log:
         for iteration in itertools.count():
             machine.pace_loading(iteration)
             batches = []
             for remaining in reversed(range(work.schedule.setup.micro_batches)):
                 with model.no_sync() if remaining else nullcontext():
-                    batches.append(_ddp_pass(machine, model, iteration, next(loader)))
+                    batches.append(_ddp_pass(machine, model, iteration, *next(loader)))
             optimizer.step()
             optimizer.zero_grad()
             log.write("".join(json.dumps(one._replace(end=time.time())) + "\n" for one in batches))
 
 
-def _ddp_pass(machine: Machine, model: nn.Module, iteration: int, inputs: Tensor) -> Batch:
+def _ddp_pass(machine: Machine, model: nn.Module, iteration: int, inputs: Tensor, weight: float) -> Batch:
     machine.pace_computing(iteration, inputs)
     before = backward_passes(machine.model)
-    model(inputs).mean().backward()
+    (model(inputs).mean() * weight).backward()
     return Batch(iteration, cost(inputs), trained=backward_passes(machine.model) > before)
 
 

@@ -1,4 +1,4 @@
-"""The script of `overlap-gain` and `overlap-loss`: real models under CPU quotas, until it is killed.
+"""The script of `overlap-gain`, `overlap-loss` and `balance-loss`: real models under CPU quotas.
 
 `real_script.py DIRECTORY WORKLOAD` is a worker's loop, and `train_ddp` the same training as plain DDP.
 """
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, TensorDataset
 
-import backupsync
+import backupsync.ddp
 from backupsync.runtime.import_path import prepend_import_path
 from programs.ddp_script import ADAMW_LEARNING_RATE, language_model
 
@@ -37,6 +37,8 @@ class Workload(NamedTuple):
     """For this long, a different machine's loader stalls in every fourth step."""
     cgroups: tuple[str, ...] = ()
     bucket_bytes: int = 0
+    balanced: bool = False
+    """Whether slower machines get fewer examples."""
 
 
 def build(name: str) -> tuple[nn.Module, Any]:
@@ -95,14 +97,19 @@ def train_ddp(directory: Path, work: Workload) -> None:
     machine = Machine(work, rank := dist.get_rank())
     model = DistributedDataParallel(machine.model, bucket_cap_mb=work.bucket_bytes / 2**20)
     optimizer = torch.optim.AdamW(model.parameters(), ADAMW_LEARNING_RATE)
-    machine.limit_cpu()
     loader = DataLoader(machine, BATCH, sampler=DistributedSampler(machine, seed=work.seed), drop_last=True)
+    if work.balanced:
+        backupsync.ddp.enable(backup_workers=0)
+    batches = backupsync.ddp.balance(loader, max_batch_size=BATCH * 3 // 2)  # without effect in plain DDP
     with (directory / f"ends-{rank}").open("w", buffering=1) as log:
-        for iteration, batch in enumerate(loader):
-            loss(model, batch).backward()
+        for iteration, batch in enumerate(batches):
+            (loss(model, batch) * batches.weight).backward()
             machine.after_backward(directory, iteration)
             optimizer.step()
             optimizer.zero_grad()
+            if iteration == 0:  # the clock starts here, and DDP mode has started its aggregator
+                machine.limit_cpu()
+                dist.barrier()
             print(time.time(), file=log)
 
 

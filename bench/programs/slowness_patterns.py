@@ -5,6 +5,8 @@ from typing import Final, NamedTuple
 
 ADAPTING: Final = 8
 """Iterations after each change of pattern that are not measured, because a job is still adapting."""
+BALANCING: Final = 20
+"""The same for a job that balances its batches, where a machine is slow."""
 NO_LOSS: Final = "<= 1.03"
 
 
@@ -16,7 +18,7 @@ class Setup(NamedTuple):
     """Whether the dataset's sequences differ in length."""
     micro_batches: int = 1
     ddp_only: bool = False
-    """Whether to leave out the sides that have a parameter server."""
+    """Whether to leave out the sides that have a parameter server or balance their batches."""
 
 
 class Slowness(NamedTuple):
@@ -46,6 +48,13 @@ class Pattern(NamedTuple):
     iteration_goal: str = ""
     server_goal: str = "<= 1.05"
     """For the time per trained example with shards, `adaptiveWait` and `overlapForward`."""
+    balanced_goal: str = ""
+    """For the time per trained example with balanced batches, in both modes."""
+
+    @property
+    def has_equal_machines(self) -> bool:
+        """Whether no machine is ever slow."""
+        return self.slowness == Slowness()
 
     def at(self, iteration: int, machine: int) -> Slowness:
         """Return a machine's state, with iterations counted from the pattern's start."""
@@ -58,10 +67,14 @@ _SLOW: Final = Slowness(2.36)
 PATTERNS: Final = {
     "equal": Pattern("no slow machine"),
     "one-1.15": Pattern("one machine 1.15 times slower", Slowness(1.15)),
-    "one-1.4": Pattern("one machine 1.4 times slower", Slowness(1.4), server_goal="<= 0.90"),
+    "one-1.4": Pattern(
+        "one machine 1.4 times slower", Slowness(1.4), server_goal="<= 0.90", balanced_goal="<= 0.83"
+    ),
     "one-2.36": Pattern("one machine 2.36 times slower", _SLOW, goal="<= 0.58", server_goal="<= 0.57"),
     "one-5": Pattern("one machine 5 times slower", Slowness(5)),
-    "half-2": Pattern("half of the machines 2 times slower", Slowness(2), slow_machines=4),
+    "half-2": Pattern(
+        "half of the machines 2 times slower", Slowness(2), slow_machines=4, balanced_goal="<= 0.77"
+    ),
     "uneven": Pattern("batches of uneven cost", block=12, setup=Setup(uneven=True)),
     "stalls": Pattern(
         "a loader stalls in every fourth step",
@@ -70,7 +83,7 @@ PATTERNS: Final = {
         moves_after=4,
         server_goal="<= 0.82",
     ),
-    "slow-loader": Pattern("one loader is always slow", Slowness(loading=1)),
+    "slow-loader": Pattern("one loader is always slow", Slowness(loading=1), balanced_goal="<= 0.67"),
     "three-ranks": Pattern(
         "one of three machines 1.25 times slower", Slowness(1.25), setup=Setup(3, ddp_only=True)
     ),
@@ -101,6 +114,7 @@ class Schedule(NamedTuple):
 
     names: Sequence[str]
     trials: int
+    balanced: bool = False
 
     @property
     def setup(self) -> Setup:
@@ -114,7 +128,7 @@ class Schedule(NamedTuple):
 
     def blocks(self, name: str) -> list[range]:
         """Return the measured iterations of a pattern, by trial."""
-        first, size = self._start(name) + ADAPTING, ALL_PATTERNS[name].block
+        first, size = self._start(name) + self._adapting(name), ALL_PATTERNS[name].block
         return [range(first + trial * size, first + (trial + 1) * size) for trial in range(self.trials)]
 
     def at(self, iteration: int, machine: int) -> Slowness:
@@ -122,6 +136,9 @@ class Schedule(NamedTuple):
         name = next(name for name in reversed(self.names) if self._start(name) <= iteration)
         return ALL_PATTERNS[name].at(iteration - self._start(name), machine)
 
+    def _adapting(self, name: str) -> int:
+        return BALANCING if self.balanced and not ALL_PATTERNS[name].has_equal_machines else ADAPTING
+
     def _start(self, name: str) -> int:
         earlier = self.names[: self.names.index(name)]
-        return sum(ADAPTING + self.trials * ALL_PATTERNS[each].block for each in earlier)
+        return sum(self._adapting(each) + self.trials * ALL_PATTERNS[each].block for each in earlier)

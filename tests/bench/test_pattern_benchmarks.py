@@ -5,7 +5,7 @@ import os
 import statistics
 import subprocess
 import sys
-from itertools import islice
+from itertools import accumulate, islice
 from pathlib import Path
 
 import pytest
@@ -56,7 +56,7 @@ def test_another_machine_is_slow_every_ten_steps(patterns):
 def test_a_parameter_server_draws_the_same_uneven_batches_as_ddp(script):
     dataset = script.Sequences(uneven=True)
     ranks = [islice(script.rank_batches(dataset, rank, 8), 20) for rank in range(8)]
-    theirs = [inputs for step in zip(*ranks, strict=True) for inputs in step]
+    theirs = [inputs for step in zip(*ranks, strict=True) for inputs, _ in step]
     with Batches(script.in_ddp_order(dataset, 8, seed=5), script.BATCH, 5, script.pad) as tickets:
         assert all(tickets.get(ticket)[0].data.equal(inputs) for ticket, inputs in enumerate(theirs))
     logs = [math.log(script.cost(inputs)) for inputs in theirs]
@@ -65,7 +65,7 @@ def test_a_parameter_server_draws_the_same_uneven_batches_as_ddp(script):
 
 @pytest.mark.parametrize(
     ("name", "examples", "steps"),
-    [("one-5", 8, 5), ("one-5", 2, 1.25), ("slow-loader", 8, 2), ("slow-loader", 4, 1)],
+    [("one-5", 32, 5), ("one-5", 8, 1.25), ("slow-loader", 32, 2), ("slow-loader", 16, 1)],
 )
 def test_loading_and_computing_grow_with_the_batch(script, bench, monkeypatch, name, examples, steps):
     pauses = []
@@ -84,7 +84,8 @@ def test_every_side_that_is_a_job_has_a_valid_manifest(bench, script, tmp_path):
     sides, work = bench("harness.pattern_sides"), script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
     for variant in (one for one in sides.SIDES.values() if one.aggregation is not None):
         spec = BackupSyncJob.model_validate(sides.manifest(variant, work, tmp_path)).spec
-        assert (spec.aggregation.workers, spec.aggregation.total, spec.is_ddp) == (7, 8, variant.ddp)
+        workers = 8 if variant.ddp and variant.balances else 7
+        assert (spec.aggregation.workers, spec.aggregation.total, spec.is_ddp) == (workers, 8, variant.ddp)
 
 
 def test_a_ddp_iteration_ends_with_its_last_rank(bench, script):
@@ -123,6 +124,27 @@ def test_leaving_out_a_costly_batch_is_no_gain(bench, patterns, script):
     table = times.markdown({"uneven": {"DDP mode": rows}})
     assert "| batches of uneven cost | 1.07 (1.00-1.33) | 0.67 (0.33-1.00) | 37.5 % (0-75) |" in table
     assert "50.0 % (0-100) with DDP mode" in table
+
+
+def test_a_balanced_side_is_measured_later_and_drawn_from_the_stored_rows(bench, script, tmp_path):
+    times, sides = bench("figures.pattern_times"), bench("harness.pattern_sides")
+    work = script.Workload(64, 1.0, 64, ["equal", "half-2"], 1)
+
+    def history(seconds):
+        return sides.History(
+            list(accumulate(seconds)), [script.Batch(n, 8, True) for n in range(len(seconds))]
+        )
+
+    histories = {
+        sides.BASELINE: history([1] * 12 + [2] * 12),
+        sides.BOTH: history([1.25] * 12 + [2] * 12),
+        sides.BOTH_BALANCED: history([1.5] * 12 + [9] * 20 + [1] * 4),
+    }
+    equal, half = (times.pattern_rows(name, histories, work)[sides.BOTH_BALANCED] for name in work.names)
+    rows = [equal[times.OVER_UNBALANCED], half[times.PER_EXAMPLE]]
+    assert [(row.median, row.goal) for row in rows] == [(1.2, "<= 1.02"), (0.5, "<= 0.77")]
+    times.write(times.Config(tmp_path), "patterns", rows, [])
+    assert bench("plots").draw(tmp_path, tmp_path) == [tmp_path / "performance-patterns.png"]
 
 
 def test_a_new_interpreter_on_a_machine_can_load_the_script(bench, script, tmp_path):

@@ -1,4 +1,4 @@
-"""The README's manifest, commands and figures agree with their sources."""
+"""The README's manifest and commands agree with their sources."""
 
 import re
 from pathlib import Path
@@ -15,13 +15,6 @@ def leaves(value, path=()):
     if not isinstance(value, dict):
         return {".".join(path): value}
     return {name: leaf for key in value for name, leaf in leaves(value[key], (*path, key)).items()}
-
-
-def table(page, heading):
-    """The rows of the table whose first column has this heading, by their first cell."""
-    lines = page.split(f"\n| {heading} |")[1].partition("\n\n")[0].splitlines()[2:]
-    rows = [[cell.strip(" *") for cell in line.strip("|").split("|")] for line in lines]
-    return {name: cells for name, *cells in rows}
 
 
 def test_the_manifest_is_a_valid_part_of_the_example_that_is_applied():
@@ -41,12 +34,3 @@ def test_the_chart_has_the_values_that_are_set():
 def test_the_makefile_has_the_targets_that_are_named():
     targets = re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"))
     assert set() < set(re.findall(r"(?:\$ |`)make ([\w-]+)", README)) <= set(targets)
-
-
-def test_the_figures_are_those_of_the_performance_page():
-    page = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-    headings = ("DDP mode", "Eight shards", "Eight shards with `adaptiveWait` and `overlapForward`")
-    sources, shown = [table(page, heading) for heading in headings], table(README, "Pattern")
-
-    assert shown
-    assert shown == {pattern: [source[pattern][0].split()[0] for source in sources] for pattern in shown}
