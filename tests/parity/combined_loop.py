@@ -73,8 +73,6 @@ class PlainLoop:
         self.optimizer = outer if self.steps > 1 else self.new_optimizer(self.model)
         self.updates, self.evaluations = [], {}
         """The loss and the logged values of each update, and the evaluation after each."""
-        self.logged_after_drop, self.last_accepted = [], set()
-        """For each update, its logged values if the worker that missed the previous one had it dropped."""
         self.restart_workers()
 
     def restart_workers(self):
@@ -95,15 +93,11 @@ class PlainLoop:
         whole = mean(samples)
         step(self.optimizer, self.model, add_gradients(models, [s.weight / whole.weight for s in samples]))
         average_buffers(self.model, models, examples)
-        logged = after_drop = whole.values
+        logged = whole.values
         if self.args.get("log_after_push"):  # each gradient carries the values of the worker's previous one
             logged = mean([self.logged_late[rank] for rank in tickets if rank in self.logged_late]).values
-            kept = [rank for rank in tickets if rank in self.logged_late and rank in self.last_accepted]
-            after_drop = mean([self.logged_late[rank] for rank in kept]).values
             self.logged_late |= dict(zip(tickets, samples, strict=True))
-            self.last_accepted = set(tickets)
         self.updates.append({"loss": whole.values["error"], **logged})
-        self.logged_after_drop.append({"loss": whole.values["error"], **after_drop})
         self.evaluate()
 
     @torch.no_grad()

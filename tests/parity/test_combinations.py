@@ -161,9 +161,8 @@ def test_a_combination_trains_logs_and_evaluates_as_a_plain_loop_does(row, job):
     assert_same_model(job.home.checkpoints / "model.safetensors", loop.model, loop.initial, within)
     if row["average"]:
         assert_same_model(job.home.checkpoints / "model-ema.safetensors", loop.average, loop.initial, within)
-    for line, usual, after_drop in zip(history.iterations, loop.updates, loop.logged_after_drop, strict=True):
+    for line, expected in zip(history.iterations, loop.updates, strict=True):
         ours = {"loss": line.loss, **(line.logged or {})}
-        expected = usual if ours.get("number") == pytest.approx(usual.get("number")) else after_drop
         assert ours == pytest.approx(expected, rel=within)
         assert ours.get("number") == pytest.approx(expected.get("number")), "rounding does not affect it"
     evaluations = [line for line in history.evaluations if not (line.error or "").startswith("aborted")]

@@ -10,6 +10,7 @@ from torch import nn
 
 from backupsync.best_and_mean_metrics import mean_of
 from backupsync.wire.messages import Abandoned, Noticed, Outcome, Ready, Stale, Verdict
+from backupsync_worker.telemetry.logged_values import LoggedValues
 
 from .line_training import TRAINING, finish, line_data, square
 
@@ -87,6 +88,31 @@ def test_an_abandoned_gradient_leaves_no_values_behind(aggregator, logging_worke
     aggregator.receive(Abandoned)
     assert aggregator.one_iteration(1, 1)[0].metrics == {"outside": 1, "ticket1": 1, "x": 1}
     finish(aggregator, worker)
+
+
+@pytest.mark.parametrize("finished", [[0, 1], [0], [1]])
+def test_a_gradient_that_is_abandoned_after_some_processes_have_finished_it_changes_no_values(finished):
+    processes = [LoggedValues(print, lambda *_: None) for _ in range(2)]
+
+    def compute(number, ticket):
+        (logged := processes[number]).begin_pass(first=True)
+        logged.pushed(8)
+        log = logged.take(ticket)
+        logged.append({"value": 10 * ticket + number})
+        logged.flush()
+        return log
+
+    def send(ticket):
+        logs = [compute(number, ticket) for number in range(2)]
+        for logged in processes:
+            logged.prune(logs[0])
+        return processes[0].means(logs, previous_accepted=True).get("value")
+
+    assert [send(1), send(2)] == [None, 10.5]
+    for number in finished:
+        compute(number, 3)
+    assert [send(4), send(5)] == [20.5, 40.5]
+    assert compute(1, 6).after_push.keys() == {4, 5}
 
 
 def test_a_loss_that_is_compiled_as_one_graph_can_log(aggregator, start):

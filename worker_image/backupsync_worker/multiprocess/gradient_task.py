@@ -94,7 +94,9 @@ class MultiProcessTask(GradientTask):
             self._weights.total = total
 
     def _merge(self) -> None:
-        self._all_logs = self._combiner.written(self._shared.own_examples, self._logged.take())
+        log = self._logged.take(self.assign.ticket)
+        self._all_logs = self._combiner.written(self._shared.own_examples, log)
+        self._logged.prune(self._all_logs[0])
 
     def _logs(self) -> list[ProcessLog]:
         return self._all_logs

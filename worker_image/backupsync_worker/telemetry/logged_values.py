@@ -23,10 +23,14 @@ class WeightedValues(NamedTuple):
 class ProcessLog(NamedTuple):
     """The logged values that one process contributes to a gradient."""
 
+    ticket: int
+    last_sent: int
+    """The ticket of the worker's previous gradient, or -1. Only the process that sends it knows this."""
     before_push: list[WeightedValues]
     """From the micro-batches of this gradient."""
-    after_push: list[WeightedValues]
-    """From the micro-batches of the previous gradient, which was sent before the last of them was logged."""
+    after_push: dict[int, list[WeightedValues]]
+    """From earlier gradients, by ticket, which were complete before the last of these values was logged.
+    With several processes, a complete gradient may still be abandoned instead of sent."""
     outside: list[WeightedValues]
     """From outside the training loop."""
     outputs: Sequence[tuple[bytes, float]] = ()
@@ -41,7 +45,8 @@ class LoggedValues:
         self._pending: list[dict[str, Any]] = []
         self._before: list[WeightedValues] = []
         self._after: list[WeightedValues] = []
-        self._previous: list[WeightedValues] = []
+        self._previous: dict[int, list[WeightedValues]] = {}
+        self._last_sent = -1
         self._outside: dict[str, float] = {}
         self._unpushed: dict[str, float] = {}
         self._target = self._outside
@@ -96,19 +101,27 @@ class LoggedValues:
             self._after.append(WeightedValues(self._target, weight))
             self._outputs += [] if self.output is None else [(self.output, float(weight))]
 
-    def take(self) -> ProcessLog:
+    def take(self, ticket: int) -> ProcessLog:
         """Remove and return this process's values once its gradient is complete."""
-        log = ProcessLog(self._before, self._previous, [WeightedValues(self._outside, 1.0)], self._outputs)
-        self._before, self._previous, self._outside, self._names = [], self._after, {}, set()
+        outside = [WeightedValues(self._outside, 1.0)]
+        log = ProcessLog(ticket, self._last_sent, self._before, self._previous, outside, self._outputs)
+        self._previous = self._previous | {ticket: self._after}
+        self._before, self._outside, self._names = [], {}, set()
         return log
+
+    def prune(self, sender: ProcessLog) -> None:
+        """Keep only the values that the next gradient may need, given the log of the process that sends."""
+        needed = sender.ticket, sender.last_sent
+        self._previous = {ticket: values for ticket, values in self._previous.items() if ticket in needed}
 
     def means(self, logs: Sequence[ProcessLog], *, previous_accepted: bool) -> dict[str, float]:
         """Return the values to send with the gradient, from the `logs` of all processes of the worker."""
-        parts = (each for log in logs for each in (*log.before_push, *log.after_push, *log.outside))
+        late = [each for log in logs for each in log.after_push.get(self._last_sent, ())]
+        self._last_sent = logs[0].ticket if logs else self._last_sent
+        parts = late + [each for log in logs for each in (*log.before_push, *log.outside)]
         if not (self._undelivered or self.late_weights or any(each.values for each in parts)):
             return {}
         if previous_accepted:
-            late = [each for log in logs for each in log.after_push]
             self._undelivered = self._mean(late)
             self.late_weights = dict.fromkeys(self._undelivered, sum(each.weight for each in late))
         outside = self._mean([each for log in logs for each in log.outside])

@@ -372,7 +372,9 @@ class GradientTask:
 
     def _logs(self) -> list[ProcessLog]:
         """Return the logged values of each process of this worker."""
-        return [self._logged.take()]
+        log = self._logged.take(self.assign.ticket)
+        self._logged.prune(log)
+        return [log]
 
     def _commit(self, computed: ComputedGradient, returns: bool) -> None:
         inbox = self._member.inbox
