@@ -60,7 +60,8 @@ class Patch(Enum):
         alltoall_base all_to_all_single monitored_barrier Work.wait Join.__exit__
         _match_all_reduce_for_bwd_pass"""
     DDP_STEPS = """_BaseDataLoaderIter.__next__ gc.callbacks.append register_module_forward_pre_hook
-        register_optimizer_step_post_hook Stream.wait_event AsyncCollectiveTensor.wait trigger_wait"""
+        register_optimizer_step_post_hook Stream.wait_event AsyncCollectiveTensor.wait trigger_wait
+        torch.export._trace._export"""
 
     def __init__(self, targets: str) -> None:
         # Owners are not compared, because a library may rename or subclass them.

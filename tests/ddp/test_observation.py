@@ -56,8 +56,24 @@ def loop(wrap="", optimizer=SGD, step="optimizer.step()", before=""):
         loop(step=REDUCE + "optimizer.step(); torch.jit.trace(model, batch, check_trace=False)"),
         loop(step=REDUCE + "optimizer.step(); model.eval()(torch.ones(50, 2)); model.train()"),
         loop(step="dist._functional_collectives.all_reduce(batch, 'sum', '0').sum(); optimizer.step()"),
+        loop(step=REDUCE + "torch.compile(lambda: optimizer.step(), backend='eager')()"),
+        loop(
+            step=REDUCE
+            + "optimizer.step(); number == 5 and torch.export.export(model, (batch,), strict=True)"
+        ),
     ],
-    ids=["FSDP2", "FSDP", "manual", "no optimizer", "compiled", "traces", "evaluates", "functional"],
+    ids=[
+        "FSDP2",
+        "FSDP",
+        "manual",
+        "no optimizer",
+        "compiled",
+        "traces",
+        "evaluates",
+        "functional",
+        "compiled optimizer",
+        "exports",
+    ],
 )
 def test_a_step_of_two_micro_batches_is_one_iteration_and_trains_the_same_bits(launch, tmp_path, script):
     output = launch(script)
@@ -125,6 +141,30 @@ def test_a_waiting_rank_knows_its_collective_and_the_missing_one_its_loader(laun
     assert "rank 1: True" in output
     assert ("rank 0: all_reduce of 2 elements" in output) == (recorder != "0")
     assert ("TORCH_FR_BUFFER_SIZE" in output) == (recorder == "0")
+
+
+def test_a_rank_that_waits_for_a_message_is_not_stuck_in_its_own_code(launch):
+    script = """
+    import threading, time
+    from backupsync_worker.ddp.start import Rank
+
+    enable(0)
+    train(wrap(), 2)
+    files, message = dist.FileStore("seen", 2), torch.ones(1)
+
+    def watch():
+        while Rank.current._monitor._position().collective != "Work.wait":
+            time.sleep(0.05)
+        files.set("waits", "rank 0 waits")
+
+    if rank == 0:
+        threading.Thread(target=watch, daemon=True).start()
+        dist.irecv(message, 1).wait()
+    else:
+        print(files.get("waits"))
+        dist.send(message, 0)
+    """
+    assert "rank 0 waits" in launch(script)
 
 
 def test_a_rank_whose_loader_keeps_delivering_is_not_waiting_for_it(launch):

@@ -82,13 +82,12 @@ class RankMonitor:
 
     def _position(self) -> Position:
         frames, (entry, recorded) = self._frames(), self._read_recorder()
-        called = next((name for file, _, name in frames if file.endswith("/distributed_c10d.py")), "")
         at = position_of(frames)
         at = structs.replace(
             at,
             # An evaluation may spend most of its time in a loader that keeps delivering.
             in_loader=at.in_loader and time.monotonic() - self._host.fetched_at >= IDLE_SECONDS,
-            collective="" if called.startswith(("destroy", "get_", "is_", "_", "<")) else called,
+            collective=_called_collective(frames),
             started=self._started,
             recorded=recorded,
             out_of_data=self._host.out_of_data,
@@ -126,6 +125,16 @@ def position_of(frames: Frames) -> Position:
         del lines[0]
     in_loader = any(file.endswith("/utils/data/dataloader.py") for file, _, _ in frames)
     return Position(line=_user_line(frames), stack=stack, in_loader=in_loader)
+
+
+def _called_collective(frames: Frames) -> str:
+    """Name what a stack waits in. The flight recorder may be off, and lacks Gloo's `isend` and `irecv`."""
+    if called := next((name for file, _, name in frames if file.endswith("/distributed_c10d.py")), ""):
+        return "" if called.startswith(("destroy", "get_", "is_", "_", "<")) else called
+    in_wrapper = any(
+        file.endswith("/ddp/hooks.py") and name == "_collective" for file, _, name in frames[-2:]
+    )
+    return "Work.wait" if in_wrapper else ""
 
 
 def _user_line(frames: Frames) -> str:

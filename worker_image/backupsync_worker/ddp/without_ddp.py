@@ -12,13 +12,14 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from backupsync_lightning_hook import after_import
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from backupsync import reasons
 from backupsync.run_warnings import Remark
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.ddp.connection import observation_failed
 from backupsync_worker.ddp.graph import count_collectives, tensors_in
 from backupsync_worker.ddp.reporter import Reporter
@@ -48,6 +49,7 @@ class StepObserver:
         self._step_hook, self._forward_hook, self._return_hook = ExitStack(), ExitStack(), ExitStack()
         self._device = torch.device("cpu")
         self._active = self._stopped = self._has_optimizer = self._stepped = self._compiled = False
+        self._stepped_in_compiled_code = False
         self._loss: Tensor | None = None
         self._collectives: int | None = None
         self._passes = self._fetches = 0
@@ -82,8 +84,10 @@ class StepObserver:
                 self._reporter.add_inputs(tensors_in(batch))
 
     def end_if_due(self) -> None:
-        """End the iteration of a script whose optimizer, if any, cannot be seen."""
-        if self._active and not self._has_optimizer and self._host.phase == "other":
+        """End the iteration of a script whose optimizer, if any, is compiled or cannot be seen."""
+        due = self._stepped_in_compiled_code or not self._has_optimizer
+        if self._active and due and self._host.phase == "other":
+            self._stepped_in_compiled_code = False
             self._end()
 
     def stop(self) -> None:
@@ -108,6 +112,7 @@ class StepObserver:
             self._active, self._has_optimizer = True, _has_instances(Optimizer)
             hook = Patch.DDP_STEPS.add_hook(register_optimizer_step_post_hook, self._on_step)
             self._step_hook.callback(hook.remove)
+            after_import("torch.export._trace", self._patch_export)
         self._device = loss.device
         self._return_hook.close()
         self._forward_hook.close()
@@ -132,6 +137,16 @@ class StepObserver:
         if not self._compiled:
             hook = Patch.DDP_STEPS.add_hook(register_module_forward_pre_hook, self._on_module)
             self._forward_hook.callback(hook.remove)
+
+    def _patch_export(self, module: Any) -> None:
+        """A strict `torch.export` fails while there is any hook on all modules."""
+
+        def export(original: Function, /, *args: Any, **kwargs: Any) -> Any:
+            self._forward_hook.close()
+            return original(*args, **kwargs)
+
+        if hasattr(module, "_export"):
+            Patch.DDP_STEPS.wrap(module, "_export", around(export))
 
     def _on_module(self, module: nn.Module, inputs: Any) -> None:
         """Note the forward pass, and remove this hook once the model or one of its modules gets a tensor."""
@@ -159,9 +174,9 @@ class StepObserver:
             self._reporter.timer.after_model = self._host.after_model = True
 
     def _on_step(self, *_: object) -> None:
-        if torch.compiler.is_compiling():
-            return
-        if self._host.phase == "backward":  # an optimizer for each parameter
+        if torch.compiler.is_compiling():  # the compiled code repeats this assignment in every step
+            self._stepped = self._stepped_in_compiled_code = True
+        elif self._host.phase == "backward":  # an optimizer for each parameter
             self._has_optimizer = False
         elif self._in_training_thread():
             self._stepped = self._has_optimizer = True
