@@ -25,7 +25,7 @@ def test_changing_sizes_train_as_one_process(found, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["Accumulation", "SlowLoaderProcess", "Fsdp2"])
+@pytest.mark.parametrize("name", ["Accumulation", "FetchesAhead", "SlowLoaderProcess", "Fsdp2"])
 def test_more_scripts_train_as_one_process(tmp_path, name):
     balance_cases.check(balance_cases.run(tmp_path, "gloo", [name])[name])
 
@@ -55,6 +55,34 @@ def test_a_change_of_the_loader_is_followed_or_refused(found):
 def test_backup_workers_and_different_limits_are_refused(found):
     assert mentions(found["misuses"][0]["backups"][0], "backup workers = 1", "--backup-workers", "0")
     assert mentions("".join(rank["limits"][0] for rank in found["misuses"]), "max_batch_size", "same value")
+
+
+@pytest.mark.integration
+def test_a_loader_outlives_its_process_group_without_keeping_the_store(launch):
+    script = """
+    import time
+    from torch.utils.data import DataLoader, DistributedSampler
+    from backupsync.ddp import balance
+
+    enable(0)
+    data = torch.ones(160, 1)
+    loader = balance(DataLoader(data, 8, sampler=DistributedSampler(data)), max_batch_size=12)
+    for fold in range(2):
+        dist.barrier()
+        dist.destroy_process_group()
+        assert {(len(x), loader.weight) for x in loader} == {(8, 1)}
+        store = dist.FileStore(f"fold-{fold}", world)
+        dist.init_process_group("gloo", timeout=timeout, store=store, rank=rank, world_size=world)
+        model = wrap()
+        for epoch in range(30):
+            for x in loader:
+                time.sleep(0.005 * len(x) * rank)
+                (model(x).mean() * loader.weight).backward()
+            if len(x) != 8:
+                print(f"fold {fold} is balanced")
+                break
+    """
+    assert launch(script).count("is balanced") == 4
 
 
 @pytest.mark.parametrize("sampler", [SAMPLER, None])

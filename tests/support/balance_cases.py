@@ -84,7 +84,7 @@ class Prefetching(Plain):
 
 
 class SlowLoaderProcess(Plain):
-    """Loading overlaps a step of fixed length, so the script itself waits for a small part of it."""
+    """Loading overlaps a step of fixed length, so the script itself waits for only a part of it."""
 
     def pause(self, seconds):
         time.sleep(0 if self.alone else 3 * BATCH * SECONDS)
@@ -93,7 +93,7 @@ class SlowLoaderProcess(Plain):
         return DataLoader(self.data, BATCH, sampler=sampler, num_workers=1, collate_fn=self.collate)
 
     def collate(self, examples):
-        time.sleep(self.seconds(len(examples)))
+        time.sleep(2 * self.seconds(len(examples)))
         return torch.stack(examples)
 
 
@@ -151,6 +151,18 @@ class SlowGpu(Plain):
         sizes = super().train(loader, optimizer)
         torch.cuda.set_sync_debug_mode("default")
         torch.cuda.synchronize()
+        return sizes
+
+
+class FetchesAhead(Plain):
+    def train(self, loader, optimizer):
+        batches, sizes = ((x, 1 if self.alone else loader.weight) for x in loader), []
+        for (x, weight), _ in itertools.pairwise(itertools.chain(batches, [None])):
+            sizes.append(len(x))
+            self.pause(self.seconds(len(x)))
+            (next(self.losses(x)) * weight).backward()
+            optimizer.step()
+            optimizer.zero_grad()
         return sizes
 
 

@@ -26,9 +26,9 @@ _BLOCK: Final = 4
 _FIRST_STEPS: Final = 4
 """After this many steps with a weight, a step without one is an error."""
 _USE_WEIGHT: Final = (
-    "fetch one batch at a time in the training loop, without a wrapper that fetches ahead, and multiply "
-    "every loss by the weight, as in (loss * loader.weight).backward(); read it also for a batch that you "
-    "leave out"
+    "multiply every loss by the weight of its own batch, as in (loss * loader.weight).backward(); if the "
+    "loop fetches ahead or leaves out batches, iterate over ((batch, loader.weight) for batch in loader) in "
+    "the training thread, and use that weight"
 )
 _balancer: Final = cache(Balancer)
 """A script that makes a new loader in each epoch keeps its sizes."""
@@ -142,7 +142,9 @@ class BalancedLoader:
                 "pass; set --backup-workers, aggregation.backupWorkers or enable(backup_workers=...) to 0"
             )
         rank.hooks.balances, self._end_iteration = True, rank.hooks.steps.end_if_due
-        self._balancer = _balancer(rank.hooks.reporter, len(sampler.dataset), self._limits)
+        self._balancer = _balancer(
+            rank.hooks.reporter, len(sampler.dataset), self._limits, sampler.rank, sampler.num_replicas
+        )
         return self._balancer
 
     def _iterate(self, batches: Iterator[Any], balancer: Balancer, epoch: _Epoch) -> Iterator[Any]:

@@ -38,20 +38,17 @@ class TrainedBatch(NamedTuple):
 class Balancer:
     """The batch sizes of one dataset. Raises BackupSyncError if the ranks have different limits."""
 
-    def __init__(self, reporter: Reporter, examples: int, limits: Limits) -> None:
+    def __init__(self, reporter: Reporter, examples: int, limits: Limits, rank: int, ranks: int) -> None:
         self.reporter, self._limits = reporter, limits
         self.measurements = 0
-        self._rank, self._ranks = dist.get_rank(), range(dist.get_world_size())
+        self._rank, self._ranks = rank, range(ranks)
         restart = os.environ.get("TORCHELASTIC_RESTART_COUNT")
-        prefix = f"backupsync/balance/{restart}/{len(self._ranks)}/{examples}/{limits.batch_size}"
-        c10d: Any = dist.distributed_c10d
-        self._store = c10d.PrefixStore(prefix, c10d._get_default_store())
+        self._prefix = f"backupsync/balance/{restart}/{ranks}/{examples}/{limits.batch_size}"
         if (other := int(self._store.compare_set("maximum", "", str(limits.maximum)))) != limits.maximum:
             raise BackupSyncError(
                 f"max_batch_size = {limits.maximum}: another rank or an earlier call has {other}; "
                 "pass the same value everywhere"
             )
-        self._store.compare_set("latest", "", json.dumps([limits.batch_size] * len(self._ranks)))
         self._passes: deque[Done] = deque(maxlen=_MAX_LEAD)
         self._steps: deque[list[TrainedBatch]] = deque([[]], maxlen=_MAX_LEAD)
         self._reported: deque[tuple[int, int, float]] = deque(maxlen=_REPORTED)
@@ -62,6 +59,12 @@ class Balancer:
         self._weighted = -1, 0
         """The epoch and the number of backward passes when the script last read a weight for training."""
         reporter.listeners.append(self._passes.append)
+
+    @property
+    def _store(self) -> Any:
+        """A store that outlived its process group would give the script's next group the old addresses."""
+        c10d: Any = dist.distributed_c10d
+        return c10d.PrefixStore(self._prefix, c10d._get_default_store())
 
     def trained_epochs(self) -> int:
         """Count the epochs in which a backward pass has followed the reading of a weight.
@@ -80,8 +83,12 @@ class Balancer:
 
     def sizes(self, key: str) -> list[int] | None:
         """Return every rank's size for the batches with this key, or None if the store has failed."""
+        equal = [self._limits.batch_size] * len(self._ranks)
+        if not dist.is_initialized():
+            return equal
         try:
-            return list(json.loads(self._store.compare_set(key, "", self._store.get("latest").decode())))
+            latest = self._store.compare_set("latest", "", json.dumps(equal)).decode()
+            return list(json.loads(self._store.compare_set(key, "", latest)))
         except RuntimeError:
             return None
 
@@ -90,7 +97,7 @@ class Balancer:
         self._steps[-1].append(batch)
         if batch.iterations:
             self._steps.append([])
-        with suppress(RuntimeError):  # the rank that hosts the store may have finished
+        with suppress(RuntimeError, ValueError):  # the store or the process group may be gone
             while len(self._steps) > 1 and self._has_finished(self._steps[0][-1].iterations[-1]):
                 self._report(self._steps.popleft())
                 if self._rank == 0:
@@ -117,7 +124,7 @@ class Balancer:
 
     def _decide(self) -> None:
         keys = [f"times/{rank}" for rank in self._ranks]
-        if not self._workers and not self._store.check(keys):
+        if not self._store.check(keys):
             return
         reports = [json.loads(text) for text in self._store.multi_get(keys)]
         measured: dict[int, Measurement | None] = dict.fromkeys(self._ranks)
