@@ -46,7 +46,8 @@ def describe_saving(saved: float, seconds: float, backups: int, left_out: float)
     subject = "skipping saved" if backups else "one backup worker would have saved"
     if plain <= 0 or saved < _MIN_SAVING * plain:
         text = f"{subject} less than {_MIN_SAVING:.0%} of plain DDP's training time"
-        text += "" if backups else "; it only helps if a late worker can skip a long backward pass"
+        if not backups:
+            return f"{text}; it only helps if a late worker can skip a long backward pass"
     else:
         duration = format_duration(saved)
         text = f"{subject} an estimated {duration}, {saved / plain:.0%} of plain DDP's training time"

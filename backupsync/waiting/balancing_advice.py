@@ -15,6 +15,8 @@ from backupsync.waiting.totals import TimeBreakdown
 
 _KEPT: Final = 9
 _MIN_GAIN: Final = 0.05
+_STILL_LATE: Final = 1.25
+"""The few distinct batch sizes leave smaller differences than this between balanced steps."""
 
 
 class Option(NamedTuple):
@@ -55,6 +57,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
     """The longest step and the number of batches in the current iteration."""
     ddp_batch_size: int = 0
     """0 unless it is a DDP job with equal batches."""
+    ddp: bool = False
     backups: bool = False
     smaller: dict[int, bool] = {}
     """By worker, whether balancing has made its latest batch smaller."""
@@ -71,6 +74,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
             computed = 1 - (line.skipped or 0) / (line.passes or 1)
             self.longest, self.trained = max(self.longest, seconds * computed), self.trained + computed
         if line.passes and not line.skipped:
+            self.ddp = True
             self.ddp_batch_size = 0 if line.share else max(self.ddp_batch_size, line.examples // line.passes)
 
     def add_update(self, line: Iteration) -> None:
@@ -83,7 +87,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
     def advise(self, breakdown: TimeBreakdown, option: Option | None) -> TimeBreakdown:
         """Extend the remedy of the largest finding that balancing would help. A DDP job needs no `option`."""
         found = next((x for x in breakdown.findings if x.ranks and x.cause in {*SLOW_MACHINE, "data"}), None)
-        if not (found and (advice := self._advice(option or self._ddp_option()))):
+        if not (found and (advice := self._advice(breakdown, option or self._ddp_option()))):
             return breakdown
         remedy = f"{found.remedy}. {advice}"
         findings = (
@@ -91,15 +95,27 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         )
         return structs.replace(breakdown, findings=tuple(findings))
 
-    def _advice(self, option: Option | None) -> str:
-        if any(self.smaller.values()):
-            return "The slower ranks now have smaller batches; this share includes the waiting before that"
-        if not (option and self.updates) or (gain := self._gain(option.limits)) < _MIN_GAIN:
+    def _advice(self, breakdown: TimeBreakdown, option: Option | None) -> str:
+        if self.smaller:
+            return self._describe_balancing()
+        # The gain is that of a typical iteration, which has no evaluation, save or garbage collection.
+        typical = 1 - sum(one.ratio for one in breakdown.findings if one.cause in ("extra", "gc"))
+        if not (option and self.updates) or (gain := typical * self._gain(option.limits)) < _MIN_GAIN:
             return ""
         return (
             f"Smaller batches for the slower ranks would save an estimated {gain:.0%} of this job's time "
             f"per example: {option.instruction}"
         )
+
+    def _describe_balancing(self) -> str:
+        fastest = min(map(median, self.steps.values()))
+        late = [rank for rank in self.smaller if min(self.steps[rank]) > _STILL_LATE * fastest]
+        if any(self.smaller[rank] for rank in late):
+            limit = "raise max_batch_size if memory allows" if self.ddp else "lower training.minBatchSize"
+            return f"The slower ranks are still late with their smaller batches; {limit}"
+        if any(self.smaller.values()):
+            return "The slower ranks now have smaller batches; this share includes the waiting before that"
+        return "Balancing keeps the batches equal if smaller ones do not make a rank faster" if late else ""
 
     def _ddp_option(self) -> Option | None:
         if (size := self.ddp_batch_size) < 2:

@@ -55,6 +55,7 @@ def test_without_backup_workers_the_saving_is_a_part_of_the_time_taken():
 def test_small_values_are_not_overstated():
     assert [percent(ratio) for ratio in (0, 0.001, 0.999, 1)] == ["0%", "<1%", ">99%", "100%"]
     assert all("less than 1%" in describe_saving(*times, 1, 0) for times in ((0, 0), (0.1, 100)))
+    assert "left out" not in describe_saving(0.1, 100, 0, 0.01)
 
 
 def test_the_summary_gives_the_work_that_was_left_out_and_the_time_per_trained_example():

@@ -7,6 +7,7 @@ from message_facts import mentions
 
 from backupsync.trace import Membership
 from backupsync.waiting.balancing_advice import server_option
+from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 from .test_waiting import Job
@@ -40,6 +41,28 @@ def test_a_ddp_job_is_told_its_two_lines_unless_it_balances():
     assert gain(text) == pytest.approx(100 * (1 - (0.4 / 3 + 0.01) / 0.21), abs=3)
     assert "estimated" not in remedies(job.run(1, compute=0.1, passes=2, examples=64, share=1.0))
     assert "now have smaller batches" in remedies(job.run(1, passes=2, examples=32, share=0.5))
+
+
+@pytest.mark.parametrize(
+    ("line", "fact"),
+    [
+        ({"share": 0.9}, "lower training.minBatchSize"),
+        ({"share": 0.9, "passes": 1}, "raise max_batch_size"),
+        ({"share": 1.0}, "keeps the batches equal"),
+    ],
+)
+def test_a_balanced_job_that_still_waits_is_told_why(line, fact):
+    assert fact in remedies(Job().run(41, compute=0.1, **line))
+
+
+def test_no_gain_is_expected_while_rank_0_saves():
+    steps = Job().run(41, compute=0.1).recorder.account.steps
+    slow, saving = Finding(cause="compute", ranks=(1,)), Finding(cause="extra", ratio=0.5)
+    alone, both = (
+        gain(steps.advise(TimeBreakdown(findings=findings), option()).findings[0].remedy)
+        for findings in ((slow,), (slow, saving))
+    )
+    assert both == pytest.approx(alone / 2, abs=1)
 
 
 def test_nothing_is_recommended_for_stalls_a_slow_link_or_a_worker_that_has_recovered():
