@@ -43,6 +43,8 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     """Metrics that were evaluated earlier, but have no current value."""
     skipped_ratio: float | UnsetType = UNSET
     """The fraction of the backward passes that a DDP job skipped; omitted for other jobs."""
+    examples: int | UnsetType = UNSET
+    """The number of examples that it has trained on; omitted if that is unknown."""
 
     def labelled(self) -> dict[str, str]:
         """Map display labels to the names in `metrics`."""
@@ -74,6 +76,7 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
             measured_at={name: at for name, at in ages.items() if at < report.iterations},
             missing=tuple(name for name in disambiguate(ever, logged) if name not in evaluated),
             skipped_ratio=report.ddp.skipped_ratio if report.ddp else UNSET,
+            examples=report.examples if report.counts_examples else UNSET,
         )
 
 

@@ -98,6 +98,7 @@ def test_the_field_can_be_added_on_a_resume_but_not_removed(jobs):
         write(job, epochs, minBatchSize=size)
         assert job.run(profile(job), virtual=True, resume=epochs > 1) == 0, job.explain()
     assert_equals_one_process(job, 3)
+    assert {"EXAMPLES", f"{3 * EXAMPLES:,}"} <= set(job.call("compare", job.name).stdout.split())
     assert write(job, 4, minBatchSize=None).run(profile(job), virtual=True, resume=True) != 0
     assert mentions(job.engine.error, "minBatchSize", "keep batchSize 16")
 

@@ -236,3 +236,12 @@ def test_the_panels_of_metrics_have_readable_titles_and_fill_their_row():
     left, right = figure.axes[6:]
     assert (left.get_title(), right.get_title()) == ("Learning rate", "Evaluation: test_loss")
     assert right.get_subplotspec().is_last_col()
+
+
+def test_only_a_balanced_run_has_its_batch_sizes_plotted() -> None:
+    equal = report(workers=3)
+    workers = [msgspec.structs.replace(one, batch_size=32 >> one.rank) for one in equal.workers]
+    figure = draw([equal, msgspec.structs.replace(equal, workers=workers)])
+    (sizes,) = (axes for axes in figure.axes if "batch size" in axes.get_title())
+    assert [bar.get_height() for bar in sizes.patches] == [32, 16, 8]
+    assert len(draw([equal]).axes) == len(figure.axes) - 1

@@ -99,13 +99,15 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
         for index, report in enumerate(reports)
     ]
     shares = shares_of(runs)
-    heights = [4.5, 4.5] + [3.0] * -(-len(names) // 3)
+    extra: list[report_panels.Panel] = [partial(metric_panel, name=name) for name in names]
+    extra += [report_panels.batch_sizes] if any(run.balances for run in runs) else []
+    heights = [4.5, 4.5] + [3.0] * -(-len(extra) // 3)
     heights += [0.6 + 1.2 * sum(one.height for one in shares)] if shares else []
     figure = Figure(figsize=(17, sum(heights)), layout="constrained")
     grid = figure.add_gridspec(len(heights), _COLUMNS, height_ratios=heights)
     drawn: list[report_panels.Panel] = [
         *(report_panels.DDP_PANELS if all(report.ddp for report in reports) else report_panels.PANELS),
-        *(partial(metric_panel, name=name) for name in names),
+        *extra,
     ]
     for index, panel in enumerate(drawn):
         row, place = divmod(index, 3)

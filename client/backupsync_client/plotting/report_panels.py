@@ -71,6 +71,11 @@ class PlottedRun(NamedTuple):
         return max(self.report.required, (self.report.resized_to or (0, 0))[0])
 
     @property
+    def balances(self) -> bool:
+        """Whether it gave slower workers smaller batches."""
+        return any(worker.batch_size for worker in self.report.workers)
+
+    @property
     def label(self) -> str:
         """The legend label: name, mode, N and b."""
         r = self.report
@@ -267,14 +272,25 @@ def _outcome_counts(worker: WorkerReport) -> tuple[int, int, int]:
 
 def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     """Plot each rank's median compute time."""
-    width = 0.8 / len(runs)
     unit = time_unit(max((w.compute_seconds_p50 or 0 for run in runs for w in run.report.workers), default=0))
+    _bars_by_rank(axes, runs, lambda worker: (worker.compute_seconds_p50 or 0.0) * unit.per_second)
+    axes.set(title="Median compute time (estimated if skipped)", ylabel=unit.name)
+
+
+def batch_sizes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
+    """Plot each rank's last batch size, for the runs that balance their batches."""
+    _bars_by_rank(axes, [run for run in runs if run.balances], lambda worker: worker.batch_size or 0)
+    axes.set(title="Balanced batch size at the end", ylabel="examples")
+
+
+def _bars_by_rank(axes: Axes, runs: Sequence[PlottedRun], height: Callable[[WorkerReport], float]) -> None:
+    width = 0.8 / len(runs)
     for index, run in enumerate(runs):
         workers, shift = run.report.workers, (index - (len(runs) - 1) / 2) * width
-        times = unit.of([worker.compute_seconds_p50 or 0.0 for worker in workers])
-        axes.bar([worker.rank + shift for worker in workers], times, width * 0.92, color=run.colour)
+        places = [worker.rank + shift for worker in workers]
+        axes.bar(places, list(map(height, workers)), width * 0.92, color=run.colour)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.set(title="Median compute time (estimated if skipped)", xlabel="rank", ylabel=unit.name)
+    axes.set_xlabel("rank")
 
 
 def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:

@@ -49,8 +49,11 @@ def compare_jobs(
     NaN, or that the final parameters were not evaluated.
     """
     here = LocalBackend(state_root(state_dir))
-    runs = compare([_run(here.job(name)) for name in dict.fromkeys(jobs)])
-    table = _table(runs)
+    found = [_run(here.job(name)) for name in dict.fromkeys(jobs)]
+    runs = compare(found)
+    # With minBatchSize, the same number of iterations can mean very different amounts of training.
+    balanced = any(manifest["spec"].get("training", {}).get("minBatchSize") for manifest, _ in found)
+    table = _table(runs, examples=balanced)
     print_result(
         CommandResult(text=table if sys.stdout.isatty() else _unwrapped_lines(table), data=runs), output
     )
@@ -109,7 +112,7 @@ def _result_from_status(status: JobStatus) -> Result:
     )
 
 
-def _table(runs: list[ComparedRun]) -> Table:
+def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
     """Build a table with one row per run, or one column per run if many fields differ."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     metrics = {label: name for run in runs for label, name in run.labelled().items()}
@@ -117,7 +120,8 @@ def _table(runs: list[ComparedRun]) -> Table:
     bests = [run.best for run in runs if run.best]
     settings = list(runs[0].settings)
     skips = any(run.skipped_ratio is not UNSET for run in runs)
-    numbers = ("ITERATIONS", "WALL", *(["SKIPPED"] if skips else []), *metrics)
+    counts = ["ITERATIONS", "EXAMPLES"] if examples else ["ITERATIONS"]
+    numbers = (*counts, "WALL", *(["SKIPPED"] if skips else []), *metrics)
     headings = ("JOB", *settings, "STATE", *numbers, *(["BEST"] if bests else []))
     highest = {name: best(runs, name) for name in metrics.values()}
     rows = [
@@ -126,6 +130,7 @@ def _table(runs: list[ComparedRun]) -> Table:
             *(_setting(run.settings[name]) for name in settings),
             Text(f"Failed: {run.reason}" if run.outcome == "Failed" else run.outcome or "running"),
             Text(f"{run.iterations:,}"),
+            *([Text("–" if run.examples is UNSET else f"{run.examples:,}")] if examples else []),
             Text(clock(run.wall_seconds)),
             *([Text("–" if run.skipped_ratio is UNSET else percent(run.skipped_ratio))] if skips else []),
             *(_metric(run, name, highest[name]) for name in metrics.values()),
