@@ -76,12 +76,14 @@ def live(tmp_path_factory):
 
 
 def _windows(prometheus: Prometheus) -> float:
-    """Return the number of completed windows, once every worker and shard has also been measured."""
+    """Return the number of completed windows, once the workers, shards and waiting have been measured."""
     now = time.time()
     pages = prometheus.instant('count_over_time(up{role="worker"}[30s]) > 2', now)
     closed = prometheus.instant("backupsync_window_id", now)
     delays = prometheus.instant("backupsync_shard_delay_seconds", now)
-    return closed[0].last if closed and delays and len(pages) == 3 else 0
+    # This counter grows only every 20 iterations, and a rate needs a scrape before and after that.
+    analyzed = prometheus.instant("rate(backupsync_analyzed_seconds_total[5m]) > 0", now)
+    return closed[0].last if closed and delays and analyzed and len(pages) == 3 else 0
 
 
 def test_every_panel_shows_something(live):
