@@ -11,6 +11,8 @@ import pytest
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.messages import Goodbye, Heartbeat, Hello, InitialDone, Outcome, Ready, Verdict
 
+pytestmark = pytest.mark.integration
+
 SCRIPT = """
 import torch, backupsync_worker
 
@@ -65,7 +67,6 @@ def title_of(pid):
     return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0].decode()
 
 
-@pytest.mark.integration
 def test_the_module_can_be_run_by_itself(aggregator, spawn_interpreter):
     worker = spawn_interpreter()
     assert compute_one(aggregator)[0].finite
