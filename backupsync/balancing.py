@@ -10,7 +10,7 @@ from itertools import pairwise, product
 from statistics import median_low
 from typing import Final, NamedTuple
 
-GUIDE: Final = "docs/how-to/balance-batches.md"
+GUIDE: Final = "docs/advanced/balance-batches.md"
 """The page of the manual to which messages about balancing refer."""
 _SHORT_WINDOW: Final = 8
 """A worker's latest times that are compared first, so that a clear change is followed quickly."""

@@ -119,7 +119,7 @@ def test_a_running_job_keeps_its_queue_and_is_evicted_when_it_does_not_recover(
 
 @pytest.mark.allow_warnings("SchedulingGated")
 def test_the_documented_policy_rejects_a_job_without_a_queue(ns: Namespace, kueue: Kueue) -> None:
-    page = (Path(__file__).parents[1] / "docs" / "how-to" / "queues.md").read_text()
+    page = (Path(__file__).parents[1] / "docs" / "advanced" / "queues.md").read_text()
     policy = page.partition("## Require a queue")[2].partition("```yaml\n")[2].partition("```")[0]
     api, unlabelled = ns.api, job_manifest("free")
 

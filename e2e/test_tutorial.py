@@ -89,7 +89,7 @@ def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace) -> None:
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_WORKER)
 def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namespace, tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "tutorial" / "first-job-on-a-cluster.md").read_text()
+    page = (ROOT / "docs" / "guide" / "first-job-on-a-cluster.md").read_text()
     sections = page[page.index("## Submit a project") : page.index("## Clean up")]
     job = ns.job("spirals")
 
@@ -101,7 +101,7 @@ def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namesp
 
 @pytest.mark.full
 def test_the_tutorial_from_beginning_to_end(ns: Namespace, store: S3Server, tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "tutorial" / "from-a-run-to-a-result.md").read_text()
+    page = (ROOT / "examples" / "from-a-run-to-a-result.md").read_text()
     (manifest,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "sweep.yaml").write_text(manifest)
     job = ns.job("finer")

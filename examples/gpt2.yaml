@@ -1,7 +1,7 @@
 # Fine-tunes GPT-2 from its public weights. The loss is averaged over tokens, not over texts.
 #   backupsync run examples/gpt2.yaml           locally: runs gpt2.py from this directory
 #   kubectl apply -f examples/gpt2.yaml         on a cluster: runs the copy in the ConfigMap
-# The worker image must also contain transformers; see docs/how-to/bring-your-own-image.md.
+# The worker image must also contain transformers; see docs/advanced/bring-your-own-image.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,7 +1,7 @@
 # Inception v3 on ImageNet as in the paper: learning rate 0.045 per worker, decayed by 6 % every two epochs.
 #   backupsync run examples/inception_v3.yaml   locally: runs inception_v3.py from this directory
 #   kubectl apply -f examples/inception_v3.yaml  on a cluster: runs the copy in the ConfigMap
-# The worker image must also contain torchvision; see docs/how-to/bring-your-own-image.md.
+# The worker image must also contain torchvision; see docs/advanced/bring-your-own-image.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

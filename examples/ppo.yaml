@@ -1,7 +1,7 @@
-# Reinforcement learning: PPO on CartPole. See docs/how-to/reinforcement-learning.md for the pitfalls.
+# Reinforcement learning: PPO on CartPole. See docs/advanced/reinforcement-learning.md for the pitfalls.
 #   backupsync run examples/ppo.yaml            locally: runs ppo.py from this directory
 #   kubectl apply -f examples/ppo.yaml          on a cluster: runs the copy in the ConfigMap
-# The worker image must also contain gymnasium; see docs/how-to/bring-your-own-image.md.
+# The worker image must also contain gymnasium; see docs/advanced/bring-your-own-image.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,7 +1,7 @@
 # One of three worker pods is slow. The operator finds it through Prometheus and replaces it, and RATE rises.
 #   kubectl apply -f examples/slow-pod.yaml
 #   kubectl get bsj slow-pod --watch
-# docs/tutorial/first-job-on-a-cluster.md explains what you see. The job is at the end of this file.
+# docs/guide/first-job-on-a-cluster.md explains what you see. The job is at the end of this file.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -7,54 +7,54 @@ site_url: !ENV [SITE_URL, null]
 nav:
   - Overview: README.md
   - Get started:
-      - tutorial/first-job.md
-      - tutorial/first-job-on-a-cluster.md
-      - tutorial/from-a-run-to-a-result.md
+      - guide/first-job.md
+      - guide/first-job-on-a-cluster.md
+      - repository/examples/from-a-run-to-a-result.md
   - Bring your training code:
-      - how-to/slow-or-stuck.md
-      - how-to/ddp.md
-      - how-to/balance-batches.md
-      - how-to/own-optimizer.md
-      - how-to/transformers.md
-      - how-to/lightning.md
-      - how-to/write-a-program.md
-      - how-to/coming-from-ddp.md
-      - how-to/reinforcement-learning.md
+      - advanced/slow-or-stuck.md
+      - guide/ddp.md
+      - advanced/balance-batches.md
+      - advanced/own-optimizer.md
+      - advanced/transformers.md
+      - advanced/lightning.md
+      - guide/write-a-program.md
+      - advanced/coming-from-ddp.md
+      - advanced/reinforcement-learning.md
   - Run jobs:
-      - how-to/run-a-job.md
-      - how-to/monitor-a-job.md
-      - how-to/ddp-on-a-cluster.md
-      - how-to/save-on-sigterm.md
-      - how-to/chief-on-a-cluster.md
-      - how-to/gpus.md
-      - how-to/bring-your-own-image.md
+      - guide/run-a-job.md
+      - advanced/monitor-a-job.md
+      - advanced/ddp-on-a-cluster.md
+      - advanced/save-on-sigterm.md
+      - advanced/chief-on-a-cluster.md
+      - advanced/gpus.md
+      - advanced/bring-your-own-image.md
   - Tune performance:
-      - how-to/choose-n-and-b.md
-      - how-to/across-machines.md
-      - how-to/test-with-stragglers.md
-      - performance.md
-      - does-it-pay.md
+      - advanced/choose-n-and-b.md
+      - advanced/across-machines.md
+      - advanced/test-with-stragglers.md
+      - guide/performance.md
+      - repository/bench/paper/results.md
   - Operate a cluster:
-      - how-to/install.md
-      - how-to/connect-prometheus.md
-      - how-to/watch-in-grafana.md
-      - how-to/operations.md
-      - how-to/suspected-nodes.md
-      - how-to/object-stores.md
-      - how-to/queues.md
-      - how-to/gitops.md
-      - how-to/service-mesh.md
+      - guide/install.md
+      - advanced/connect-prometheus.md
+      - advanced/watch-in-grafana.md
+      - guide/operations.md
+      - advanced/suspected-nodes.md
+      - advanced/object-stores.md
+      - advanced/queues.md
+      - advanced/gitops.md
+      - advanced/service-mesh.md
   - Solve problems:
-      - how-to/troubleshooting.md
+      - guide/troubleshooting.md
       - Conditions and reasons: reference/reasons.md
       - Alert runbooks: runbooks/
   - Understand the design:
       - architecture.md
-      - concepts/gradient-aggregation.md
-      - concepts/straggler-detection.md
-      - concepts/guarantees.md
-      - concepts/kubernetes.md
-      - concepts/security-model.md
+      - advanced/gradient-aggregation.md
+      - advanced/straggler-detection.md
+      - advanced/guarantees.md
+      - advanced/kubernetes.md
+      - advanced/security-model.md
       - glossary.md
   - Reference:
       - Program API: reference/program.md

@@ -7,7 +7,7 @@ ACCEPTED = groups.ACCEPTED.declare(
     "The job is accepted. The message says where checkpoints are stored, and whether they outlive the "
     "aggregator's pod.",
     remedy="If the checkpoints are deleted with the pod and you need the result, see "
-    "[volumes](../how-to/operations.md#checkpoints-and-volumes).",
+    "[volumes](../guide/operations.md#checkpoints-and-volumes).",
 )
 UPLOAD_PENDING = groups.ACCEPTED.declare(
     "UploadPending",
@@ -121,14 +121,14 @@ AGGREGATOR_NOT_READY = groups.READY.declare(
     "The aggregator's pod does not respond yet: it is being scheduled, pulling its image, or importing "
     "torch. Or it has stopped responding, or the operator cannot reach port 8080 of pods.",
     remedy="Run `kubectl describe pod NAME-aggregator-EPOCH`. If the pod is Ready and this reason persists, "
-    "a [NetworkPolicy](../concepts/security-model.md#on-the-network) or [Istio's strict "
-    "mTLS](../how-to/service-mesh.md) is blocking the operator.",
+    "a [NetworkPolicy](../advanced/security-model.md#on-the-network) or [Istio's strict "
+    "mTLS](../advanced/service-mesh.md) is blocking the operator.",
 )
 AGGREGATOR_UNREACHABLE = groups.READY.declare(
     "AggregatorUnreachable",
     "The condition is `Unknown`: the aggregator has stopped responding to the operator, but its kubelet "
     "last reported it as healthy. This is reported within `wire.timeoutSeconds`. If its node is down, the "
-    "aggregator is replaced as on any [lost node](../how-to/operations.md#lost-nodes). Otherwise training "
+    "aggregator is replaced as on any [lost node](../guide/operations.md#lost-nodes). Otherwise training "
     "most likely continues, and nothing is replaced.",
     remedy="Check NetworkPolicies and the network between the operator and port 8080 of the pod. The status "
     "catches up when the aggregator responds again. If the job ends in the meantime, the operator learns "
@@ -181,7 +181,7 @@ FINISHED = groups.READY.declare(
 
 QUEUED = groups.SUSPENDED.declare(
     "Queued",
-    "The job has no pods, because the [queue](../how-to/queues.md) that its label names has no quota for it "
+    "The job has no pods, because the [queue](../advanced/queues.md) that its label names has no quota for it "
     "yet, or has evicted it. The message comes from Kueue. The job starts, or resumes from its checkpoint, "
     "when Kueue admits it. The event reports the wait for the first admission.",
     also=[groups.READY, groups.EVENTS],
@@ -214,7 +214,7 @@ SUSPEND_REFUSED = groups.SUSPENDED.declare(
     "SuspendRefused",
     "Suspension was requested, but training continues: the checkpoints would be deleted with the pod of the "
     "aggregator or the chief, losing all progress.",
-    remedy="Give the next job durable storage ([volumes](../how-to/operations.md#checkpoints-and-volumes)), "
+    remedy="Give the next job durable storage ([volumes](../guide/operations.md#checkpoints-and-volumes)), "
     "or delete this one.",
     also=[groups.EVENTS],
 )
@@ -318,7 +318,7 @@ AGGREGATOR_STILL_SLOW = groups.SLOW_AGGREGATOR.declare(
     "AggregatorStillSlow",
     "A slow aggregator has moved, and is not much faster on its new node. It stays there, and its old node "
     "is no longer suspected.",
-    remedy="Request more CPUs for the aggregator, or use [shards](../how-to/across-machines.md#shards).",
+    remedy="Request more CPUs for the aggregator, or use [shards](../advanced/across-machines.md#shards).",
     also=[groups.STRAGGLER_EVENTS],
 )
 AGGREGATOR_RECOVERED = groups.SLOW_AGGREGATOR.declare(

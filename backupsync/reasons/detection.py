@@ -5,8 +5,8 @@ from backupsync.reasons import groups
 STRAGGLERS_NAMED = groups.STRAGGLERS_PRESENT.declare(
     "StragglersNamed",
     "The workers in the message are stragglers and have not recovered.",
-    remedy="See the [remediations](../concepts/straggler-detection.md#remediation) and the [guards that "
-    "suppress them](../concepts/straggler-detection.md#guards). The worker's assessment names the guard.",
+    remedy="See the [remediations](../advanced/straggler-detection.md#remediation) and the [guards that "
+    "suppress them](../advanced/straggler-detection.md#guards). The worker's assessment names the guard.",
 )
 NO_STRAGGLERS = groups.STRAGGLERS_PRESENT.declare(
     "NoStragglers", "Detection is running, and no worker is persistently slow."
@@ -158,7 +158,7 @@ STRAGGLER_DETECTED = groups.STRAGGLER_EVENTS.declare(
     "StragglerDetected",
     "A worker is persistently slow. The message says how slow compared with its peers, for how long, and "
     "where it spends its time.",
-    remedy="See [straggler detection](../concepts/straggler-detection.md). In mode Observe, no action is "
+    remedy="See [straggler detection](../advanced/straggler-detection.md). In mode Observe, no action is "
     "taken.",
 )
 STRAGGLER_RECOVERED = groups.STRAGGLER_EVENTS.declare(
@@ -233,5 +233,5 @@ NODES_NOT_ANNOTATED = groups.STRAGGLER_EVENTS.declare(
     "NodesNotAnnotated",
     "The job sets `stragglers.annotateNodes`, but this operator is not allowed to annotate nodes. Nothing "
     "else is affected.",
-    remedy="See [suspected nodes](../how-to/suspected-nodes.md#tell-other-tools), or remove the field.",
+    remedy="See [suspected nodes](../advanced/suspected-nodes.md#tell-other-tools), or remove the field.",
 )

@@ -7,12 +7,12 @@ MODEL_NOT_KEPT = groups.EVENTS.declare(
     "The job is accepted, but its checkpoints and its model are written to an `emptyDir`, so they are lost "
     "when the job ends.",
     remedy="Delete the job, and run it with `spec.checkpoint.volumeClaimTemplate` or an [object "
-    "store](../how-to/object-stores.md). While it trains, `get-model` fetches its latest checkpoint.",
+    "store](../advanced/object-stores.md). While it trains, `get-model` fetches its latest checkpoint.",
 )
 QUEUE_UNCHANGED = groups.EVENTS.declare(
     "QueueUnchanged",
     "The queue label of a running job was changed or removed. The job stays in the "
-    "[queue](../how-to/queues.md) that admitted it.",
+    "[queue](../advanced/queues.md) that admitted it.",
     remedy="Suspend and resume the job to apply the change.",
 )
 RUNNING = groups.EVENTS.declare("Running", "The first N workers have joined, and training has started.")
@@ -34,14 +34,14 @@ WORKER_REPLACED = groups.EVENTS.declare(
 GPUS_IDLE = groups.EVENTS.declare(
     "GpusIdle",
     "Each worker has several GPUs but one process, and `spec.worker.processes` is not set.",
-    remedy="Set it to [`Auto`](../how-to/gpus.md#how-many-processes), or to 1 if the program uses the other "
+    remedy="Set it to [`Auto`](../advanced/gpus.md#how-many-processes), or to 1 if the program uses the other "
     "GPUs itself.",
 )
 GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
     "GpuWorkersShareNode",
     "Several GPU workers of a DDP job run on one node. NCCL connects separate pods through the network "
     "instead of NVLink or shared memory, which can cost more time than a straggler.",
-    remedy="Run [one worker per machine](../how-to/ddp-on-a-cluster.md#gpus), with all of its GPUs.",
+    remedy="Run [one worker per machine](../advanced/ddp-on-a-cluster.md#gpus), with all of its GPUs.",
 )
 WORKER_HUNG = groups.EVENTS.declare(
     "WorkerHung",
@@ -90,11 +90,11 @@ WORKER_CRASHED = groups.EVENTS.declare(
 RESTORED = groups.EVENTS.declare(
     "Restored",
     "The job has the status of a job with another uid, as after a [restore from a "
-    "backup](../how-to/operations.md#restore-a-job).",
+    "backup](../guide/operations.md#restore-a-job).",
 )
 NODE_LEAVING = groups.EVENTS.declare(
     "NodeLeaving",
-    "A node has a [termination notice](../how-to/operations.md#node-termination-notices): the taint in the "
+    "A node has a [termination notice](../guide/operations.md#node-termination-notices): the taint in the "
     "message. Its workers get replacements, in a DDP job only with `program.savesOnSigterm`. An aggregator "
     "moves if another node has room and can reach its checkpoints. A chief stays, and saves when it is "
     "evicted. The event is a `Warning` if the job's progress would be lost with the node.",
@@ -139,7 +139,7 @@ CHIEF_REPLACED = groups.EVENTS.declare(
 )
 WORKERS_RESTARTED = groups.EVENTS.declare(
     "WorkersRestarted",
-    "All workers of a [DDP job](../how-to/ddp-on-a-cluster.md) restart, because one failed, hung, was lost "
+    "All workers of a [DDP job](../advanced/ddp-on-a-cluster.md) restart, because one failed, hung, was lost "
     "or is a straggler.",
     remedy="Check in the log that the script has resumed from its checkpoint.",
 )

@@ -66,18 +66,18 @@ CRASH_LOOPING: Final = Group(
 )
 WELL_SPLIT: Final = Group(
     "Condition WellSplit",
-    "Only jobs with [`aggregation.choose`](../how-to/choose-n-and-b.md#let-the-job-choose) have this "
+    "Only jobs with [`aggregation.choose`](../advanced/choose-n-and-b.md#let-the-job-choose) have this "
     "condition, once their first window has ended.",
 )
 SLOW_AGGREGATOR: Final = Group(
     "Condition SlowAggregator",
     "A job on a cluster has this condition once its [aggregator has been "
-    "slow](../how-to/operations.md#a-slow-aggregator). Backup workers cannot compensate for that. Each "
+    "slow](../guide/operations.md#a-slow-aggregator). Backup workers cannot compensate for that. Each "
     "reason is also an event.",
 )
 SLOW_SHARDS: Final = Group(
     "Condition SlowShards",
-    "Only jobs that are running [shards](../how-to/across-machines.md#shards) have this condition. Backup "
+    "Only jobs that are running [shards](../advanced/across-machines.md#shards) have this condition. Backup "
     "workers cannot compensate for a slow shard.",
 )
 SHARDS_REDUNDANT: Final = Group(
@@ -90,7 +90,7 @@ SHARDS_REDUNDANT: Final = Group(
 KEY_MISMATCH: Final = Group(
     "Condition KeyMismatch",
     "A job has this condition only while its pods hold another key than the operator derives for it, "
-    "usually because [the operator's key was lost](../concepts/security-model.md#a-lost-key). Each reason is "
+    "usually because [the operator's key was lost](../advanced/security-model.md#a-lost-key). Each reason is "
     "also an event.",
 )
 STRAGGLERS_PRESENT: Final = Group(

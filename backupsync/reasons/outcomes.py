@@ -73,7 +73,7 @@ GPU_UNUSABLE = groups.FAILED.declare(
     "than N remain, find no usable GPU in `spec.runPolicy.backoffLimit` retries. The message names the last "
     "pod, its node, the build of torch and the driver.",
     remedy="Follow the message: update the driver, use an image whose torch fits it, or select other nodes. "
-    "Cordon a broken node until it is repaired. See [GPUs](../how-to/gpus.md#when-a-gpu-cannot-be-used).",
+    "Cordon a broken node until it is repaired. See [GPUs](../advanced/gpus.md#when-a-gpu-cannot-be-used).",
     also=[groups.EVENTS],
 )
 BAD_CONFIGURATION = groups.FAILED.declare(
@@ -82,7 +82,7 @@ BAD_CONFIGURATION = groups.FAILED.declare(
     "low for this many workers. Or its image is too old for a field of the job, such as "
     "`aggregation.shards`.",
     remedy="Rebuild an old image on the operator's version. Otherwise, usually a template overrides "
-    "something that the operator injects: see [bring your own image](../how-to/bring-your-own-image.md).",
+    "something that the operator injects: see [bring your own image](../advanced/bring-your-own-image.md).",
 )
 CANNOT_WRITE = groups.FAILED.declare(
     "CannotWrite",
@@ -99,10 +99,10 @@ BAD_INPUT = groups.FAILED.declare(
 NO_CHECKPOINT = groups.FAILED.declare(
     "NoCheckpoint",
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
-    "pod, deleted, or [not restored](../how-to/operations.md#restore-a-job). With a chief: the chief was "
+    "pod, deleted, or [not restored](../guide/operations.md#restore-a-job). With a chief: the chief was "
     "restarted, and its script did not resume. A job never silently restarts from iteration 0.",
     remedy="With a chief, make the script save checkpoints and load the latest one. Give the next job "
-    "durable storage: see [volumes](../how-to/operations.md#checkpoints-and-volumes). If the checkpoints "
+    "durable storage: see [volumes](../guide/operations.md#checkpoints-and-volumes). If the checkpoints "
     "exist elsewhere, name them in its `checkpoint.from`.",
 )
 NOTHING_TRAINED = groups.FAILED.declare(
@@ -198,5 +198,5 @@ REPLAY_DIVERGED = groups.FAILED.declare(
     "ReplayDiverged",
     "A replay computed a gradient that differs from the one in the trace (local runs only). The message "
     "names the iteration and the rank.",
-    remedy="See [what a replay needs](../how-to/run-a-job.md#replay-a-run).",
+    remedy="See [what a replay needs](../guide/run-a-job.md#replay-a-run).",
 )

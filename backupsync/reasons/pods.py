@@ -57,7 +57,7 @@ FAILED_MOUNT = groups.PODS.declare(
     "warnings of the kubelet, such as `FailedAttachVolume`, appear under their own reasons, too. Those "
     "that are common during a healthy start are reported only after 30 seconds.",
     remedy="Create what the message names; the kubelet retries. After a node was lost, see [lost "
-    "nodes](../how-to/operations.md#lost-nodes).",
+    "nodes](../guide/operations.md#lost-nodes).",
 )
 INITIALIZING = groups.PODS.declare(
     "Initializing",
@@ -78,7 +78,7 @@ FORBIDDEN = groups.PODS.declare(
     "Forbidden",
     "A quota, a LimitRange, a Pod Security level or an admission policy rejects the pod. The operator "
     "retries with a backoff of up to a minute. A job that has never trained instead gives its pods back to "
-    "an exceeded quota, and [waits for its turn](../how-to/queues.md#jobs-under-a-resourcequota). If waiting "
+    "an exceeded quota, and [waits for its turn](../advanced/queues.md#jobs-under-a-resourcequota). If waiting "
     "cannot help, the job also reports [TemplateRefused](#templaterefused).",
     remedy="The message names the quota or policy. The aggregator is created first, so workers cannot take "
     "its share of a quota. Wait, raise the quota, or adjust the template; everything that the operator adds "

@@ -91,7 +91,7 @@ TRAINS_WITHOUT_JOINING = groups.PROGRAM_WARNINGS.declare(
     "TrainsWithoutJoining",
     "The script runs backward passes or optimizer steps and has not attached a model. The warning is "
     "withdrawn when a worker joins.",
-    remedy="Unless this is a warm-up, [use the session](../how-to/coming-from-ddp.md).",
+    remedy="Unless this is a warm-up, [use the session](../advanced/coming-from-ddp.md).",
 )
 ARGS_NOT_READ = groups.PROGRAM_WARNINGS.declare(
     "ArgsNotRead",
@@ -114,7 +114,7 @@ CANNOT_RESUME = groups.PROGRAM_WARNINGS.declare(
     "CannotResume",
     "A plain loop with a chief was stopped, but it does not tell the job which step it begins at, so a "
     "resumed job would fail as `NoCheckpoint`.",
-    remedy="[Pass `step=` to `backward`](../how-to/own-optimizer.md#resume-from-a-checkpoint).",
+    remedy="[Pass `step=` to `backward`](../advanced/own-optimizer.md#resume-from-a-checkpoint).",
 )
 STARTED_FROM_CHECKPOINT = groups.PROGRAM_WARNINGS.declare(
     "StartedFromCheckpoint",
@@ -178,14 +178,14 @@ WORLD_SIZE_IS_ONE = groups.PROGRAM_WARNINGS.declare(
 RANK_ZERO_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
     "RankZeroOnWorkers",
     "The workers of a job with a chief get the same rank as the chief, so they also run the code for rank 0.",
-    remedy="Test `backupsync.is_chief()` instead. See [Ranks](../how-to/own-optimizer.md#ranks).",
+    remedy="Test `backupsync.is_chief()` instead. See [Ranks](../advanced/own-optimizer.md#ranks).",
 )
 RANK_ONE_ON_WORKERS = groups.PROGRAM_WARNINGS.declare(
     "RankOneOnWorkers",
     "Every worker of a job with a chief gets rank 1. That is right if the script only tests for rank 0, and "
     "wrong if it selects data or seeds its own generator by rank.",
     remedy="Test `backupsync.is_chief()` instead, and give every process all the data. See "
-    "[Ranks](../how-to/own-optimizer.md#ranks).",
+    "[Ranks](../advanced/own-optimizer.md#ranks).",
 )
 ATTRIBUTE_IS_AMBIGUOUS = groups.PROGRAM_WARNINGS.declare(
     "AttributeIsAmbiguous",
@@ -209,7 +209,7 @@ LIGHTNING_TRAINER_MISSING = groups.PROGRAM_WARNINGS.declare(
     "LightningTrainerMissing",
     "A `LightningModule` reads `global_step` or `current_epoch`, or overrides a training hook. There is no "
     "`Trainer`, so the counters stay 0 and the hooks do not run.",
-    remedy='[Keep the Trainer](../how-to/lightning.md) with `strategy="backupsync"`. Or count steps in a '
+    remedy='[Keep the Trainer](../advanced/lightning.md) with `strategy="backupsync"`. Or count steps in a '
     "buffer, and move the work of the hooks into the loss.",
 )
 STATE_DIFFERS = groups.PROGRAM_WARNINGS.declare(
@@ -239,7 +239,7 @@ LIGHTNING_CHANGE_NOT_SENT = groups.PROGRAM_WARNINGS.declare(
     "LightningChangeNotSent",
     "An object that `training_step` uses, or a part of the dataset, differs between the chief and a worker.",
     remedy="Change it in `on_train_epoch_start` or `on_train_batch_start`, or keep it in a buffer. See "
-    "[Hooks](../how-to/lightning.md#hooks).",
+    "[Hooks](../advanced/lightning.md#hooks).",
 )
 LIGHTNING_BATCH_IS_EXAMPLE = groups.PROGRAM_WARNINGS.declare(
     "LightningBatchIsExample",
@@ -289,7 +289,7 @@ DATA_PARALLEL_IGNORED = groups.PROGRAM_WARNINGS.declare(
 ASSIGNED_IN_THE_CALLER = groups.PROGRAM_WARNINGS.declare(
     "AssignedInTheCaller",
     "The caller of `backupsync.run` has given a class or module a value that is [not "
-    "sent](../how-to/monitor-a-job.md#from-python-and-notebooks), such as loaded data or another class, or "
+    "sent](../advanced/monitor-a-job.md#from-python-and-notebooks), such as loaded data or another class, or "
     "has edited the file since importing it. Workers use the value in the file.",
     remedy="Pass such values in `program.args`.",
 )
@@ -297,7 +297,7 @@ FROZEN_IN_ONE_WORKER = groups.PROGRAM_WARNINGS.declare(
     "FrozenInOneWorker",
     "The program froze a parameter during training. A worker that missed that step, or started later, may "
     "keep training it.",
-    remedy="[Freeze at every step from then on](../how-to/write-a-program.md#the-model).",
+    remedy="[Freeze at every step from then on](../guide/write-a-program.md#the-model).",
 )
 SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",
@@ -330,7 +330,7 @@ SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(
     "SkippingUnsafe",
     "In a DDP job, some or all backward passes are computed even by a late rank, because skipping them could "
     "give a wrong result or hang. The message names the cause. Those passes run as in plain DDP.",
-    remedy="Training is correct, but waits for slow workers. [DDP mode](../how-to/ddp.md#when-a-pass-is-not-"
+    remedy="Training is correct, but waits for slow workers. [DDP mode](../guide/ddp.md#when-a-pass-is-not-"
     "skipped) lists the causes.",
 )
 DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
@@ -371,7 +371,7 @@ BATCHES_NOT_BALANCED = groups.PROGRAM_WARNINGS.declare(
     "and its backward pass, fetches batches ahead, or trains on another loader. All ranks keep equal "
     "batches.",
     remedy="Iterate over the balanced loader, and apply `loader.weight` as [the "
-    "guide](../how-to/balance-batches.md#in-a-ddp-script) shows for your loss and your framework.",
+    "guide](../advanced/balance-batches.md#in-a-ddp-script) shows for your loss and your framework.",
 )
 EPOCH_ORDER_REPEATED = groups.PROGRAM_WARNINGS.declare(
     "EpochOrderRepeated",

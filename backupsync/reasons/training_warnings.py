@@ -177,7 +177,7 @@ EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "would make the job at least 1.3 times as fast. The message names the cause: the aggregator's link, its "
     "CPU, or too few shards. Jobs on one host never get this warning.",
     remedy="Suspend the job and set `aggregation.shards` as the message says, or let "
-    "[`plan`](../how-to/choose-n-and-b.md) compare the options. If the reported Gbit/s are far below the "
+    "[`plan`](../advanced/choose-n-and-b.md) compare the options. If the reported Gbit/s are far below the "
     "link's speed, check the workers' links, and give the aggregator more CPUs.",
 )
 BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(

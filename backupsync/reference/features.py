@@ -23,30 +23,30 @@ class MainFeature(NamedTuple):
 
 
 MAIN_FEATURES: Final = (
-    MainFeature("Chief", features.CHIEF, True, "how-to/own-optimizer.md"),
-    MainFeature("DDP mode", features.DDP, True, "how-to/ddp.md"),
+    MainFeature("Chief", features.CHIEF, True, "advanced/own-optimizer.md"),
+    MainFeature("DDP mode", features.DDP, True, "guide/ddp.md"),
     MainFeature("Async", features.ASYNC, "Async", "reference/manifest.md#specaggregation"),
-    MainFeature("Local steps", features.LOCAL_STEPS, 8, "how-to/across-machines.md#local-steps"),
-    MainFeature("Shards", features.SHARDS, 4, "how-to/across-machines.md#shards"),
+    MainFeature("Local steps", features.LOCAL_STEPS, 8, "advanced/across-machines.md#local-steps"),
+    MainFeature("Shards", features.SHARDS, 4, "advanced/across-machines.md#shards"),
     MainFeature(
         "Adaptive wait",
         features.ADAPTIVE_WAIT,
         True,
-        "how-to/across-machines.md#use-the-backup-workers-gradients",
+        "advanced/across-machines.md#use-the-backup-workers-gradients",
     ),
     MainFeature(
         "Overlapped forward",
         features.OVERLAP_FORWARD,
         True,
-        "how-to/across-machines.md#overlap-the-forward-pass-with-the-transfer",
+        "advanced/across-machines.md#overlap-the-forward-pass-with-the-transfer",
     ),
-    MainFeature("Balanced batches", features.MIN_BATCH_SIZE, 8, "how-to/balance-batches.md"),
+    MainFeature("Balanced batches", features.MIN_BATCH_SIZE, 8, "advanced/balance-batches.md"),
     MainFeature(
-        "Adapting N and b", features.CHOOSE_ADAPT, "Adapt", "how-to/choose-n-and-b.md#let-the-job-choose"
+        "Adapting N and b", features.CHOOSE_ADAPT, "Adapt", "advanced/choose-n-and-b.md#let-the-job-choose"
     ),
-    MainFeature("Compression", features.COMPRESSION, "Int8", "how-to/across-machines.md#compression"),
+    MainFeature("Compression", features.COMPRESSION, "Int8", "advanced/across-machines.md#compression"),
     MainFeature("Learning rate scaling", features.SCALING, "Linear", "reference/manifest.md#spectraining"),
-    MainFeature("Several processes", features.SEVERAL_PROCESSES, 2, "how-to/gpus.md"),
+    MainFeature("Several processes", features.SEVERAL_PROCESSES, 2, "advanced/gpus.md"),
 )
 _HEAD: Final = """\
 <!-- Made by `python -m backupsync.reference.features`; do not edit. -->
@@ -56,7 +56,7 @@ _HEAD: Final = """\
 `backupsync validate` and the API server refuse a manifest with two features that are marked **no**. The
 columns have the numbers of the rows."""
 _DDP_NOTE: Final = """\
-A DDP job can [balance its batches](../how-to/balance-batches.md) too, but in its script and not with
+A DDP job can [balance its batches](../advanced/balance-batches.md) too, but in its script and not with
 `minBatchSize`."""
 
 

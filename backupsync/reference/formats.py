@@ -54,7 +54,7 @@ at once. Not [all features combine](features.md).
 """
 _PROFILE: Final = """# The injection profile
 
-`backupsync run --inject` reads this file; see [Test with stragglers](../how-to/test-with-stragglers.md).
+`backupsync run --inject` reads this file; see [Test with stragglers](../advanced/test-with-stragglers.md).
 
 In a DDP job, a step is a whole iteration. Its forward passes take one third of `stepSeconds`, and its
 backward passes two thirds, which a worker saves by skipping them.

@@ -1,6 +1,6 @@
 """`spec.stragglers`: the rule for persistently slow workers, and limits on remediation.
 
-docs/concepts/straggler-detection.md explains the break-even rule, and docs/reference/threshold-rule.md the
+docs/advanced/straggler-detection.md explains the break-even rule, and docs/reference/threshold-rule.md the
 thresholds.
 """
 

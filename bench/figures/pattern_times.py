@@ -104,7 +104,7 @@ def _cell(row: Row | None) -> str:
 
 
 def markdown(results: Mapping[str, Results]) -> str:
-    """Return a table for docs/performance.md, with a line per pattern, and the costly batches below it."""
+    """Return a table for docs/guide/performance.md, with a line per pattern, and the costly batches below it."""
     sides = dict.fromkeys(side for found in results.values() for side in found)
     columns = [(side, what) for side in sides for what in (PER_EXAMPLE, PER_ITERATION, LEFT_OUT)]
     headings = ["Relative to plain DDP", *(f"{side}: {what}" for side, what in columns)]

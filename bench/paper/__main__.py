@@ -43,7 +43,7 @@ LONG: Final = (*NEED_FASHION_MNIST, "compression", "steps-large", "steps-shards"
 """`--quick` skips these."""
 FASHION: Final = Path("/usr/share/datasets/fashion-mnist")
 ROOT: Final = EXAMPLES.parent
-PAGES: Final = ("docs/does-it-pay.md", "bench/paper/README.md", "bench/results.md")
+PAGES: Final = ("bench/paper/results.md", "bench/paper/README.md", "bench/results.md")
 """These hold each table between `<!-- NAME -->` or `<!-- NAME-details -->`, and `<!-- end -->`."""
 
 

@@ -83,7 +83,7 @@ def target_of(kubeconfig: Mapping[str, Any], own_context: str | None) -> Target:
         return Target("own", context)
     raise InstallError(
         f"the context {context!r} is not a kind cluster, a minikube profile or the running cluster of `make "
-        "cluster`; select one with CONTEXT=NAME, or see docs/how-to/install.md for other clusters"
+        "cluster`; select one with CONTEXT=NAME, or see docs/guide/install.md for other clusters"
     )
 
 

@@ -139,7 +139,7 @@ def conclusion(reports: list[dict[str, Any]]) -> str:
         f"{asynchronous} with Async, which never waits and whose gradients were only "
         f"{reports[2]['staleness']['mean']:.0f} updates old on average. They get staler with more workers: "
         "on 100 simulated machines, backup workers reach the same quality sooner than Async "
-        "(docs/does-it-pay.md)."
+        "(bench/paper/results.md)."
     )
 
 

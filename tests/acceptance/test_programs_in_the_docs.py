@@ -14,7 +14,7 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 def test_a_copied_program_learns(jobs):
-    page = "docs/how-to/write-a-program.md"
+    page = "docs/guide/write-a-program.md"
     job = jobs("mine")
     program = next(block for block in blocks(page, "python") if "class Mine(Program)" in block)
     (job.directory / "mine.py").write_text(program, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The Kustomize configuration of docs/how-to/gitops.md, by a real Kustomize: the one in kubectl."""
+"""The Kustomize configuration of docs/advanced/gitops.md, by a real Kustomize: the one in kubectl."""
 
 import subprocess
 from pathlib import Path

@@ -5,7 +5,7 @@ from pathlib import Path
 import yaml
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "concepts" / "security-model.md"
+PAGE = ROOT / "docs" / "advanced" / "security-model.md"
 
 
 def test_the_permissions_table_matches_the_rules():

@@ -1,4 +1,4 @@
-"""How Helm, Flux and Argo CD rate a job's health, using the snippets in docs/how-to/gitops.md."""
+"""How Helm, Flux and Argo CD rate a job's health, using the snippets in docs/advanced/gitops.md."""
 
 import re
 from functools import cache
@@ -8,7 +8,7 @@ import lupa.lua51
 import yaml
 from tools import ROOT
 
-PAGE = ROOT / "docs" / "how-to" / "gitops.md"
+PAGE = ROOT / "docs" / "advanced" / "gitops.md"
 _HEALTH = "resource.customizations.health.backupsync.dev_BackupSyncJob"
 
 

@@ -152,7 +152,7 @@ The client is synchronous, typed and thread-safe. It finds the cluster in the sa
 _PROGRAM: Final = """# The program API
 
 Import these names from `backupsync`; they are implemented in `backupsync_worker`.
-[Keep your own optimizer](../how-to/own-optimizer.md) and [Write a program](../how-to/write-a-program.md) show
+[Keep your own optimizer](../advanced/own-optimizer.md) and [Write a program](../guide/write-a-program.md) show
 how to use them.
 """
 _CALLED: Final = (

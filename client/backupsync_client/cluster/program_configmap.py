@@ -18,7 +18,7 @@ MAX_BYTES: Final = 1024 * 1024
 MANAGER: Final = "backupsync-cli"
 """Value of the ConfigMap's managed-by label."""
 _IMAGE_REMEDY: Final = (
-    "build a custom image based on the worker image (see docs/how-to/bring-your-own-image.md)"
+    "build a custom image based on the worker image (see docs/advanced/bring-your-own-image.md)"
 )
 
 

@@ -11,7 +11,7 @@ from .simulated_job import BLOCK_SECONDS, PricedJob, SimulatedJob
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "reference" / "threshold-rule.md").read_text(encoding="utf-8")
-BREAK_EVEN_PAGE = (ROOT / "docs" / "concepts" / "straggler-detection.md").read_text(encoding="utf-8")
+BREAK_EVEN_PAGE = (ROOT / "docs" / "advanced" / "straggler-detection.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("page", [PAGE, BREAK_EVEN_PAGE], ids=["threshold", "break-even"])

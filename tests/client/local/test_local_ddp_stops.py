@@ -261,7 +261,7 @@ def test_the_other_workers_log_nothing_about_the_store_when_worker_0_fails(job):
 
 
 def test_the_guides_lines_for_the_frameworks_are_the_tested_ones():
-    guide = (ROOT / "docs/how-to/save-on-sigterm.md").read_text()
+    guide = (ROOT / "docs/advanced/save-on-sigterm.md").read_text()
     _, trainer, lightning = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     assert trainer.partition("\n\n")[2] in program("stopped_trainer.py")
     assert lightning in program("stopped_lightning.py")
