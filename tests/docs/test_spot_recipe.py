@@ -9,7 +9,7 @@ from pod_rendering import render
 
 from backupsync.lifecycle.types import ReplicaId
 
-GUIDE = Path(__file__).parents[2] / "docs" / "advanced" / "across-machines.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "advanced" / "shards.md"
 
 
 @pytest.mark.parametrize("stable", ["aggregator", "chief"])
