@@ -7,8 +7,8 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def test_every_reference_page_names_its_generator():
-    """Only the page on the threshold rule is written by hand. `make docs` overwrites the others."""
+    """Only the pages on rules are written by hand. `make docs` overwrites the others."""
     banner = re.compile(r"^<!-- .*made by `.+; do not edit\. -->$", re.IGNORECASE | re.MULTILINE)
     pages = (DOCS / "reference").glob("*.md")
     written = [page.name for page in pages if not banner.search(page.read_text(encoding="utf-8"))]
-    assert written == ["threshold-rule.md"]
+    assert sorted(written) == ["break-even-rule.md", "gradient-aggregation.md", "threshold-rule.md"]

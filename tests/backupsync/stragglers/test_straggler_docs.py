@@ -11,7 +11,8 @@ from .simulated_job import BLOCK_SECONDS, PricedJob, SimulatedJob
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "reference" / "threshold-rule.md").read_text(encoding="utf-8")
-BREAK_EVEN_PAGE = (ROOT / "docs" / "advanced" / "straggler-detection.md").read_text(encoding="utf-8")
+BREAK_EVEN_PAGE = (ROOT / "docs" / "reference" / "break-even-rule.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs" / "guide" / "how-it-works.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("page", [PAGE, BREAK_EVEN_PAGE], ids=["threshold", "break-even"])
@@ -43,7 +44,7 @@ def test_the_time_on_the_page_is_what_a_job_with_the_defaults_takes():
 
 
 def test_the_times_of_the_break_even_rule_are_those_of_the_page():
-    rows = re.findall(r"\| ([\d.]+) \| (\d+) min \| (\d+) min \|", BREAK_EVEN_PAGE)
+    rows = re.findall(r"\| ([\d.]+) \| (\d+) min \| (\d+) min \|", GUIDE)
     assert len(rows) == 3
     for factor, *minutes in rows:
         for backups, stated in enumerate(minutes):
