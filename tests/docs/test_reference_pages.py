@@ -11,4 +11,10 @@ def test_every_reference_page_names_its_generator():
     banner = re.compile(r"^<!-- .*made by `.+; do not edit\. -->$", re.IGNORECASE | re.MULTILINE)
     pages = (DOCS / "reference").glob("*.md")
     written = [page.name for page in pages if not banner.search(page.read_text(encoding="utf-8"))]
-    assert sorted(written) == ["break-even-rule.md", "ddp.md", "gradient-aggregation.md", "threshold-rule.md"]
+    assert sorted(written) == [
+        "break-even-rule.md",
+        "ddp.md",
+        "diagnosis.md",
+        "gradient-aggregation.md",
+        "threshold-rule.md",
+    ]
