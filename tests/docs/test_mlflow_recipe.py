@@ -8,7 +8,7 @@ import pytest
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "monitor-a-job.md"
+PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "track-experiments.md"
 NAMES = ["acc@1", "acc_at_1", "mAP@[.5:.95]", "F1 (%)", "F1 [%]", "a//b/", "größe"]
 
 
