@@ -1,4 +1,4 @@
-"""Writes docs/reference/features.md from the table of which features combine."""
+"""Writes the rules of which features combine into the reference, and their matrix into docs/README.md."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,10 +9,11 @@ from backupsync.spec import features
 from backupsync.spec.features import Feature, On
 
 PAGE: Final = Path("docs/reference/features.md")
+MATRIX_PAGE: Final = Path("docs/README.md")
 
 
 class MainFeature(NamedTuple):
-    """A row and a column of the matrix."""
+    """A row of the matrix."""
 
     title: str
     feature: Feature
@@ -26,46 +27,56 @@ MAIN_FEATURES: Final = (
     MainFeature("Chief", features.CHIEF, True, "advanced/own-optimizer.md"),
     MainFeature("DDP mode", features.DDP, True, "guide/ddp.md"),
     MainFeature("Async", features.ASYNC, "Async", "reference/manifest.md#specaggregation"),
-    MainFeature("Local steps", features.LOCAL_STEPS, 8, "advanced/across-machines.md#local-steps"),
-    MainFeature("Shards", features.SHARDS, 4, "advanced/across-machines.md#shards"),
+    MainFeature("Local steps", features.LOCAL_STEPS, 8, "advanced/slow-networks.md#local-steps"),
+    MainFeature("Shards", features.SHARDS, 4, "advanced/shards.md"),
     MainFeature(
         "Adaptive wait",
         features.ADAPTIVE_WAIT,
         True,
-        "advanced/across-machines.md#use-the-backup-workers-gradients",
+        "guide/make-it-faster.md#set-adaptivewait-and-overlapforward",
     ),
     MainFeature(
         "Overlapped forward",
         features.OVERLAP_FORWARD,
         True,
-        "advanced/across-machines.md#overlap-the-forward-pass-with-the-transfer",
+        "advanced/overlap-forward.md",
     ),
     MainFeature("Balanced batches", features.MIN_BATCH_SIZE, 8, "advanced/balance-batches.md"),
     MainFeature(
         "Adapting N and b", features.CHOOSE_ADAPT, "Adapt", "advanced/choose-n-and-b.md#let-the-job-choose"
     ),
-    MainFeature("Compression", features.COMPRESSION, "Int8", "advanced/across-machines.md#compression"),
+    MainFeature("Compression", features.COMPRESSION, "Int8", "advanced/slow-networks.md#compression"),
     MainFeature("Learning rate scaling", features.SCALING, "Linear", "reference/manifest.md#spectraining"),
     MainFeature("Several processes", features.SEVERAL_PROCESSES, 2, "advanced/gpus.md"),
 )
 _HEAD: Final = """\
 <!-- Made by `python -m backupsync.reference.features`; do not edit. -->
 
-# Which features combine
+# Rules for combining features
 
-`backupsync validate` and the API server refuse a manifest with two features that are marked **no**. The
-columns have the numbers of the rows."""
-_DDP_NOTE: Final = """\
-A DDP job can [balance its batches](../advanced/balance-batches.md) too, but in its script and not with
-`minBatchSize`."""
+`backupsync validate` and the API server refuse a manifest that breaks one of these rules.
+[The matrix](../README.md#which-features-combine) shows their result for the main features."""
+_MATRIX_START: Final = (
+    "<!-- The matrix is made by `python -m backupsync.reference.features`; do not edit it. -->"
+)
+_MATRIX_END: Final = "<!-- End of the matrix. -->"
 
 
 def page() -> str:
-    """Return the page: the matrix of the main features, and then every rule of the table."""
-    blocks = [_HEAD, _matrix(), _DDP_NOTE, "## All rules", _rule_table(), "## Fields that a script replaces"]
+    """Return the reference page, which has every rule of the table."""
+    blocks = [_HEAD, "## All rules", _rule_table(), "## Fields that a script replaces"]
     for kind in features.SCRIPT_JOBS:
         blocks += _script_job(kind)
     return "\n\n".join(blocks) + "\n"
+
+
+def with_matrix(text: str) -> str:
+    """Return the text of `MATRIX_PAGE` with the current matrix between its two markers."""
+    before, _, rest = text.partition(_MATRIX_START)
+    _, end, after = rest.partition(_MATRIX_END)
+    if not end:
+        raise ValueError(f"{MATRIX_PAGE} needs the line {_MATRIX_START}, and below it {_MATRIX_END}")
+    return f"{before}{_MATRIX_START}\n\n{_matrix()}\n\n{_MATRIX_END}{after}"
 
 
 def combine(first: MainFeature, second: MainFeature) -> bool:
@@ -73,13 +84,24 @@ def combine(first: MainFeature, second: MainFeature) -> bool:
     return features.accepts({}, {first.feature.path: first.example, second.feature.path: second.example})
 
 
+def columns() -> list[MainFeature]:
+    """Return the features that exclude a later one.
+
+    Every refused pair contains one of them. The matrix needs no other columns, and so fits a narrow page.
+    """
+    return [
+        feature
+        for index, feature in enumerate(MAIN_FEATURES)
+        if not all(combine(feature, later) for later in MAIN_FEATURES[index + 1 :])
+    ]
+
+
 def _matrix() -> str:
-    numbers = [str(number) for number in range(1, len(MAIN_FEATURES) + 1)]
-    rows = []
-    for number, row in zip(numbers, MAIN_FEATURES, strict=True):
-        title = f"{number}. [{row.title}](../{row.guide}): {_describe(row.feature)}"
-        rows.append([title, *(_cell(row, column) for column in MAIN_FEATURES)])
-    return markdown_table(["feature", *numbers], rows)
+    shown = columns()
+    rows = [
+        [f"[{row.title}]({row.guide})", *(_cell(row, column) for column in shown)] for row in MAIN_FEATURES
+    ]
+    return markdown_table(["", *(column.title for column in shown)], rows)
 
 
 def _cell(row: MainFeature, column: MainFeature) -> str:
@@ -123,3 +145,4 @@ def _describe(feature: Feature) -> str:
 
 if __name__ == "__main__":
     PAGE.write_text(page(), encoding="utf-8")
+    MATRIX_PAGE.write_text(with_matrix(MATRIX_PAGE.read_text(encoding="utf-8")), encoding="utf-8")

@@ -16,6 +16,23 @@ def test_the_committed_page_is_up_to_date():
     assert page.read_text(encoding="utf-8") == reference.page(), "run `make docs`"
 
 
+def test_the_committed_matrix_is_up_to_date():
+    text = (Path(__file__).parents[3] / reference.MATRIX_PAGE).read_text(encoding="utf-8")
+    assert text == reference.with_matrix(text), "run `make docs`"
+    assert text == reference.with_matrix(text.replace("| **no** |", "| yes |"))
+
+
+def test_a_page_without_the_markers_is_refused():
+    with pytest.raises(ValueError, match="End of the matrix"):
+        reference.with_matrix("# BackupSync\n")
+
+
+def test_features_without_a_column_in_the_matrix_all_combine():
+    others = [main for main in reference.MAIN_FEATURES if main not in reference.columns()]
+    assert len(others) > 1
+    assert all(reference.combine(first, second) for first, second in combinations(others, 2))
+
+
 def test_the_matrix_says_which_pairs_validation_accepts():
     assert all(main.feature.is_on(main.example) for main in reference.MAIN_FEATURES)
     for first, second in combinations(reference.MAIN_FEATURES, 2):
