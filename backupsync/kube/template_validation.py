@@ -11,7 +11,7 @@ from backupsync import reasons
 from backupsync.kube.chief_template import chief_template
 from backupsync.lifecycle.types import Role
 from backupsync.reasons import Remark
-from backupsync.spec import BackupSyncJob, Problem
+from backupsync.spec import BackupSyncJob, Problem, suggestions
 from backupsync.spec.pods import RoleSpec, gpus_in
 from backupsync.spec.quantities import is_quantity
 
@@ -151,8 +151,8 @@ def gpu_warnings(job: BackupSyncJob) -> Iterator[str]:
     gpus = gpus_in(worker.template)
     if worker.processes is None and gpus > 1:
         yield (
-            f"spec.worker.processes: is not set, so each worker uses only one of its {gpus} GPUs; set it to "
-            "Auto for one process per GPU, or to 1 if the program uses the other GPUs itself"
+            f"spec.worker.processes: is not set, so each worker uses only one of its {gpus} GPUs; "
+            f"{suggestions.idle_gpus_remedy(job.spec)}"
         )
     elif 0 < gpus < worker.process_count and job.spec.training.device != "cpu":
         yield (

@@ -86,6 +86,30 @@ def micro_batches(spec: Spec) -> int:
     return accumulate * _process_count(spec)
 
 
+def process_per_gpu(spec: Spec) -> dict[str, Any]:
+    """Recommend one process per GPU, with the changes that let the processes share a mini-batch evenly."""
+    changes: dict[str, Any] = {features.SEVERAL_PROCESSES.path: "Auto"}
+    if is_on(spec, features.CHIEF) or is_on(spec, features.DDP):
+        return if_accepted(spec, changes)  # the script chooses its device and its batch size
+    if ":" in (value_of(spec, "training.device") or ""):
+        changes["training.device"] = "auto"
+    processes = resolve_process_count("Auto", value_of(spec, "worker.template"))
+    parts = processes * (value_of(spec, "training.accumulate") or 1)
+    for path in ("training.batchSize", features.MIN_BATCH_SIZE.path):
+        size = value_of(spec, path)
+        if size is not None and size % parts:
+            changes[path] = max(parts, size - size % parts)
+    return if_accepted(spec, changes)
+
+
+def idle_gpus_remedy(spec: Spec) -> str:
+    """Return the advice for a job whose workers have several GPUs but one process."""
+    return (
+        f"{instruction(process_per_gpu(spec))} for one process per GPU, or set worker.processes: 1 if the "
+        "program uses the other GPUs itself"
+    )
+
+
 def int8_compression(spec: Spec) -> dict[str, Any]:
     """Recommend Int8 to a job that does not compress yet."""
     if is_on(spec, features.COMPRESSION):

@@ -67,6 +67,7 @@ def test_a_job_accepts_all_that_is_recommended_to_it(document):
         suggestions.adaptive_wait_for_costly_batches(spec),
         suggestions.overlap_forward(spec),
         suggestions.int8_compression(spec),
+        suggestions.process_per_gpu(spec),
     ]
     for changes in suggested + recommended_changes(document):
         assert is_valid(changed(document, changes)), changes
@@ -79,6 +80,26 @@ def test_a_job_declines_a_speedup_by_setting_it_to_false_unless_balancing_needs_
     assert suggestions.instruction(suggestions.balancing(declined, 12, backups=1)) == (
         "set training.minBatchSize: 12 and aggregation.adaptiveWait: true"
     )
+
+
+@pytest.mark.parametrize(
+    ("settings", "also_changed"),
+    [
+        ({}, {}),
+        ({"program.chief": True}, {}),
+        ({"program.ddp": True}, {}),
+        ({"training.batchSize": 100}, {"training.batchSize": 96}),
+        ({"training.batchSize": 2}, {"training.batchSize": 8}),
+        ({"training.accumulate": 2, "training.minBatchSize": 24}, {"training.minBatchSize": 16}),
+        ({"training.device": "cuda:0"}, {"training.device": "auto"}),
+    ],
+)
+def test_a_process_per_gpu_is_recommended_with_the_changes_that_it_needs(settings, also_changed):
+    document = document_with({"worker.template": EIGHT_GPUS, **settings})
+    changes = suggestions.process_per_gpu(BackupSyncJob.model_validate(document).spec)
+    assert changes == {"worker.processes": "Auto", **also_changed}
+    assert is_valid(changed(document, changes))
+    assert is_valid(changed(document, {"worker.processes": "Auto"})) == (not also_changed)
 
 
 def test_an_instruction_names_the_fields_to_remove():
