@@ -20,10 +20,11 @@ def format_duration(seconds: float) -> str:
 
 
 def format_count(count: int, singular: str, plural: str = "") -> str:
-    """Format a count with its noun: `1 gradient`, `1,200 gradients`."""
+    """Format a count with its noun: `1 gradient`, `1,200 gradients`, `2 crashes`."""
     if count == 1:
         return f"{count:,} {singular}"
-    return f"{count:,} {plural or singular + 's'}"
+    ending = "es" if singular.endswith("sh") else "s"
+    return f"{count:,} {plural or singular + ending}"
 
 
 def was_or_were(count: int) -> str:

@@ -69,14 +69,6 @@ def size(value: int) -> str:
     return f"{scaled:.3g} GB"
 
 
-def plural(number: int, noun: str) -> str:
-    """Format a count with its noun: 1 crash, 2 crashes."""
-    if number == 1:
-        return f"{number} {noun}"
-    ending = "es" if noun.endswith("sh") else "s"
-    return f"{number} {noun}{ending}"
-
-
 def metrics_text(values: Mapping[str, float]) -> str:
     """Format metrics as one line, truncating a long list."""
     parts = [f"{name} {number(value)}" for name, value in sorted(values.items())]

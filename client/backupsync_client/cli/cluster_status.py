@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus, Phase
+from backupsync.formatting import format_count
 from backupsync.report.comparison import disambiguate
 from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, TrainingMetrics, values_of
 from backupsync_client.cluster import Client, ClusterError, Forbidden
@@ -25,7 +26,6 @@ from backupsync_client.formatting import (
     hang_text,
     job_time_lines,
     number,
-    plural,
     rule_text,
     seconds,
     skipping_text,
@@ -206,7 +206,9 @@ def _ranks(job: Job, rows: int) -> RenderableType:
 
 def _aggregator(job: Job) -> Text:
     status = job.aggregator
-    text = Text.assemble(("aggregator  ", "dim"), status.pod or f"started {plural(status.epoch, 'time')}")
+    text = Text.assemble(
+        ("aggregator  ", "dim"), status.pod or f"started {format_count(status.epoch, 'time')}"
+    )
     if not job.finished:
         if status.ready:
             text.append("  ready", "green")
@@ -217,7 +219,9 @@ def _aggregator(job: Job) -> Text:
 
 
 def _chief(job: Job, chief: Chief) -> Text:
-    text = Text.assemble(("chief       ", "dim"), chief.pod or f"started {plural(chief.attempt, 'time')}")
+    text = Text.assemble(
+        ("chief       ", "dim"), chief.pod or f"started {format_count(chief.attempt, 'time')}"
+    )
     if job.state in ("Pending", "Running"):
         state = chief.state or ("Starting" if chief.phase == "Running" else chief.phase)
         text.append(f"  {state.lower()}", "green" if state == "Live" else "yellow")
@@ -237,7 +241,7 @@ def _node_and_failures(node: str, crashes: int, disruptions: int) -> Text:
         text.append(f"  on {node}", "dim")
     for name, value in (("crash", crashes), ("disruption", disruptions)):
         if value:
-            text.append(f"  {plural(value, name)}", "yellow")
+            text.append(f"  {format_count(value, name)}", "yellow")
     return text
 
 

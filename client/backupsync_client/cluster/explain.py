@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from backupsync.formatting import format_count
 from backupsync.kube import names
 from backupsync.lifecycle import descriptions
 from backupsync.lifecycle.types import ReplicaId
@@ -22,7 +23,7 @@ from backupsync_client.cluster.events import list_events
 from backupsync_client.cluster.logs import last_line
 from backupsync_client.cluster.pods import Pod, list_pods, state_of
 from backupsync_client.cluster.types import Event, Job
-from backupsync_client.formatting import explain_waiting, job_time_lines, plural, rule_text
+from backupsync_client.formatting import explain_waiting, job_time_lines, rule_text
 
 LEASE_LABEL: Final = "app.kubernetes.io/name=backupsync"
 _FIRST_RECONCILE_SECONDS: Final = 15.0
@@ -308,16 +309,19 @@ def _histories(job: Job) -> Iterator[str]:
     crashes = job.aggregator.crashes
     losses = job.aggregator.losses
     if crashes or losses:
-        yield f"the aggregator has had {plural(crashes, 'crash')} and {plural(losses, 'disruption')}"
+        yield (
+            f"the aggregator has had {format_count(crashes, 'crash')} and "
+            f"{format_count(losses, 'disruption')}"
+        )
 
 
 def _history(job: Job, replica: ReplicaId, totals: Member | Shard | Chief, counted: int = 0) -> Iterator[str]:
     """Yield the failures of a rank, shard or chief, if any; `counted` crashes count toward the limit."""
     counts = {
-        plural(totals.crashes_total, "crash"): totals.crashes_total,
+        format_count(totals.crashes_total, "crash"): totals.crashes_total,
         f"{counted} counted toward backoffLimit": counted,
-        plural(totals.losses, "disruption"): totals.losses,
-        plural(totals.evictions, "eviction"): totals.evictions,
+        format_count(totals.losses, "disruption"): totals.losses,
+        format_count(totals.evictions, "eviction"): totals.evictions,
     }
     if summary := ", ".join(text for text, count in counts.items() if count):
         who = "the chief" if replica.role == "chief" else f"{replica.role} {replica.rank}"

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
+from backupsync.formatting import format_count
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.ddp import FIXED_SIZE
-from backupsync_client.formatting import plural
 from backupsync_client.local.sockets import reserved_free_port
 
 if TYPE_CHECKING:  # importing the planner would slow down the fork that validates a job
@@ -49,7 +49,7 @@ class JobKind:
         """Say what the job trains, for `backupsync validate`."""
         training = self.spec.training
         ends = {"iteration": training.iterations, "example": training.examples, "epoch": training.epochs}
-        end = next(plural(value, unit) for unit, value in ends.items() if value is not None)
+        end = next(format_count(value, unit) for unit, value in ends.items() if value is not None)
         return f"batch size {training.batch_size}, {end}"
 
     def script_warning(self, _directory: Path, /) -> str:

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+from backupsync.formatting import format_count
 from backupsync.markdown import markdown_table
-from backupsync_client.formatting import plural
 from backupsync_client.simulate.backup_sweep import Sweep
 from backupsync_client.simulate.comparison import Comparison, RuleResult
 from backupsync_client.simulate.straggler_rules import NEVER, ORACLE
@@ -20,8 +20,8 @@ def _render(result: Comparison) -> Iterator[str]:
     jobs = f"{result.jobs} job{'s' * (result.jobs > 1)}"
     yield (
         f"Simulated {jobs} of {result.iterations} iterations per scenario, with "
-        f"{plural(result.workers, 'worker')}, {plural(result.backup_workers, 'backup worker')} and "
-        f"{result.step_seconds:g} s per step (first random seed: {result.first_seed}). Worker speed is "
+        f"{format_count(result.workers, 'worker')}, {format_count(result.backup_workers, 'backup worker')} "
+        f"and {result.step_seconds:g} s per step (first random seed: {result.first_seed}). Worker speed is "
         f"measured in windows of at least {result.window_iterations} iterations and "
         f"{result.window_seconds:g} s."
     )

@@ -12,6 +12,7 @@ import typer
 from rich.console import Console
 
 from backupsync.errors import BackupSyncError
+from backupsync.formatting import format_count
 from backupsync.inject import Profile, load_profile
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
@@ -23,7 +24,7 @@ from backupsync_client.cli.output import INTERRUPTED, print_message
 from backupsync_client.cli.script_rerun import reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
-from backupsync_client.formatting import plural, with_option
+from backupsync_client.formatting import with_option
 from backupsync_client.local.events import NullObserver, Observer
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.job_setup import PreparedJob, RunOptions, admitted, checkpoint_path, start
@@ -212,8 +213,8 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
     facts = [
         f"job {job.metadata.name}",
         f"mode {aggregation.mode}",
-        plural(aggregation.workers, "worker"),
-        plural(aggregation.backup_workers, "backup worker"),
+        format_count(aggregation.workers, "worker"),
+        format_count(aggregation.backup_workers, "backup worker"),
         kind_of(job.spec).training_summary(),
     ]
     if aggregation.steps > 1:

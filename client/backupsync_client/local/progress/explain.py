@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from backupsync.formatting import format_count
 from backupsync.lifecycle import descriptions
 from backupsync.lifecycle.job_time import job_time
 from backupsync.lifecycle.straggler_remediation import PAUSE_ANNOTATION
@@ -10,7 +11,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, StragglerRule
 from backupsync.status_fields import AppliedRule
 from backupsync.stragglers import WorkerHealth
-from backupsync_client.formatting import chief_wait, explain_waiting, job_time_lines, plural, rule_text
+from backupsync_client.formatting import chief_wait, explain_waiting, job_time_lines, rule_text
 from backupsync_client.local.events import Event
 from backupsync_client.local.state_directory import FINISHED, JobDirectory
 
@@ -92,8 +93,8 @@ def explain_status(status: JobStatus, rule: AppliedRule | None = None) -> Iterat
     for who, history in histories:
         if history.crashes_total:
             yield (
-                f"{who}: {plural(history.crashes_total, 'crash')}, {history.crashes} "
-                f"counted toward backoffLimit; started {plural(history.attempts, 'time')}"
+                f"{who}: {format_count(history.crashes_total, 'crash')}, {history.crashes} "
+                f"counted toward backoffLimit; started {format_count(history.attempts, 'time')}"
             )
     if status.aggregator.history.crashes:
-        yield f"the aggregator has had {plural(status.aggregator.history.crashes, 'crash')} in a row"
+        yield f"the aggregator has had {format_count(status.aggregator.history.crashes, 'crash')} in a row"
