@@ -530,6 +530,10 @@ spec:
                         - rule: "has(self.job) != (has(self.claim) || has(self.path))"
                           message: >-
                             set either the field `job`, or at least one of the fields `claim` and `path`
+                    storage:
+                      x-kubernetes-validations:
+                        - rule: self.matches('^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i|[kMGTPE])$')
+                          message: must be a positive size with a Kubernetes unit, such as 500Mi, 10Gi or 1Ti
                     volumeClaimTemplate:
                       properties:
                         metadata:

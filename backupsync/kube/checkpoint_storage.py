@@ -48,7 +48,7 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     A PVC has a directory per UID, so a new job of the same name neither overwrites nor resumes the old one.
     """
     path = job.spec.checkpoint.path
-    claim = job.spec.checkpoint.volume_claim_template
+    claim = job.spec.claim_template
     role = _writer(job)
     if is_store_url(path):
         return CheckpointLocation("Store", path, True, f"checkpoints are stored in {path}")
@@ -67,10 +67,7 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
         directory = _join(CHECKPOINT_DIRECTORY, relative_path, run_directory(job, uid))
         text = f"{stored} {directory} on the job's PersistentVolumeClaim"
         return CheckpointLocation("Claim", directory, True, text, role)
-    text = (
-        f"{stored} an emptyDir, which {_NOT_DURABLE[role]}; set spec.checkpoint.volumeClaimTemplate to keep "
-        "them"
-    )
+    text = f"{stored} an emptyDir, which {_NOT_DURABLE[role]}; set spec.checkpoint.storage to keep them"
     return CheckpointLocation("Scratch", _join(CHECKPOINT_DIRECTORY, relative_path), False, text, role)
 
 
@@ -98,7 +95,7 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool:
     """Whether the pods of another role can write to `place` from any node."""
     if place.kind == "Claim":
-        claim = (job.spec.checkpoint.volume_claim_template or {}).get("spec") or {}
+        claim = (job.spec.claim_template or {}).get("spec") or {}
         modes = claim.get("accessModes")
         return isinstance(modes, list) and "ReadWriteMany" in modes
     if place.kind == "Template" and place.durable:
@@ -197,7 +194,7 @@ def path_problem(job: BackupSyncJob) -> str | None:
     if is_store_url(path) and role != "aggregator":
         return (
             f"{text} on a cluster this is the {role}'s working directory, which must be on a volume; set "
-            "spec.checkpoint.volumeClaimTemplate instead, or let the script upload its own files"
+            "spec.checkpoint.storage instead, or let the script upload its own files"
         )
     if is_store_url(path) and job.spec.checkpoint.retention == "Delete":
         return (
@@ -213,7 +210,7 @@ def path_problem(job: BackupSyncJob) -> str | None:
         return (
             f"{text} is not under any volumeMount of the container `{role}` in "
             f"spec.{role}.template; mount a volume there, or use a relative path and set "
-            "spec.checkpoint.volumeClaimTemplate"
+            "spec.checkpoint.storage"
         )
     return None
 
@@ -224,8 +221,8 @@ def sharing_problem(job: BackupSyncJob) -> str | None:
         return None
     return (
         "spec.program.resumes = true: every worker must be able to read the script's checkpoints; set "
-        "spec.checkpoint.volumeClaimTemplate with the access mode ReadWriteMany, or set spec.checkpoint.path "
-        "to a directory on a shared volume of spec.worker.template"
+        "spec.checkpoint.storage or a volumeClaimTemplate with the access mode ReadWriteMany, or set "
+        "spec.checkpoint.path to a directory on a shared volume of spec.worker.template"
     )
 
 

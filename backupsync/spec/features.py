@@ -34,6 +34,8 @@ _Reader = Callable[[str], Any]
 
 PLACEHOLDER: Final = re.compile(r"\{([\w.]+)\}")
 """In a rule's message, `{aggregation.shards}` stands for the value of that field."""
+_SECTIONS_WITH_RULES: Final = ("program", "aggregation", "aggregation.wire")
+"""The sections whose models check the table. `spec` itself checks the rules of all others."""
 
 
 class On(Enum):
@@ -93,11 +95,13 @@ class Rule(NamedTuple):
 
     @property
     def section(self) -> str:
-        """The path of the innermost section that contains all those fields; empty for `spec` itself."""
-        section = self.feature.path.rpartition(".")[0]
-        while section and not all(path.startswith(f"{section}.") for path in self.paths):
-            section = section.rpartition(".")[0]
-        return section
+        """The path of the innermost section that can check all those fields; empty for `spec` itself."""
+        containing = (
+            section
+            for section in _SECTIONS_WITH_RULES
+            if all(path.startswith(f"{section}.") for path in self.paths)
+        )
+        return max(containing, key=len, default="")
 
     def is_broken(self, read: _Reader) -> bool:
         """Return whether the job whose fields `read` returns breaks this rule."""
@@ -175,6 +179,8 @@ MIN_BATCH_SIZE: Final = Feature("training.minBatchSize", On.IF_SET)
 SCALING: Final = Feature("training.scaling", On.UNLESS_EQUAL, "None")
 SEVERAL_PROCESSES: Final = Feature("worker.processes", On.UNLESS_EQUAL, 1)
 HANG_TIMEOUT: Final = Feature("runPolicy.hangTimeoutSeconds", On.IF_SET)
+STORAGE: Final = Feature("checkpoint.storage", On.IF_SET)
+CLAIM_TEMPLATE: Final = Feature("checkpoint.volumeClaimTemplate", On.IF_SET)
 CHECKPOINT_SETTINGS: Final = (
     Feature("checkpoint.from", On.IF_SET),
     Feature("checkpoint.best", On.IF_SET),
@@ -329,6 +335,12 @@ RULES: Final = (
         excludes=(SCALING,),
         message="training.scaling cannot be used with localSteps, where each step uses one worker's "
         "mini-batch: set training.scaling to None (it is {training.scaling})",
+    ),
+    Rule(
+        STORAGE,
+        excludes=(CLAIM_TEMPLATE,),
+        message="checkpoint.storage is short for checkpoint.volumeClaimTemplate: remove one of them (storage "
+        "is {checkpoint.storage})",
     ),
 )
 

@@ -166,6 +166,16 @@ class JobSpec(SpecModel):
         return self.has_chief or self.is_ddp
 
     @property
+    def claim_template(self) -> dict[str, Any] | None:
+        """The template of the checkpoints' claim, from `checkpoint.storage` or from its long form."""
+        size = self.checkpoint.storage
+        if size is None:
+            return self.checkpoint.volume_claim_template
+        # Every worker of a script that resumes must read its checkpoints.
+        mode = "ReadWriteMany" if self.program.resumes else "ReadWriteOnce"
+        return {"spec": {"accessModes": [mode], "resources": {"requests": {"storage": size}}}}
+
+    @property
     def needs_init_container(self) -> bool:
         """Whether the operator's image prepares the pods of the workers and the chief."""
         return self.installs_packages or self.program.archive is not None

@@ -1,6 +1,7 @@
 """The `checkpoint` and `trace` sections: what a job stores, and what it warm-starts from."""
 
-from typing import Annotated, Any, Literal, Self
+import re
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import (
     Field,
@@ -17,6 +18,8 @@ from backupsync.spec.validation import SpecModel
 JobName = Annotated[
     str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", min_length=1, max_length=45)
 ]
+SIZE_PATTERN: Final = "^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i|[kMGTPE])$"
+"""A positive quantity with a unit. Kubernetes would read 10 as ten bytes, and 10m as a hundredth of one."""
 
 
 class WarmStartSpec(SpecModel):
@@ -24,8 +27,8 @@ class WarmStartSpec(SpecModel):
 
     job: JobName | None = None
     """Name of a job whose last checkpoint is used.
-    On a cluster, that job must be in this namespace and have a volumeClaimTemplate; it may have been deleted
-    since. The new job waits while it is still training."""
+    On a cluster, that job must be in this namespace and have `storage` or a volumeClaimTemplate; it may have
+    been deleted since. The new job waits while it is still training."""
     claim: str | None = Field(default=None, min_length=1, max_length=253)
     """On a cluster, a PersistentVolumeClaim in this namespace that holds checkpoints or a model."""
     path: str | None = Field(default=None, min_length=1, max_length=4096)
@@ -68,14 +71,26 @@ class CheckpointSpec(SpecModel):
     """Also saves the parameters of the best evaluation so far."""
     retention: Literal["Retain", "Delete"] = "Retain"
     """Whether the checkpoints are kept (Retain) or removed (Delete) when the job is deleted."""
+    storage: str | None = Field(default=None, max_length=32)
+    """On a cluster, the size of the volume that keeps the checkpoints and the model, such as `10Gi`. It is
+    short for a volumeClaimTemplate in the default StorageClass, which is ReadWriteOnce, or ReadWriteMany with
+    program.resumes. Without either field, an object store or a volume at `path`, the model is lost with the
+    job's pods. A local run ignores it."""
     volume_claim_template: dict[str, Any] | None = None
-    """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Without it
-    or a volume at `path`, checkpoints are lost with the aggregator's pod. In a job with a chief, it holds the
+    """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it
+    instead of `storage` to choose a StorageClass or access modes. In a job with a chief, the claim holds the
     chief's working directory. In a DDP job it holds that of worker 0, or with ReadWriteMany of all workers.
     """
     run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
     """With a chief or in a DDP job, the name of the working directory on that claim; by default the job's
     UID. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the others."""
+
+    @field_validator("storage", mode="before")
+    @classmethod
+    def _is_a_size(cls, given: Any) -> Any:
+        if given is None or (isinstance(given, str) and re.fullmatch(SIZE_PATTERN, given)):
+            return given
+        raise ValueError("must be a positive size with a Kubernetes unit, such as 500Mi, 10Gi or 1Ti")
 
     @field_validator("volume_claim_template")
     @classmethod

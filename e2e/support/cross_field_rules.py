@@ -204,6 +204,11 @@ CROSS_FIELD = {
     "mirrors without shards": Case(
         {"aggregation": {"mirrorShards": True}}, {"aggregation": {"mirrorShards": True, "shards": 2}}
     ),
+    "storage and its long form": Case(
+        {"checkpoint": {"storage": "1Gi", "volumeClaimTemplate": {"spec": {}}}},
+        {"checkpoint": {"storage": "1Gi"}},
+    ),
+    "storage in GB": Case({"checkpoint": {"storage": "10GB"}}, {"checkpoint": {"storage": "0.5Gi"}}),
     "an outer optimizer alone": Case(
         {"aggregation": {"outerOptimizer": {"lr": 1}}},
         {"aggregation": {"outerOptimizer": {"lr": 1}, "localSteps": 2}},

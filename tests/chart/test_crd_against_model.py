@@ -11,6 +11,7 @@ import yaml
 from backupsync.kube.names import GROUP, PLURAL, VERSION
 from backupsync.spec import parse_manifest
 from backupsync.spec.job import API_VERSION, KIND
+from backupsync.spec.storage import SIZE_PATTERN
 from support.cross_field_rules import CROSS_FIELD, SMALL, problems
 from support.manifest import merged
 
@@ -79,6 +80,11 @@ def test_an_integer_without_a_bound_is_one_of_64_bits(spec):
         p for p, reported in spec.items() if reported.get("type") == "integer" and "maximum" not in reported
     }
     assert {p for p, reported in spec.items() if reported.get("format") == "int64"} == unbounded
+
+
+def test_the_crd_accepts_the_sizes_that_the_model_does(spec):
+    (check,) = spec["checkpoint.storage"]["x-kubernetes-validations"]
+    assert check["rule"] == f"self.matches('{SIZE_PATTERN}')"
 
 
 def test_the_api_server_fills_in_what_the_model_does(schema):

@@ -745,6 +745,13 @@ spec:
                 "training.scaling cannot be used with localSteps, where each step uses one worker's mini-batch:
                 set training.scaling to None (it is %s)".format([self.training.scaling])
             - rule: >-
+                !has(self.checkpoint.storage) || !has(self.checkpoint.volumeClaimTemplate)
+              message: >-
+                checkpoint.storage is short for checkpoint.volumeClaimTemplate: remove one of them
+              messageExpression: >-
+                'checkpoint.storage is short for checkpoint.volumeClaimTemplate: remove one of them (storage
+                is %s)'.format([self.checkpoint.storage])
+            - rule: >-
                 !has(self.program.chief) || !self.program.chief || !has(self.training) || (!has(self.training.iterations))
               message: >-
                 with program.chief, the script decides this: remove the field, and set it in the script
@@ -1994,8 +2001,8 @@ spec:
                       job:
                         description: >-
                           Name of a job whose last checkpoint is used. On a cluster, that job must be
-                          in this namespace and have a volumeClaimTemplate; it may have been deleted since.
-                          The new job waits while it is still training.
+                          in this namespace and have `storage` or a volumeClaimTemplate; it may have been
+                          deleted since. The new job waits while it is still training.
                         type: string
                         pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                         minLength: 1
@@ -2054,12 +2061,26 @@ spec:
                     - Retain
                     - Delete
                     default: Retain
+                  storage:
+                    description: >-
+                      On a cluster, the size of the volume that keeps the checkpoints and the model, such
+                      as `10Gi`. It is short for a volumeClaimTemplate in the default StorageClass, which
+                      is ReadWriteOnce, or ReadWriteMany with program.resumes. Without either field, an
+                      object store or a volume at `path`, the model is lost with the job's pods. A local
+                      run ignores it.
+                    type: string
+                    maxLength: 32
+                    x-kubernetes-validations:
+                    - rule: >-
+                        self.matches('^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i|[kMGTPE])$')
+                      message: >-
+                        must be a positive size with a Kubernetes unit, such as 500Mi, 10Gi or 1Ti
                   volumeClaimTemplate:
                     description: >-
                       On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints.
-                      Without it or a volume at `path`, checkpoints are lost with the aggregator's pod.
-                      In a job with a chief, it holds the chief's working directory. In a DDP job it holds
-                      that of worker 0, or with ReadWriteMany of all workers.
+                      Use it instead of `storage` to choose a StorageClass or access modes. In a job with
+                      a chief, the claim holds the chief's working directory. In a DDP job it holds that
+                      of worker 0, or with ReadWriteMany of all workers.
                     type: object
                     properties:
                       metadata:

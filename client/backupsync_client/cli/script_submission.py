@@ -174,7 +174,7 @@ class PodOptions(NamedTuple):
         fields = {
             "--image": (self.image, "spec.worker.template"),
             "--gpus": (self.gpus, "spec.worker.template"),
-            "--storage": (self.storage, "spec.checkpoint.volumeClaimTemplate"),
+            "--storage": (self.storage, "spec.checkpoint.storage"),
         }
         for option, (value, field) in fields.items():
             if value is not None:

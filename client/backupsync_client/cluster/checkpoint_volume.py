@@ -39,13 +39,13 @@ _COPIED_FIELDS: Final = (
 _READY_SECONDS: Final = 180.0
 EMPTY_DIR_GONE: Final = (
     "its checkpoints were in an emptyDir that was deleted with the aggregator's pod, so the model is gone. "
-    "Set spec.checkpoint.volumeClaimTemplate to keep it"
+    "Set spec.checkpoint.storage to keep it"
 )
 _GONE_WITH_SCRIPT: Final = {
     "worker": "its worker 0 is not running, and the script's files were in an emptyDir of that pod. Set "
-    "spec.checkpoint.volumeClaimTemplate to keep them",
+    "spec.checkpoint.storage to keep them",
     "chief": "its chief is not running, and the script's files were in an emptyDir of that pod. Set "
-    "spec.checkpoint.volumeClaimTemplate to keep them",
+    "spec.checkpoint.storage to keep them",
     "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
 }

@@ -101,7 +101,7 @@ def _on_claim(submission: Submission, claim: Object, run: str | None) -> Submiss
     spec = submission.job["spec"]
     if checkpoint_location(job, "").kind != "Claim":
         return submission
-    wanted = spec["checkpoint"]["volumeClaimTemplate"].get("spec") or {}
+    wanted = (job.spec.claim_template or {}).get("spec") or {}
     actual = claim["spec"]
     what = f"--replace: the claim {claim['metadata']['name']}"
     modes = actual.get("accessModes") or []

@@ -11,6 +11,7 @@ from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, Transport
 from backupsync.spec.manifest import ManifestError, check_manifest
+from backupsync.spec.short_forms import with_claim_template
 from backupsync_operator.render import Images, JobContext
 from backupsync_operator.settings import Settings
 from backupsync_operator.status.writer import JobRecord
@@ -43,7 +44,7 @@ def job_of(resource: Mapping[str, Any]) -> BackupSyncJob:
         raise InvalidSpec([str(problem) for problem in error.problems]) from error
     if problems := list(_cluster_problems(job)):
         raise InvalidSpec(problems)
-    return job
+    return with_claim_template(job)
 
 
 def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:

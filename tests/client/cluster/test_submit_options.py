@@ -104,6 +104,15 @@ def test_a_refused_replacement_changes_nothing(fake, state, options, remedy):
     assert remedy in submit(f"--replace {options}").stderr and fake.objects == before
 
 
+def test_a_replacement_compares_its_storage_with_the_claim(fake):
+    earlier_job(fake, "--storage 2Gi")
+    Path("job.yaml").write_text(manifest_text("workers: 1"))
+    refused = submit("--replace --name train --set checkpoint.storage=3Gi", "job.yaml")
+    assert mentions(refused.stderr, "has 2Gi", "asks for 3Gi")
+    assert submit("--replace --name train --set checkpoint.storage=2Gi", "job.yaml").exit_code == 0
+    assert fake.objects[JOB]["spec"]["checkpoint"] == {"storage": "2Gi"}
+
+
 def test_replace_also_submits_the_first_job(fake):
     assert submit("--replace").exit_code == 0
     assert "runDirectory" not in fake.objects[JOB]["spec"]["checkpoint"]

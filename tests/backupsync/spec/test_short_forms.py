@@ -1,0 +1,45 @@
+"""The short forms in a manifest: which values they take, and what they exclude."""
+
+from typing import Any
+
+import pytest
+from feature_jobs import document_with
+from message_facts import mentions
+
+from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
+from backupsync.spec import BackupSyncJob
+from backupsync.spec.manifest import ManifestError, check_manifest
+
+
+def job_with(settings: dict[str, Any]) -> BackupSyncJob:
+    return check_manifest(document_with(settings))
+
+
+def only_problem(settings: dict[str, Any]) -> str:
+    with pytest.raises(ManifestError) as refusal:
+        job_with(settings)
+    (problem,) = refusal.value.problems
+    return str(problem)
+
+
+@pytest.mark.parametrize("size", ["10Gi", "500M", "1.5Ti", "0.5Gi"])
+def test_storage_keeps_the_checkpoints_on_a_claim(size):
+    place = checkpoint_location(job_with({"checkpoint.storage": size, "checkpoint.path": "out"}), "uid")
+    assert (place.kind, place.durable) == ("Claim", True)
+    assert place.directory.endswith("/out/uid")
+
+
+@pytest.mark.parametrize("size", ["10GB", "10gi", "10 Gi", "10", 10, 0, "0Gi", "0.0Gi", "-1Gi", "10m", ""])
+def test_storage_must_be_a_positive_size_with_a_unit(size):
+    problem = only_problem({"checkpoint.storage": size})
+    assert mentions(problem, f"spec.checkpoint.storage = {size!r}", "10Gi")
+
+
+def test_storage_excludes_its_long_form():
+    problem = only_problem({"checkpoint.storage": "1Gi", "checkpoint.volumeClaimTemplate": {}})
+    assert mentions(problem, "checkpoint.storage", "checkpoint.volumeClaimTemplate", "1Gi")
+
+
+def test_storage_is_shared_by_the_workers_of_a_script_that_resumes():
+    job = job_with({"program.ddp": True, "program.resumes": True, "checkpoint.storage": "1Gi"})
+    assert sharing_problem(job) is None
