@@ -4,6 +4,7 @@ import re
 from typing import Final, get_args
 
 from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.spec import pods
 
 GROUP: Final = "backupsync.dev"
 VERSION: Final = "v1alpha1"
@@ -55,10 +56,8 @@ CHECKPOINT_VOLUME: Final = "backupsync-checkpoint"
 CHECKPOINT_DIRECTORY: Final = "/var/run/backupsync/checkpoint"
 WARM_START_DIRECTORY: Final = "/var/run/backupsync/earlier"
 """Mount path of the warm start's PVC in the aggregator's pod."""
-PROGRAM_DIRECTORY: Final = "/program"
-"""The worker image's working directory, where the user's program is copied or mounted."""
-PROGRAM_VOLUME: Final = "program"
-"""The volume with an uploaded program, which a template's other containers can mount too."""
+PROGRAM_DIRECTORY: Final = pods.PROGRAM_DIRECTORY
+PROGRAM_VOLUME: Final = pods.PROGRAM_VOLUME
 ARCHIVE_DIRECTORY: Final = "/var/run/backupsync/archive"
 """Mount path of a ConfigMap or PVC that holds only the archive of an uploaded project."""
 ARCHIVE_KEY: Final = "project.tar.gz"

@@ -155,6 +155,8 @@ CHIEF: Final = Feature("program.chief", On.IF_TRUE)
 DDP: Final = Feature("program.ddp", On.IF_TRUE)
 ENTRYPOINT: Final = Feature("program.entrypoint", On.IF_SET)
 ARGS: Final = Feature("program.args", On.UNLESS_EQUAL, {})
+CONFIG_MAP: Final = Feature("program.configMap", On.IF_SET)
+ARCHIVE: Final = Feature("program.archive", On.IF_SET)
 RESUMES: Final = Feature("program.resumes", On.IF_TRUE)
 SAVES_ON_SIGTERM: Final = Feature("program.savesOnSigterm", On.IF_TRUE)
 
@@ -210,6 +212,12 @@ RULES: Final = (
         CHIEF,
         excludes=(ARGS,),
         message="a script with a chief cannot read args: pass its command line in argv instead",
+    ),
+    Rule(
+        CONFIG_MAP,
+        excludes=(ARCHIVE,),
+        message="configMap and archive both provide the code at /program: remove one of them (configMap is "
+        "{program.configMap})",
     ),
     Rule(
         COMPRESSION,

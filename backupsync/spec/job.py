@@ -19,7 +19,14 @@ from backupsync.batch_ranges import BatchRange
 from backupsync.spec import features
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Transport
 from backupsync.spec.ddp import SECTIONS, DdpTrainingSpec, refuse_unused_fields
-from backupsync.spec.pods import RoleSpec, WorkerSpec, value_at
+from backupsync.spec.pods import (
+    PROGRAM_VOLUME,
+    RoleSpec,
+    WorkerSpec,
+    has_program_volume,
+    program_mount_in,
+    value_at,
+)
 from backupsync.spec.program import ProgramSpec
 from backupsync.spec.storage import CheckpointSpec, JobName, TraceSpec
 from backupsync.spec.store_urls import is_store_url, store_url_problem
@@ -109,7 +116,7 @@ class JobSpec(SpecModel):
     """The specification of a BackupSyncJob."""
 
     program: ProgramSpec
-    """The training code to run."""
+    """The training code to run. On a cluster, `configMap` is the shortest way to bring it into the pods."""
     aggregation: AggregationSpec
     """How many workers run, and how their gradients are combined into updates."""
     training: TrainingSpec
@@ -325,6 +332,23 @@ class JobSpec(SpecModel):
             raise ValueError(
                 "training.device names a single GPU, but each process of a worker (worker.processes) needs "
                 f"its own: set device to auto (it is {self.training.device})"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _one_program_volume(self) -> Self:
+        name = self.program.config_map
+        if name is None:
+            return self
+        if path := program_mount_in(self.worker.template):
+            raise ValueError(
+                f"program.configMap ({name}) is short for a volume at /program, but worker.template also has "
+                f"a volumeMount at {path}: remove configMap, or that mount and its volume"
+            )
+        if has_program_volume(self.worker.template):
+            raise ValueError(
+                f"program.configMap ({name}) is short for a volume named {PROGRAM_VOLUME}, which "
+                "worker.template also has: remove configMap, or remove or rename that volume"
             )
         return self
 

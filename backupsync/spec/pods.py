@@ -7,6 +7,10 @@ from pydantic import WithJsonSchema, field_validator, model_validator
 from backupsync.spec.validation import SpecModel
 
 GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
+PROGRAM_DIRECTORY: Final = "/program"
+"""The worker image's working directory, where the user's program is copied or mounted."""
+PROGRAM_VOLUME: Final = "program"
+"""The volume with the program's files, which a template's other containers can mount too."""
 _MAX_PROCESSES: Final = 64
 _NUMBER_OR_AUTO: Final = WithJsonSchema(
     {
@@ -67,12 +71,31 @@ def resolve_process_count(processes: int | Literal["Auto"] | None, template: dic
 
 def gpus_in(template: dict[str, Any] | None) -> int:
     """Return the GPU limit of the `worker` container; 0 if it has none or the template is malformed."""
-    containers = value_at(template, "spec", "containers")
-    for container in containers if isinstance(containers, list) else ():
-        if value_at(container, "name") == "worker":
-            limits = (str(value_at(container, "resources", "limits", name)) for name in GPU_RESOURCES)
-            return sum(int(limit) for limit in limits if limit.isdecimal())
-    return 0
+    container = _worker_container(template)
+    limits = (str(value_at(container, "resources", "limits", name)) for name in GPU_RESOURCES)
+    return sum(int(limit) for limit in limits if limit.isdecimal())
+
+
+def program_mount_in(template: dict[str, Any] | None) -> str | None:
+    """Return the path of a mount of the `worker` container at /program or below, if it has one."""
+    mounts = _list_at(_worker_container(template), "volumeMounts")
+    paths = (str(value_at(mount, "mountPath")) for mount in mounts)
+    return next((path for path in paths if f"{path}/".startswith(f"{PROGRAM_DIRECTORY}/")), None)
+
+
+def has_program_volume(template: dict[str, Any] | None) -> bool:
+    """Return whether a pod template has a volume with the name of the program's."""
+    return any(value_at(volume, "name") == PROGRAM_VOLUME for volume in _list_at(template, "spec", "volumes"))
+
+
+def _worker_container(template: dict[str, Any] | None) -> Any:
+    containers = _list_at(template, "spec", "containers")
+    return next((container for container in containers if value_at(container, "name") == "worker"), None)
+
+
+def _list_at(value: Any, *keys: str) -> list[Any]:
+    found = value_at(value, *keys)
+    return found if isinstance(found, list) else []
 
 
 def value_at(value: Any, *keys: str) -> Any:

@@ -14,6 +14,8 @@ _REQUIREMENT = re.compile(
     r"|(\.{0,2}/|[a-z][a-z+]*://)\S+"
 )
 """A name with extras, versions or a URL, and markers; or a path or URL alone."""
+_OBJECT_NAME = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$"
+"""The name of a Kubernetes object, which is a DNS subdomain (RFC 1123)."""
 
 
 class ArchiveSpec(SpecModel):
@@ -32,7 +34,7 @@ class ProgramSpec(SpecModel):
     entrypoint: str | None = Field(
         default=None, max_length=512, pattern=r"^[A-Za-z_][A-Za-z0-9_.]*:[A-Za-z_][A-Za-z0-9_]*$"
     )
-    """A Program as `module:Class`, importable from the manifest's directory or from the image."""
+    """A Program as `module:Class`, importable from the manifest's directory, `configMap` or the image."""
     script: str | None = Field(default=None, min_length=1, max_length=4096)
     """Path of a Python script with its own training loop. It is relative to the manifest or, on a cluster, to
     the worker's working directory."""
@@ -52,6 +54,11 @@ class ProgramSpec(SpecModel):
     optimizer, scheduler, evaluation and saving. Use it with Transformers, Lightning or
     `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()` and `training` is
     required."""
+    config_map: str | None = Field(default=None, max_length=253, pattern=_OBJECT_NAME)
+    """On a cluster, the name of the ConfigMap with the code, in lower-case letters, digits, dashes and dots.
+    Create it with `kubectl create configmap NAME --from-file=train.py`. It is mounted at /program, the
+    working directory of the workers and the chief. Without it, the code must come from `backupsync submit`,
+    the workers' image or a volume of their template. A local run ignores it."""
     args: dict[str, Any] = {}
     """Keyword arguments for the Program class. A script reads them from `session.args`."""
     argv: list[str] | None = None

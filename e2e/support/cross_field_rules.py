@@ -209,6 +209,10 @@ CROSS_FIELD = {
         {"checkpoint": {"storage": "1Gi"}},
     ),
     "storage in GB": Case({"checkpoint": {"storage": "10GB"}}, {"checkpoint": {"storage": "0.5Gi"}}),
+    "a ConfigMap and an archive": Case(
+        {"program": {"configMap": "code", "archive": {"sha256": "0" * 64}}},
+        {"program": {"configMap": "code"}},
+    ),
     "an outer optimizer alone": Case(
         {"aggregation": {"outerOptimizer": {"lr": 1}}},
         {"aggregation": {"outerOptimizer": {"lr": 1}, "localSteps": 2}},

@@ -1128,7 +1128,9 @@ spec:
               fieldPath: .training.loader
             properties:
               program:
-                description: The training code to run.
+                description: >-
+                  The training code to run. On a cluster, `configMap` is the shortest way to bring it
+                  into the pods.
                 type: object
                 x-kubernetes-validations:
                 - rule: >-
@@ -1156,11 +1158,17 @@ spec:
                 - rule: '!has(self.chief) || !self.chief || size(dyn(self.args)) == 0'
                   message: >-
                     a script with a chief cannot read args: pass its command line in argv instead
+                - rule: '!has(self.configMap) || !has(self.archive)'
+                  message: >-
+                    configMap and archive both provide the code at /program: remove one of them
+                  messageExpression: >-
+                    'configMap and archive both provide the code at /program: remove one of them (configMap
+                    is %s)'.format([self.configMap])
                 properties:
                   entrypoint:
                     description: >-
-                      A Program as `module:Class`, importable from the manifest's directory or from the
-                      image.
+                      A Program as `module:Class`, importable from the manifest's directory, `configMap`
+                      or the image.
                     type: string
                     pattern: ^[A-Za-z_][A-Za-z0-9_.]*:[A-Za-z_][A-Za-z0-9_]*$
                     maxLength: 512
@@ -1202,6 +1210,16 @@ spec:
                       Lightning or `backupsync.backward()`. Without it or ddp, the script calls `backupsync.join()`
                       and `training` is required.
                     type: boolean
+                  configMap:
+                    description: >-
+                      On a cluster, the name of the ConfigMap with the code, in lower-case letters, digits,
+                      dashes and dots. Create it with `kubectl create configmap NAME --from-file=train.py`.
+                      It is mounted at /program, the working directory of the workers and the chief. Without
+                      it, the code must come from `backupsync submit`, the workers' image or a volume
+                      of their template. A local run ignores it.
+                    type: string
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$
+                    maxLength: 253
                   args:
                     description: >-
                       Keyword arguments for the Program class. A script reads them from `session.args`.

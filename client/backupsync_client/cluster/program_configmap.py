@@ -11,7 +11,7 @@ from backupsync.kube import names
 from backupsync.kube.template_validation import ADDED_ANNOTATION
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import ProgramSpec
-from backupsync.spec.pods import value_at
+from backupsync.spec.pods import has_program_volume, program_mount_in, value_at
 
 MAX_BYTES: Final = 1024 * 1024
 """The API server's size limit for a ConfigMap."""
@@ -98,9 +98,7 @@ def keys_of(files: dict[str, bytes]) -> dict[str, str]:
 
 def mounts_at(template: dict[str, Any] | None) -> bool:
     """Whether a worker template mounts something at /program, or below."""
-    under = names.PROGRAM_DIRECTORY
-    mounted = (str(m.get("mountPath", "")).rstrip("/") for m in _worker(template).get("volumeMounts") or [])
-    return any(path == under or path.startswith(f"{under}/") for path in mounted)
+    return program_mount_in(template) is not None
 
 
 def mounts_program(template: dict[str, Any] | None) -> bool:
@@ -132,8 +130,7 @@ def with_program(
 
 def check_volume_name(job: dict[str, Any]) -> None:
     """Raise BackupSyncError if the worker template has a volume with the name of the program's."""
-    volumes = value_at(job, "spec", "worker", "template", "spec", "volumes") or ()
-    if any(volume.get("name") == names.PROGRAM_VOLUME for volume in volumes):
+    if has_program_volume(value_at(job, "spec", "worker", "template")):
         raise BackupSyncError(
             f"spec.worker.template.spec.volumes: the name {names.PROGRAM_VOLUME!r} is reserved for the "
             "uploaded program; rename that volume, or mount the program yourself and pass --no-program"

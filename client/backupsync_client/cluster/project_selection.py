@@ -90,12 +90,13 @@ def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path
 
 
 def brings_its_program(job: BackupSyncJob) -> bool:
-    """Whether the workers get the program from their image, a volume or the manifest's own archive."""
+    """Whether the workers get the program from their image, a volume, or the manifest's ConfigMap."""
     worker = job.spec.worker
     # An image that does not even contain BackupSync is unlikely to contain the program.
     check = program_configmap.mounts_at if worker.install_backup_sync else program_configmap.mounts_program
-    archive = job.spec.program.archive
-    return check(worker.template) or bool(archive and archive.config_map)
+    program = job.spec.program
+    in_config_map = program.config_map or (program.archive and program.archive.config_map)
+    return check(worker.template) or bool(in_config_map)
 
 
 def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> Project | None:
@@ -105,6 +106,11 @@ def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> 
     main = selection.program
     script = program.script if selection.script_root else None  # of a job without a manifest
     requested_by = selection.option or script
+    if requested_by and program.config_map:
+        raise BackupSyncError(
+            f"{requested_by}: spec.program.configMap = {program.config_map!r} already provides the code; to "
+            "upload these files instead, pass --set program.configMap=null"
+        )
     if requested_by and program_configmap.mounts_at(job.spec.worker.template):
         raise BackupSyncError(
             f"{requested_by}: the manifest's worker template already mounts {PROGRAM_DIRECTORY}; remove that "

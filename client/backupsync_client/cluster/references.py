@@ -1,4 +1,4 @@
-"""Checks that the Secrets and claims that a job's pods refer to exist."""
+"""Checks that the Secrets, the claims and the program's ConfigMap that a job's pods refer to exist."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -6,12 +6,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from backupsync.kube.names import claim_name
+from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound
 
 _SECRET = "Secret"  # noqa: S105 (the name of a kind)
 _CLAIM = "PersistentVolumeClaim"
+_CONFIG_MAP = "ConfigMap"
 _FIELDS: Final = {
     "secretRef": (_SECRET, "name"),
     "secretKeyRef": (_SECRET, "name"),
@@ -55,12 +57,15 @@ def check_references(
     templates = [
         (job["spec"].get(role) or {}).get("template") for role in ("worker", "chief", "aggregator", "shard")
     ]
+    references = list(references_in(templates))
+    if config_map := value_at(job, "spec", "program", "configMap"):
+        references.append(Reference(_CONFIG_MAP, config_map))
     created = {(other["kind"], (other.get("metadata") or {}).get("name")) for other in others}
     created.add((_CLAIM, claim_name(job["metadata"]["name"])))
     namespace = job["metadata"]["namespace"]
     errors = []
     warnings = []
-    for reference in dict.fromkeys(references_in(templates)):
+    for reference in dict.fromkeys(references):
         if (reference.kind, reference.name) in created:
             continue
         what = f"{reference.kind} {reference.name} in namespace {namespace}"
@@ -87,7 +92,7 @@ def check_references(
 
 
 def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:
-    """Return a Secret or a claim, or None if it does not exist."""
+    """Return a Secret, a ConfigMap or a claim, or None if it does not exist."""
     path = paths.core(namespace, f"{kind.lower()}s", name)
     with suppress(NotFound):
         return with_retries(partial(connection.request, "GET", path, f"{kind} {name}"))
@@ -98,6 +103,11 @@ def _problem(reference: Reference, document: Object | None, namespace: str) -> s
     if document is None and reference.kind == _SECRET:
         arguments = f"{reference.name} -n {namespace} --from-literal {reference.key or 'KEY'}=VALUE"
         return f"not found; create it with `kubectl create secret generic {arguments}`"
+    if document is None and reference.kind == _CONFIG_MAP:
+        return (
+            f"not found; create it with `kubectl create configmap {reference.name} -n {namespace} "
+            "--from-file FILE`, or submit the job without spec.program.configMap to upload the code"
+        )
     if document is None or (reference.kind == _CLAIM and "deletionTimestamp" in document["metadata"]):
         return f"not found; create it, or name one that `kubectl get pvc -n {namespace}` lists"
     keys = sorted(document.get("data") or ())

@@ -148,13 +148,15 @@ def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[
     if same:
         raise BackupSyncError(
             f"{manifest}: contains a ConfigMap {name}, but `submit` needs that name to upload the program; "
-            f"mount your ConfigMap at {names.PROGRAM_DIRECTORY} in the workers, or pass --no-program"
+            f"set spec.program.configMap to {name}, or pass --no-program"
         )
 
 
 def _where_expected(job: BackupSyncJob, pack: bool) -> str:
     """Describe where a program that is not uploaded comes from."""
     program = job.spec.program
+    if program.config_map:
+        return f"the files in ConfigMap {program.config_map}; nothing is uploaded"
     if program.archive and program.archive.config_map:
         return f"the archive in ConfigMap {program.archive.config_map}"
     if brings_its_program(job) or not pack:
@@ -301,7 +303,7 @@ def _create_config_map(connection: Connection, config_map: Object) -> None:
         if (existing.get("labels") or {}).get(names.MANAGED_BY_LABEL) != program_configmap.MANAGER:
             raise Conflict(
                 f"{what}: exists in namespace {meta['namespace']} but was not created by `submit`; rename "
-                "it, mount it at /program in spec.worker.template, or pass --no-program"
+                "it, name it in spec.program.configMap, or pass --no-program"
             )
         _delete_config_map(connection, existing)
     path = paths.core(meta["namespace"], "configmaps")

@@ -244,6 +244,7 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
     """
     spec = given.model_dump(mode="json", by_alias=True)
     relevant = {name: value for name, value in spec.items() if name not in _IRRELEVANT}
+    del relevant["program"]["configMap"]
     relevant["aggregation"] = {
         k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _SCHEDULING
     }

@@ -186,8 +186,8 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     spec["aggregator"].pop("template", None)
     spec.pop("shard", None)
     spec.pop("chief", None)
-    spec["program"].pop("requirements", None)
-    spec["program"].pop("archive", None)
+    for name in ("requirements", "archive", "configMap"):
+        spec["program"].pop(name, None)
     for name in ("chief", "ddp", "resumes", "savesOnSigterm"):
         if not spec["program"].get(name):
             spec["program"].pop(name, None)  # older images reject even `chief: false`

@@ -1,11 +1,11 @@
-"""Renders the volumes, the init container and the pod through which an uploaded project reaches a job."""
+"""Renders the volumes, the init container and the pod through which the program's files reach a job."""
 
 from typing import Any, Final
 
 from backupsync.kube import names
 from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync.lifecycle.types import Role
-from backupsync.spec.pods import value_at
+from backupsync.spec.pods import has_program_volume, value_at
 from backupsync_operator.render.context import JobContext
 
 Object = dict[str, Any]
@@ -57,8 +57,9 @@ def archive_claim(context: JobContext) -> Object | None:
 
 
 def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> None:
-    """Add the volumes for an archive to a pod's `spec` and its `main` container."""
+    """Add the volumes for an archive or `program.configMap` to a pod's `spec` and its `main` container."""
     archive = context.job.spec.program.archive
+    config_map = context.job.spec.program.config_map
     volumes: list[Object]
     if role == "aggregator" and (claim := archive_claim(context)):
         volumes = [{"name": _ARCHIVE, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}]
@@ -70,6 +71,10 @@ def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> 
         # pip builds a local package in its own directory.
         read_only = not context.job.spec.program.requirements
         mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": read_only}
+    elif role in ("worker", "chief") and config_map is not None:
+        is_overridden = has_program_volume({"spec": spec})  # by the chief's own template
+        volumes = [] if is_overridden else [{"name": _FILES, "configMap": {"name": config_map}}]
+        mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
     else:
         return
     spec["volumes"] = [*(spec.get("volumes") or ()), *volumes]

@@ -43,3 +43,30 @@ def test_storage_excludes_its_long_form():
 def test_storage_is_shared_by_the_workers_of_a_script_that_resumes():
     job = job_with({"program.ddp": True, "program.resumes": True, "checkpoint.storage": "1Gi"})
     assert sharing_problem(job) is None
+
+
+def mounting(path: str, volume: str = "code") -> dict[str, Any]:
+    container = {"name": "worker", "volumeMounts": [{"name": volume, "mountPath": path}]}
+    return {"worker.template": {"spec": {"containers": [container], "volumes": [{"name": volume}]}}}
+
+
+@pytest.mark.parametrize(
+    ("long_form", "name"),
+    [
+        (mounting("/program"), "worker.template"),
+        (mounting("/program/train.py"), "/program/train.py"),
+        (mounting("/data", volume="program"), "volume named program"),
+        ({"program.archive": {"sha256": "0" * 64}}, "archive"),
+    ],
+)
+def test_a_config_map_excludes_its_long_forms(long_form, name):
+    assert mentions(only_problem({"program.configMap": "my-code"} | long_form), "configMap", name)
+
+
+def test_a_config_map_allows_other_mounts():
+    job = job_with({"program.configMap": "my-code"} | mounting("/programs"))
+    assert job.spec.program.config_map == "my-code"
+
+
+def test_a_config_map_must_have_a_valid_name():
+    assert mentions(only_problem({"program.configMap": "My_Code"}), "spec.program.configMap", "lower-case")

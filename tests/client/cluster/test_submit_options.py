@@ -63,6 +63,38 @@ def test_a_manifest_may_name_a_secret_that_is_created_later():
     assert result.exit_code == 0 and mentions(result.stderr, "Secret hub", "not found")
 
 
+def manifest_with_config_map() -> None:
+    Path("job.yaml").write_text(
+        manifest_text("workers: 1").replace("program: {", "program: {configMap: my-code, ")
+    )
+    Path("digits.py").write_text("class Digits: ...")
+
+
+def test_a_manifests_config_map_is_used_as_it_is(fake):
+    manifest_with_config_map()
+    fake.put(f"{CORE}/configmaps/my-code", {"data": {"digits.py": "earlier"}})
+    before = fake.objects
+    result = submit("--name train", "job.yaml")
+    assert result.exit_code == 0 and mentions(result.stderr, "ConfigMap my-code", "nothing is uploaded")
+    assert "not found" not in result.stderr
+    assert fake.objects == before | {JOB: fake.objects[JOB]}
+    assert fake.objects[JOB]["spec"]["program"]["configMap"] == "my-code"
+
+
+def test_a_missing_config_map_is_named_with_the_command_that_creates_it():
+    manifest_with_config_map()
+    result = submit(target="job.yaml")
+    assert result.exit_code == 0 and mentions(result.stderr, "not found", "kubectl create configmap my-code")
+
+
+def test_an_upload_needs_a_manifest_without_a_config_map(fake):
+    manifest_with_config_map()
+    refused = submit("--program digits.py", "job.yaml")
+    assert refused.exit_code == 2 and mentions(refused.stderr, "my-code", "--set program.configMap=null")
+    assert submit("--name train --set program.configMap=null", "job.yaml").exit_code == 0
+    assert "digits.py" in fake.objects[f"{CORE}/configmaps/train-program"]["data"]
+
+
 @pytest.mark.parametrize("kind", ["", "--ddp", "--ddp --script-resumes"])
 def test_a_replacement_runs_the_new_code_in_the_same_directory(fake, kind):
     before = earlier_job(fake, kind)
