@@ -237,8 +237,10 @@ spec:
                 true, and wait until the job's state is Suspended
               fieldPath: .spec.aggregation.shards
             - rule: >-
-                (has(self.spec.aggregation.mirrorShards) && self.spec.aggregation.mirrorShards) ==
-                (has(oldSelf.spec.aggregation.mirrorShards) && oldSelf.spec.aggregation.mirrorShards) ||
+                (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards :
+                has(self.spec.aggregation.shards) && self.spec.aggregation.shards == 'Auto') ==
+                (has(oldSelf.spec.aggregation.mirrorShards) ? oldSelf.spec.aggregation.mirrorShards :
+                has(oldSelf.spec.aggregation.shards) && oldSelf.spec.aggregation.shards == 'Auto') ||
                 $FULLY_SUSPENDED || $NEVER_ACCEPTED
               message: >-
                 aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
@@ -468,6 +470,10 @@ spec:
                         self.wire.timeoutSeconds])
                       fieldPath: .wire
                   properties:
+                    shards:
+                      x-kubernetes-validations:
+                        - rule: "type(self) == int ? int(self) >= 1 && int(self) <= 128 : self == 'Auto'"
+                          message: must be Auto, or a number from 1 to 128
                     outerOptimizer:
                       properties:
                         groups:
@@ -711,7 +717,9 @@ spec:
                       cause: {maxLength: 32}
                       reason: {maxLength: 512}
                 shards:
-                  description: The state and history of each shard, if aggregation.shards is above 1.
+                  description: >-
+                    The state and history of each shard. With `shards: Auto`, the job keeps this number of shards
+                    until it is suspended.
                   type: array
                   maxItems: 128
                   x-kubernetes-list-type: map

@@ -15,6 +15,7 @@ from backupsync.spec.features import Feature, On, Rule, ScriptJob
 Schema = dict[str, Any]
 
 _RULES: Final = "x-kubernetes-validations"
+_NUMBER_OR_AUTO: Final = "x-kubernetes-int-or-string"
 _CLAUSES: Final = {
     # Every field of such a job may change, so that the user can correct what the operator has refused.
     "NEVER_ACCEPTED": "(has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && "
@@ -127,6 +128,8 @@ def _comparisons(feature: Feature, holder: _Holder) -> tuple[str, str]:
     value = holder.reference(feature.path)
     if feature.on is On.IF_TRUE:
         return value, f"!{value}"
+    if feature.on is On.IF_ABOVE_ONE and _NUMBER_OR_AUTO in holder.field(feature.path):
+        return f"({value} != 1 && {value} != 'Auto')", f"({value} == 1 || {value} == 'Auto')"
     if feature.on is On.IF_ABOVE_ONE:
         return f"{value} > 1", f"{value} == 1"  # such fields have the minimum 1
     operand = repr(feature.operand)
@@ -142,10 +145,15 @@ def _message_expression(message: str, holder: _Holder) -> str:
     """Return an expression that fills the job's values into a message."""
 
     def format_of(placeholder: re.Match[str]) -> str:
-        return "%d" if holder.field(placeholder[1])["type"] == "integer" else "%s"
+        field = holder.field(placeholder[1])
+        return "%d" if _NUMBER_OR_AUTO in field or field["type"] == "integer" else "%s"
+
+    def value_of(path: str) -> str:
+        reference = holder.reference(path)
+        return f"int({reference})" if _NUMBER_OR_AUTO in holder.field(path) else reference
 
     text = features.PLACEHOLDER.sub(format_of, message)
-    values = ", ".join(map(holder.reference, features.PLACEHOLDER.findall(message)))
+    values = ", ".join(map(value_of, features.PLACEHOLDER.findall(message)))
     return f"{text!r}.format([{values}])"  # CEL quotes a string as Python does
 
 
@@ -159,8 +167,7 @@ def _script_job_rules(kind: ScriptJob, paths: list[str], holder: _Holder) -> Ite
         if path.startswith("training."):
             terms.append("!has(self.training)")
         terms.append(f"({_is_default(f'self.{path}', holder.field(path))})")
-        if path in kind.also_allowed:
-            terms.append(f"self.{path} == {json.dumps(kind.also_allowed[path])}")
+        terms += (f"self.{path} == {json.dumps(value)}" for value in kind.allowed_values(path))
         yield {"rule": " || ".join(terms), "message": message, "fieldPath": f".{path}"}
 
 

@@ -180,6 +180,17 @@ def test_templates_change_only_while_the_job_is_suspended(
     patched(api, namespace, job, {**change, "runPolicy": {"suspend": False}})
 
 
+def test_a_running_job_keeps_auto_shards_and_their_mirrors(api: Api, namespace: str) -> None:
+    auto = {"metadata": {"name": "auto"}, "spec": {"aggregation": {"shards": "Auto"}}}
+    api.create("job", namespace, merged(SMALL, auto))
+    running = {"state": "Running", "startTime": "2026-01-01T00:00:00Z"}
+    api.patch("job", namespace, "auto", {"status": running}, "status")
+    patched(api, namespace, "auto", {"aggregation": {"workers": 5}})
+    for field, value in (("shards", 6), ("shards", None), ("mirrorShards", False)):
+        with pytest.raises(ApiError, match=f"{field} can be changed only while"):
+            patched(api, namespace, "auto", {"aggregation": {field: value}})
+
+
 def test_shards_change_only_once_the_job_is_suspended(api: Api, namespace: str, job: str) -> None:
     def is_refused(spec: Object) -> bool:
         try:

@@ -1,19 +1,20 @@
 """`spec.aggregation`: the numbers of workers and backups, the mode, the quorum and the transport."""
 
 from enum import StrEnum
-from typing import Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field_validator, model_validator
 
 from backupsync.spec import features
 from backupsync.spec.training import OptimizerSpec
-from backupsync.spec.validation import SpecModel
+from backupsync.spec.validation import SpecModel, number_or_auto
 
 MAX_WORKERS: Final = 1000
 """Upper limit of N + b: every rank has an entry in the job's status, which is one Kubernetes object."""
 MAX_SHARDS: Final = 128
 DEFAULT_OUTER_OPTIMIZER: Final = {"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True}
 """The default outer optimizer."""
+_ShardCount = Annotated[int, Field(ge=1, le=MAX_SHARDS)]
 
 
 class Mode(StrEnum):
@@ -155,14 +156,16 @@ class AggregationSpec(SpecModel):
     backup_workers: int = Field(default=0, ge=0, le=MAX_WORKERS)
     """Number of extra workers (b). Gradients that arrive after the first N are dropped, unless
     `adaptiveWait` waits for them."""
-    shards: int | None = Field(default=None, ge=1, le=MAX_SHARDS)
-    """Number of parameter server shards (S). Each holds an equal part of the parameters and of the optimizer
-    state, and workers exchange tensors with all shards directly. Defaults to 1: the aggregator holds all."""
+    shards: Annotated[_ShardCount | Literal["Auto"], number_or_auto(MAX_SHARDS)] | None = None
+    """Number of parameter server shards (S), from 1 to 128. Each holds an equal part of the parameters and of
+    the optimizer state, and workers exchange tensors with all shards directly. On a cluster, Auto starts one
+    mirrored shard per worker (N + b), counted when the job starts or resumes. It starts none in a local run,
+    with a single worker, with program.ddp or in mode Async. Defaults to 1: the aggregator holds all."""
     mirror_shards: bool | None = None
     """Whether each shard's part is also kept on a second shard, on another node, which takes over if the
     first is lost or slow. The job then loses no iteration. Each shard holds twice the state, or three times
     while a lost shard is replaced. A job with a chief needs no mirrors, and ignores this field. Defaults to
-    false."""
+    false. `shards: Auto` includes mirrors, unless this field is false."""
     adaptive_wait: bool | None = None
     """Whether an update may average up to N + b gradients. After the N-th, the aggregator waits for others
     while that lowers the time per trained example, and for mini-batches that are late because they are
@@ -219,8 +222,11 @@ class AggregationSpec(SpecModel):
 
     @property
     def shard_replicas(self) -> int:
-        """The number of shard processes or pods, which is 0 if the aggregator holds the parameters."""
-        return self.shards if self.shards is not None and self.shards > 1 else 0
+        """The number of shard processes or pods, which is 0 if the aggregator holds the parameters.
+
+        It is also 0 for Auto, which only the operator replaces by a number.
+        """
+        return self.shards if isinstance(self.shards, int) and self.shards > 1 else 0
 
     @property
     def keeps_state(self) -> bool:
@@ -245,6 +251,14 @@ class AggregationSpec(SpecModel):
         if self.mode is Mode.ASYNC or not required:
             return self.workers, self.backup_workers
         return required, backups
+
+    @field_validator("shards", mode="wrap")
+    @classmethod
+    def _number_or_auto(cls, given: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+        try:
+            return validate(given)
+        except ValidationError:  # one message, instead of one for each member of the union
+            raise ValueError(f"must be Auto, or a number from 1 to {MAX_SHARDS}") from None
 
     @model_validator(mode="after")
     def _within_worker_limit(self) -> Self:

@@ -42,7 +42,7 @@ def refuse_unused_fields(name: str, section: BaseModel | None) -> None:
 
 def _errors(path: str, value: Any, default: Any) -> Iterator[InitErrorDetails]:
     if path in UNUSED_FIELDS:
-        if value not in (default, ALSO_ALLOWED.get(path, default)):
+        if value not in (default, *DDP_JOB.allowed_values(path)):
             yield InitErrorDetails(
                 type="value_error",
                 loc=tuple(path.split(".")[1:]),

@@ -67,7 +67,7 @@ class Feature(NamedTuple):
             case On.IF_TRUE:
                 return bool(value)
             case On.IF_ABOVE_ONE:
-                return bool(value > 1)
+                return isinstance(value, int) and value > 1  # not for Auto, which adapts to the job
             case On.IF_EQUAL:
                 return bool(value == self.operand)
             case On.UNLESS_EQUAL:
@@ -136,6 +136,11 @@ class ScriptJob(NamedTuple):
     also_allowed: Mapping[str, Any] = {}
     """Values other than the default that describe what such a job does anyway."""
 
+    def allowed_values(self, path: str) -> tuple[Any, ...]:
+        """Return the values besides its default that an unused field may have."""
+        values = (self.also_allowed[path],) if path in self.also_allowed else ()
+        return (*values, AUTO_SHARDS.operand) if path == AUTO_SHARDS.path else values
+
     def error(self, path: str) -> str | None:
         """Return the error for setting a field, or None if the field applies to this kind of job."""
         section, _, inside = path.partition(".")
@@ -170,6 +175,8 @@ LOCAL_STEPS: Final = Feature("aggregation.localSteps", On.IF_ABOVE_ONE)
 LOCAL_STATE: Final = Feature("aggregation.localState", On.IF_SET)
 OUTER_OPTIMIZER: Final = Feature("aggregation.outerOptimizer", On.IF_SET)
 SHARDS: Final = Feature("aggregation.shards", On.IF_ABOVE_ONE)
+AUTO_SHARDS: Final = Feature("aggregation.shards", On.IF_EQUAL, "Auto")
+SHARDS_OR_AUTO: Final = Feature("aggregation.shards", On.UNLESS_EQUAL, 1)
 MIRRORS: Final = Feature("aggregation.mirrorShards", On.IF_TRUE)
 ADAPTIVE_WAIT: Final = Feature("aggregation.adaptiveWait", On.IF_TRUE)
 OVERLAP_FORWARD: Final = Feature("aggregation.overlapForward", On.IF_TRUE)
@@ -262,9 +269,15 @@ RULES: Final = (
     ),
     Rule(
         MIRRORS,
-        requires=SHARDS,
+        requires=SHARDS_OR_AUTO,
         message="mirrorShards needs at least 2 shards, but shards is 1: set shards to 2 or more, or remove "
         "mirrorShards",
+    ),
+    Rule(
+        AUTO_SHARDS,
+        excludes=(MIRRORS,),
+        message="`shards: Auto` is short for a number of shards with `mirrorShards: true`: remove "
+        "mirrorShards, or set shards to a number",
     ),
     Rule(
         SHARDS,
@@ -468,7 +481,7 @@ def value_of(spec: Spec, path: str) -> Any:
 
 def _sets_unused_field(kind: ScriptJob, changes: Changes) -> bool:
     return any(
-        kind.error(path) and value not in (None, kind.also_allowed.get(path))
+        kind.error(path) and value not in (None, *kind.allowed_values(path))
         for path, value in changes.items()
     )
 

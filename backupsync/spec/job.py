@@ -44,6 +44,8 @@ API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
 RANDOM_SEED_LABEL: Final = "backupsync.dev/random-seed"
 """If "true", a script with a chief starts from a seed that is derived from the job's UID instead of 0."""
+AUTO_SHARDS_LABEL: Final = "backupsync.dev/auto-shards"
+"""If "true", the operator has chosen the number of shards, so a small model may leave some of them empty."""
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
 SERVER_METADATA: Final = frozenset(
     {
@@ -138,7 +140,7 @@ class JobSpec(SpecModel):
     aggregator: RoleSpec = RoleSpec()
     """Pod template of the aggregator."""
     shard: RoleSpec | None = None
-    """Pod template of the shards, if aggregation.shards is above 1."""
+    """Pod template of the shards, if aggregation.shards is Auto or above 1."""
     chief: RoleSpec | None = None
     """Pod template of the chief, if program.chief is true. It is merged over the workers' template."""
 
@@ -393,6 +395,11 @@ class BackupSyncJob(SpecModel):
     @classmethod
     def _drop_status(cls, given: Any) -> Any:
         return _without(given, {"status"})
+
+    @property
+    def has_auto_shards(self) -> bool:
+        """Whether the manifest says `shards: Auto`, even if the operator has replaced that by a number."""
+        return self.spec.aggregation.shards == "Auto" or self.metadata.labels.get(AUTO_SHARDS_LABEL) == "true"
 
     @property
     def labels_when_created(self) -> dict[str, str]:

@@ -2,9 +2,9 @@
 
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import WithJsonSchema, field_validator, model_validator
+from pydantic import field_validator, model_validator
 
-from backupsync.spec.validation import SpecModel
+from backupsync.spec.validation import SpecModel, number_or_auto
 
 GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
 PROGRAM_DIRECTORY: Final = "/program"
@@ -12,12 +12,7 @@ PROGRAM_DIRECTORY: Final = "/program"
 PROGRAM_VOLUME: Final = "program"
 """The volume with the program's files, which a template's other containers can mount too."""
 _MAX_PROCESSES: Final = 64
-_NUMBER_OR_AUTO: Final = WithJsonSchema(
-    {
-        "oneOf": [{"type": "integer", "minimum": 1, "maximum": _MAX_PROCESSES}, {"const": "Auto"}],
-        "x-kubernetes-int-or-string": True,  # the only union that a CRD allows
-    }
-)
+_NUMBER_OR_AUTO: Final = number_or_auto(_MAX_PROCESSES)
 
 
 class RoleSpec(SpecModel):

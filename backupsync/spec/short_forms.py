@@ -2,7 +2,9 @@
 
 from typing import Any
 
-from backupsync.spec.job import BackupSyncJob
+from backupsync.spec import features
+from backupsync.spec.aggregation import MAX_SHARDS
+from backupsync.spec.job import AUTO_SHARDS_LABEL, BackupSyncJob, JobSpec
 
 
 def with_claim_template(job: BackupSyncJob) -> BackupSyncJob:
@@ -10,6 +12,26 @@ def with_claim_template(job: BackupSyncJob) -> BackupSyncJob:
     if job.spec.checkpoint.storage is None:
         return job
     return _with_fields(job, "checkpoint", storage=None, volume_claim_template=job.spec.claim_template)
+
+
+def auto_shard_count(spec: JobSpec) -> int:
+    """Return the number of shards that Auto stands for when a cluster job starts; 1 means none."""
+    count = min(spec.aggregation.total, MAX_SHARDS)
+    return count if features.accepts(spec, {features.SHARDS.path: count}) else 1
+
+
+def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
+    """Return the job with this number of mirrored shards in the place of `shards: Auto`.
+
+    A label tells the aggregator that the user did not choose the number. Unlike a field, it is accepted by
+    images of any age.
+    """
+    if count <= 1:
+        return _with_fields(job, "aggregation", shards=None)
+    has_mirrors = job.spec.aggregation.mirror_shards is not False and not job.spec.has_chief
+    job = _with_fields(job, "aggregation", shards=count, mirror_shards=has_mirrors)
+    labels = job.metadata.labels | {AUTO_SHARDS_LABEL: "true"}
+    return job.model_copy(update={"metadata": job.metadata.model_copy(update={"labels": labels})})
 
 
 def _with_fields(job: BackupSyncJob, section: str, **fields: Any) -> BackupSyncJob:

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
-from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, WithJsonSchema, model_validator
 from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
@@ -71,8 +71,19 @@ def _integer_fields(model: type[BaseModel]) -> frozenset[str]:
 
 
 def _union_members(annotation: Any) -> tuple[Any, ...]:
-    """Return the annotation and, for a union, its members."""
-    return (annotation, *getattr(annotation, "__args__", ()))
+    """Return the annotation and, for a union or an annotated type, all that it is made of."""
+    parts = getattr(annotation, "__args__", ())
+    return (annotation, *(member for part in parts for member in _union_members(part)))
+
+
+def number_or_auto(maximum: int) -> WithJsonSchema:
+    """Return the schema of a field that is Auto, or a number from 1 to `maximum`."""
+    return WithJsonSchema(
+        {
+            "oneOf": [{"type": "integer", "minimum": 1, "maximum": maximum}, {"const": "Auto"}],
+            "x-kubernetes-int-or-string": True,  # the only union that a CRD allows
+        }
+    )
 
 
 class BrokenRules(ValueError):  # noqa: N818

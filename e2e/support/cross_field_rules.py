@@ -102,6 +102,7 @@ CROSS_FIELD = {
     "DDP with a chief's template": _with_ddp({"chief": {}}, {"worker": {"processes": 3}}),
     "DDP with args": _with_ddp({"program": {"args": {}}}, {"program": {"argv": ["-x"], "resumes": True}}),
     "DDP with shards": _with_ddp({"aggregation": {"shards": 2}}, {"aggregation": {"shards": 1}}),
+    "DDP with Auto shards": _with_ddp({"aggregation": {"shards": 128}}, {"aggregation": {"shards": "Auto"}}),
     "DDP with local steps": _with_ddp({"aggregation": {"localSteps": 2}}, {"aggregation": {"localSteps": 1}}),
     "DDP in Async": _with_ddp(
         {"aggregation": {"mode": "Async", "backupWorkers": 0}},
@@ -201,6 +202,16 @@ CROSS_FIELD = {
         {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": 2}},
         {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": 1}},
     ),
+    "Auto shards in Async": Case(
+        {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": 128}},
+        {"aggregation": {"mode": "Async", "backupWorkers": 0, "shards": "Auto"}},
+    ),
+    "Auto shards and their long form": Case(
+        {"aggregation": {"shards": "Auto", "mirrorShards": True}},
+        {"aggregation": {"shards": "Auto", "mirrorShards": False}},
+    ),
+    "too many shards": Case({"aggregation": {"shards": 129}}, {"aggregation": {"shards": 128}}),
+    "auto in lower case": Case({"aggregation": {"shards": "auto"}}, {"aggregation": {"shards": "Auto"}}),
     "mirrors without shards": Case(
         {"aggregation": {"mirrorShards": True}}, {"aggregation": {"mirrorShards": True, "shards": 2}}
     ),

@@ -66,6 +66,23 @@ def test_a_queued_job_has_no_pod_and_shows_kueues_reason(run: Callable[..., Any]
     run(body)
 
 
+def test_auto_shards_get_quota_and_follow_the_admitted_workers(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        kueue = FakeKueue(cluster.api)
+        await cluster.api.put("resourceflavors", FLAVOR)
+        async with cluster.operator(kueue=True):
+            await cluster.api.put("backupsyncjobs", queued(aggregation={"workers": 2, "shards": "Auto"}))
+            await cluster.until("the queue", lambda: kueue.workload and cluster.state() == "Queued")
+        assert (kueue.count("worker"), kueue.count("shard")) == (2, 2)
+        await kueue.admit()
+        await cluster.api.change("backupsyncjobs", "digits", {"spec": {"aggregation": {"workers": 4}}})
+        async with cluster.operator(kueue=True):
+            shards = await cluster.until("shards", lambda: cluster.status().get("shards"))
+        assert len(shards) == 2
+
+    run(body)
+
+
 def test_a_preempted_ddp_job_starts_all_workers_again(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async with cluster.operator(kueue=True):

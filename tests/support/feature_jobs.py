@@ -16,7 +16,7 @@ VALUES: dict[str, list[Any]] = {
     "aggregation.localSteps": [1, 8],
     "aggregation.localState": ["Reset"],
     "aggregation.outerOptimizer": [{"lr": 1}],
-    "aggregation.shards": [1, 2],
+    "aggregation.shards": [1, 2, "Auto"],
     "aggregation.mirrorShards": [True, False],
     "aggregation.adaptiveWait": [True, False],
     "aggregation.overlapForward": [True, False],

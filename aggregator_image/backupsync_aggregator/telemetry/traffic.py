@@ -21,6 +21,6 @@ def traffic_of(
         iteration=iteration,
         gradient_bytes=gradient,
         parameter_bytes=trainable + schema.section_bytes(schema.buffer_slots),
-        shards=aggregation.shards or 1,
+        shards=aggregation.shard_replicas or 1,
         one_host=endpoint.startswith(_ONE_HOST),
     )

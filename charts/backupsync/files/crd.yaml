@@ -267,10 +267,12 @@ spec:
             true, and wait until the job's state is Suspended
           fieldPath: .spec.aggregation.shards
         - rule: >-
-            (has(self.spec.aggregation.mirrorShards) && self.spec.aggregation.mirrorShards) == (has(oldSelf.spec.aggregation.mirrorShards)
-            && oldSelf.spec.aggregation.mirrorShards) || (oldSelf.spec.runPolicy.suspend && (!has(self.status)
-            || !has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))
-            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            (has(self.spec.aggregation.mirrorShards) ? self.spec.aggregation.mirrorShards : has(self.spec.aggregation.shards)
+            && self.spec.aggregation.shards == 'Auto') == (has(oldSelf.spec.aggregation.mirrorShards)
+            ? oldSelf.spec.aggregation.mirrorShards : has(oldSelf.spec.aggregation.shards) && oldSelf.spec.aggregation.shards
+            == 'Auto') || (oldSelf.spec.runPolicy.suspend && (!has(self.status) || !has(self.status.startTime)
+            || (has(self.status.state) && self.status.state == 'Suspended'))) || (has(self.status) &&
+            !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.mirrorShards can be changed only while the job is suspended: set runPolicy.suspend
@@ -879,7 +881,7 @@ spec:
               fieldPath: .program.args
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || (!has(self.aggregation.shards)) || self.aggregation.shards
-                == 1
+                == 1 || self.aggregation.shards == "Auto"
               message: >-
                 with program.ddp, there is no parameter server to shard: remove the field
               fieldPath: .aggregation.shards
@@ -1334,16 +1336,22 @@ spec:
                     is %d)'.format([self.localSteps])
                 - rule: >-
                     !has(self.mirrorShards) || !self.mirrorShards || (has(self.shards) && self.shards
-                    > 1)
+                    != 1)
                   message: >-
                     mirrorShards needs at least 2 shards, but shards is 1: set shards to 2 or more, or
                     remove mirrorShards
-                - rule: '!has(self.shards) || self.shards == 1 || self.mode != ''Async'''
+                - rule: >-
+                    !has(self.shards) || self.shards != 'Auto' || !has(self.mirrorShards) || !self.mirrorShards
+                  message: >-
+                    `shards: Auto` is short for a number of shards with `mirrorShards: true`: remove mirrorShards,
+                    or set shards to a number
+                - rule: >-
+                    !has(self.shards) || (self.shards == 1 || self.shards == 'Auto') || self.mode != 'Async'
                   message: >-
                     shards cannot be used with mode Async: set mode to BackupSync or Sync, or remove shards
                   messageExpression: >-
                     'shards cannot be used with mode Async: set mode to BackupSync or Sync, or remove
-                    shards (it is %d)'.format([self.shards])
+                    shards (it is %d)'.format([int(self.shards)])
                 - rule: >-
                     !has(self.outerOptimizer) || (has(self.localSteps) && self.localSteps > 1)
                   message: >-
@@ -1381,18 +1389,23 @@ spec:
                     default: 0
                   shards:
                     description: >-
-                      Number of parameter server shards (S). Each holds an equal part of the parameters
-                      and of the optimizer state, and workers exchange tensors with all shards directly.
-                      Defaults to 1: the aggregator holds all.
-                    type: integer
-                    minimum: 1
-                    maximum: 128
+                      Number of parameter server shards (S), from 1 to 128. Each holds an equal part of
+                      the parameters and of the optimizer state, and workers exchange tensors with all
+                      shards directly. On a cluster, Auto starts one mirrored shard per worker (N + b),
+                      counted when the job starts or resumes. It starts none in a local run, with a single
+                      worker, with program.ddp or in mode Async. Defaults to 1: the aggregator holds all.
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - rule: >-
+                        type(self) == int ? int(self) >= 1 && int(self) <= 128 : self == 'Auto'
+                      message: must be Auto, or a number from 1 to 128
                   mirrorShards:
                     description: >-
                       Whether each shard's part is also kept on a second shard, on another node, which
                       takes over if the first is lost or slow. The job then loses no iteration. Each shard
                       holds twice the state, or three times while a lost shard is replaced. A job with
-                      a chief needs no mirrors, and ignores this field. Defaults to false.
+                      a chief needs no mirrors, and ignores this field. Defaults to false. `shards: Auto`
+                      includes mirrors, unless this field is false.
                     type: boolean
                   adaptiveWait:
                     description: >-
@@ -2585,7 +2598,7 @@ spec:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
               shard:
-                description: Pod template of the shards, if aggregation.shards is above 1.
+                description: Pod template of the shards, if aggregation.shards is Auto or above 1.
                 type: object
                 properties:
                   template:
@@ -2952,7 +2965,9 @@ spec:
                       type: string
                       maxLength: 512
               shards:
-                description: The state and history of each shard, if aggregation.shards is above 1.
+                description: >-
+                  The state and history of each shard. With `shards: Auto`, the job keeps this number
+                  of shards until it is suspended.
                 type: array
                 maxItems: 128
                 x-kubernetes-list-type: map

@@ -163,9 +163,8 @@ def _title(job: Job, now: datetime) -> Text:
     state = "Suspending" if job.suspend and job.state == "Running" else job.state
     size = job.aggregation
     mode = "DDP" if job.ddp else job.aggregation.mode
-    title = Title(
-        job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, size.shards
-    )
+    shards = len(job.shards) if isinstance(size.shards, str) else size.shards
+    title = Title(job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, shards)
     text = title.render(None if job.finished else job.workers.live, job.workers.desired)
     if job.deleting:
         text.append("  being deleted", "bold yellow")

@@ -43,8 +43,8 @@ class Aggregation(_CamelCase, frozen=True, kw_only=True):
     """b, the number of workers in addition to N."""
     local_steps: int | None = None
     """H, the number of local steps between two exchanges. None means 1."""
-    shards: int | None = None
-    """S, the number of parameter server shards. None means 1."""
+    shards: int | Literal["Auto"] | None = None
+    """S, the number of parameter server shards. None means 1. With Auto, `Job.shards` lists them."""
 
 
 class Remark(_CamelCase, frozen=True, kw_only=True):
@@ -96,7 +96,7 @@ class Job(_CamelCase, frozen=True, kw_only=True):
     remarks: tuple[Remark, ...] = ()
     """Warnings that do not stop training."""
     shards: tuple[Shard, ...] = ()
-    """The parameter server shards. Empty unless `aggregation.shards` is above 1."""
+    """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
     chief: Chief | None = None
     """The chief. None unless `program.chief` is true and the job has started."""
     ddp: bool = False

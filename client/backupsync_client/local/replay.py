@@ -248,7 +248,7 @@ def _numeric(given: JobSpec) -> dict[str, Any]:
     relevant["aggregation"] = {
         k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _SCHEDULING
     }
-    relevant["aggregation"]["shards"] = given.aggregation.shards or 1
+    relevant["aggregation"]["shards"] = given.aggregation.shard_replicas or 1
     for name in ("mirrorShards", "adaptiveWait", "overlapForward"):
         relevant["aggregation"].pop(name, None)
     relevant["training"] = {

@@ -11,7 +11,7 @@ from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, Transport
 from backupsync.spec.manifest import ManifestError, check_manifest
-from backupsync.spec.short_forms import with_claim_template
+from backupsync.spec.short_forms import auto_shard_count, with_claim_template, with_shards
 from backupsync_operator.render import Images, JobContext
 from backupsync_operator.settings import Settings
 from backupsync_operator.status.writer import JobRecord
@@ -84,6 +84,25 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
             yield problem
 
 
+def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
+    """Replace `shards: Auto` by a number: a new one at a start or resume, and otherwise that of the status.
+
+    The plan that starts a job also lists its shards, and is stored before any pod is created.
+    """
+    aggregation = job.spec.aggregation
+    if aggregation.shards != "Auto":
+        return job
+    if not _is_starting(record.memory):
+        return with_shards(job, len(record.base.get("shards") or ()))
+    is_port_taken = aggregation.wire.port == SHARD_CONTROL_PORT
+    return with_shards(job, 1 if is_port_taken else auto_shard_count(job.spec))
+
+
+def _is_starting(memory: JobStatus) -> bool:
+    """Whether the job has yet to start or resume."""
+    return memory.start_time is None or memory.phase == "Suspended"
+
+
 def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:
     """Return the inputs for rendering the objects of a job whose planner's state is `memory`."""
     defaults = Images(
@@ -116,8 +135,7 @@ def pinned_images(
 
     Recorded images apply only while the job runs, so that an operator upgrade never mixes versions in a job.
     """
-    is_starting = memory.start_time is None or memory.phase == "Suspended"
-    pinned = {} if is_starting or recorded is None else recorded
+    pinned = {} if _is_starting(memory) or recorded is None else recorded
     worker = container_of(job, "worker").get("image") or pinned.get("worker") or defaults.worker
     aggregator = (
         container_of(job, "aggregator").get("image") or pinned.get("aggregator") or defaults.aggregator

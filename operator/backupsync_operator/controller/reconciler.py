@@ -38,7 +38,7 @@ from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.eviction_protection import protect_workers
 from backupsync_operator.controller.executor import Executor
-from backupsync_operator.controller.job_spec import InvalidSpec, job_context, job_of
+from backupsync_operator.controller.job_spec import InvalidSpec, job_context, job_of, resolve_shards
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.observer import JobObserver, Observation
 from backupsync_operator.controller.placeholders import Placeholders
@@ -194,6 +194,7 @@ class Reconciler:
             return _Blocked(incomplete.requeue_after)
         grant = await self._admission(record, resource, job)
         job = fit_to_quota(job, grant.turn.capacity, record.memory.desired)
+        job = resolve_shards(job, record)  # only now, so that there is a shard for each admitted worker
         record.memory = self._suspicions.without_void(record.key, record.uid, record.memory)
         return await self._observer.observe(record, job, grant)
 
@@ -290,7 +291,7 @@ class Reconciler:
 
     def _context(self, record: JobRecord, job: BackupSyncJob) -> JobContext:
         """Return the inputs for rendering a job's objects before it is planned."""
-        return job_context(self._settings, record, job, record.memory)
+        return job_context(self._settings, record, resolve_shards(job, record), record.memory)
 
     # The parts of step 2, plan.
 

@@ -9,6 +9,7 @@ from message_facts import mentions
 from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import ManifestError, check_manifest
+from backupsync.spec.short_forms import auto_shard_count, with_shards
 
 
 def job_with(settings: dict[str, Any]) -> BackupSyncJob:
@@ -70,3 +71,46 @@ def test_a_config_map_allows_other_mounts():
 
 def test_a_config_map_must_have_a_valid_name():
     assert mentions(only_problem({"program.configMap": "My_Code"}), "spec.program.configMap", "lower-case")
+
+
+AUTO = {"aggregation.shards": "Auto"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "shards", "mirrors"),
+    [
+        ({}, 4, True),
+        ({"aggregation.backupWorkers": 2}, 6, True),
+        ({"aggregation.workers": 500}, 128, True),
+        ({"aggregation.localSteps": 8}, 4, True),
+        ({"aggregation.mirrorShards": False}, 4, False),
+        ({"program.chief": True}, 4, False),
+        ({"aggregation.workers": 1}, 0, False),
+        ({"aggregation.mode": "Async"}, 0, False),
+        ({"program.ddp": True}, 0, False),
+    ],
+)
+def test_auto_is_a_mirrored_shard_per_worker_where_the_job_allows_that(settings, shards, mirrors):
+    job = job_with(AUTO | settings)
+    resolved = with_shards(job, auto_shard_count(job.spec))
+    spec = check_manifest(resolved.model_dump(mode="json", by_alias=True)).spec
+    assert (spec.aggregation.shard_replicas, spec.has_mirrors) == (shards, mirrors)
+
+
+def test_a_local_run_has_no_shards_with_auto():
+    spec = job_with(AUTO).spec
+    assert (spec.aggregation.shard_replicas, spec.has_mirrors, spec.may_share_memory) == (0, False, True)
+
+
+def test_auto_excludes_its_long_form():
+    assert mentions(only_problem(AUTO | {"aggregation.mirrorShards": True}), "shards: Auto", "mirrorShards")
+
+
+@pytest.mark.parametrize("shards", [0, 129, "auto", "4", 1.5, True])
+def test_shards_are_auto_or_a_number(shards):
+    problem = only_problem({"aggregation.shards": shards})
+    assert mentions(problem, f"spec.aggregation.shards = {shards!r}", "Auto", "128")
+
+
+def test_a_whole_number_of_shards_may_be_written_as_a_float():
+    assert job_with({"aggregation.shards": 4.0}).spec.aggregation.shard_replicas == 4

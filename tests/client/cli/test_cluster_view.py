@@ -208,6 +208,13 @@ def test_the_view_lists_the_shards():
     assert (slow[:3], slow[-2:]) == (["1", "live", "running"], ["1", "slow"])
 
 
+def test_the_view_shows_the_number_of_shards_that_auto_stands_for():
+    spec = {"aggregation": {"workers": 4, "backupWorkers": 2, "shards": "Auto"}}
+    status = RUNNING | {"shards": [{"index": index} for index in range(3)]}
+    text = drawn(render_job(job_of(OBJECT | {"spec": spec, "status": status}), now=NOW), 80)
+    assert "N=4 b=2 shards=3" in text
+
+
 def test_the_view_shows_who_serves_and_mirrors_each_part():
     places = [{"servedBy": 0}, {"servedBy": 2}, {"servedBy": 2, "mirroredBy": 0}]
     shards = [{"index": i, "phase": "Running", "node": "node-z", **place} for i, place in enumerate(places)]

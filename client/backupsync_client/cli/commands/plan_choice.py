@@ -52,7 +52,7 @@ def planned_shards(advice: Advice, run: TraceStats) -> int:
         return advice.sharding.recommended.shards
     if drops_shards(advice, run):
         return 1
-    return run.job.spec.aggregation.shards or 1
+    return run.job.spec.aggregation.shard_replicas or 1
 
 
 def optional_speedups(advice: Advice, run: TraceStats) -> dict[str, str]:

@@ -58,7 +58,7 @@ def set_options(advice: Advice, run: TraceStats) -> str:
 def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
     """Return the fields for this number of shards, with mirrors unless the job has turned them off."""
     fields: dict[str, object] = {}
-    if shards != (spec.aggregation.shards or 1):
+    if shards != (spec.aggregation.shard_replicas or 1):
         fields["aggregation.shards"] = shards
     if shards == 1 and spec.aggregation.mirror_shards:
         fields["aggregation.mirrorShards"] = None

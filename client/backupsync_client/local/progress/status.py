@@ -162,7 +162,7 @@ def _title(snapshot: Snapshot) -> Text:
     name = snapshot.job.metadata.name
     mode = kind_of(snapshot.job.spec).mode
     title = Title(
-        name, phase_of(snapshot), mode, workers, backups, aggregation.steps, aggregation.shards
+        name, phase_of(snapshot), mode, workers, backups, aggregation.steps, aggregation.shard_replicas
     ).render(live, workers + backups)
     if status is not None and status.epoch > 1:
         title.append(f"  aggregator attempt {status.epoch}", "dim")
