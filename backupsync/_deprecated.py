@@ -1,14 +1,20 @@
 """Exported names that the project no longer uses. `_compat.txt` maps their old paths to this module."""
 
-from collections.abc import Iterator
+import statistics
+from collections.abc import Iterable, Iterator
 
+from backupsync.control_api import MemberStatus
 from backupsync.kube import template_validation
 from backupsync.kube.template_validation import container_of, template_of
 from backupsync.report.builder import WorkersByIteration
 from backupsync.report.trace_history import History
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.stragglers import SlowSpec
 
-__all__ = ["Places", "container_of", "template_of", "template_problems"]
+__all__ = ["SLOW_RATIO", "Places", "container_of", "slowness", "template_of", "template_problems"]
+
+SLOW_RATIO = SlowSpec().ratio
+"""The default of `slowness`."""
 
 
 class Places(WorkersByIteration):
@@ -22,6 +28,15 @@ class Places(WorkersByIteration):
                 starts.append((gradient.iteration, gradient.attempt))
         sizes = [(line.iteration, line.required, line.backups) for line in history.resized]
         super().__init__(history.aggregation, sizes, attempts)
+
+
+def slowness(members: Iterable[MemberStatus], ratio: float = SLOW_RATIO) -> dict[int, float]:
+    """Map each rank whose busy time exceeds the median by `ratio` to that factor."""
+    busy = {m.rank: m.busy_p50_seconds for m in members if m.busy_p50_seconds and m.state == "Live"}
+    if len(busy) < 2:
+        return {}
+    middle = statistics.median(busy.values())
+    return {rank: value / middle for rank, value in busy.items() if value > ratio * middle}
 
 
 def template_problems(job: BackupSyncJob) -> Iterator[str]:

@@ -1,17 +1,12 @@
 """Formats times, counts and metrics for display."""
 
 import re
-import statistics
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
-from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
+from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import percent
 from backupsync.runtime.logs import printable
-from backupsync.spec.stragglers import SlowSpec
 from backupsync.status_fields import AppliedRule, JobTime, TrainingMetrics
-
-SLOW_RATIO = SlowSpec().ratio
-"""The default of `slowness`."""
 
 _MAX_EXACT = 1e12
 """Integers below this are shown with all digits."""
@@ -80,18 +75,6 @@ def evaluation_text(metrics: Mapping[str, float], evaluated: int | None, iterati
     """Format evaluation metrics, with the `evaluated` iteration if it is not the current one."""
     is_older = metrics and evaluated not in (None, iteration)
     return metrics_text(metrics) + (f" (iteration {count(evaluated)})" if is_older else "")
-
-
-def slowness(members: Iterable[MemberStatus], ratio: float = SLOW_RATIO) -> dict[int, float]:
-    """Map each rank whose busy time exceeds the median by `ratio` to that factor.
-
-    It is kept for programs that import it. The views take slow workers from the job's status.
-    """
-    busy = {m.rank: m.busy_p50_seconds for m in members if m.busy_p50_seconds and m.state == "Live"}
-    if len(busy) < 2:
-        return {}
-    middle = statistics.median(busy.values())
-    return {rank: value / middle for rank, value in busy.items() if value > ratio * middle}
 
 
 def chief_wait(chief: ChiefStatus | None) -> str:
