@@ -144,7 +144,6 @@ def _problems(field: str, config: Mapping[str, Any]) -> list[Problem]:
                 f"{field}.name", repr(name), f"is called {TRAINER_ALIASES[name]} here, as in transformers"
             )
         ]
-    classes.setdefault("ReduceLROnPlateau", object)
     unknown = name_problem(f"{field}.name", name, classes, _UNSUPPORTED, "torch.optim.lr_scheduler")
     if unknown:
         return [unknown]
