@@ -163,6 +163,7 @@ def _with_cause(ctx: Context, reading: Reading, verdict: WorkerHealth) -> Worker
     if reading.sample is None:
         return verdict
     healthy = {rank for rank, measure in ctx.window.measures.items() if not measure.slow}
+    healthy.discard(verdict.rank)  # a straggler may be below the threshold without having recovered
     peers = [peer.sample for peer in ctx.readings if peer.sample is not None and peer.member.rank in healthy]
     cause, description = cause_of(reading.sample, peers)
     if not cause:

@@ -97,6 +97,15 @@ def test_every_health_state_has_a_reason(state):
     assert [v.rank for v in result.verdicts] == list(range(6))
 
 
+def test_a_straggler_below_the_threshold_is_not_one_of_its_own_peers():
+    job = SimulatedJob(mode="Observe").warm().slow(3)
+    job.close(6)
+    factors = {0: 0.9, 1: 0.9, 2: 1.0, 3: 1.4, 4: 1.1, 5: 1.1}
+    job.factor = lambda member: factors[member.rank]
+    verdict = job.verdict(3, job.close())
+    assert mentions(verdict.reason, "no longer slow", "0.224 s", "0.16 s on its peers")
+
+
 def test_a_burst_of_five_windows_is_left_alone():
     job = SimulatedJob().warm().slow(3)
     job.close(5)
