@@ -70,7 +70,7 @@ def test_n_and_b_change_live_and_no_other_pod_restarts(ns: Namespace) -> None:
 
 
 def test_a_suspended_job_has_no_pods_and_resumes_from_its_checkpoint(ns: Namespace) -> None:
-    slow = {"entrypoint": "linear:Linear", "args": {"step_seconds": 0.1}}
+    slow = {"entrypoint": "linear:Slowing"}  # it cannot finish before it has been suspended
     training = {"iterations": 80}
     job = ns.start_durable("resting", program=slow, training=training, checkpoint={"everyIterations": 1000})
     job.wait_for_iteration(10)

@@ -41,6 +41,18 @@ class Linear(Program):
         return {"mse": nn.functional.mse_loss(model(self.x), self.y).item()}
 
 
+class Slowing(Linear):
+    """In a worker's first attempt, each step takes a tenth longer than the last. Later attempts are fast.
+
+    The first attempts keep training, but would need over half an hour for 80 steps.
+    """
+
+    def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
+        if self.attempt == 1:
+            time.sleep(0.1 * 1.1**self.steps)
+        return super().loss(model, batch)
+
+
 class Wide(Linear):
     """Has 1 MB of parameters, so that the aggregator has some work."""
 
