@@ -6,9 +6,11 @@ UNSCHEDULABLE = groups.PODS.declare(
     "Unschedulable",
     "No node has enough capacity, or none matches the selectors, affinity, taints or volumes. The message "
     "is the scheduler's, node by node. With `hostNetwork`, a node fits only one worker and one aggregator, "
-    "because they use host ports.",
+    "because they use host ports. If the job's PVC is not bound because its StorageClass does not exist, or "
+    "because the cluster has no default class, the message says that instead.",
     remedy="Lower `requests`, add nodes, or correct the selector. `backupsync scale NAME --workers N` works "
-    "while the job waits.",
+    "while the job waits. If a StorageClass is missing, create it or make one the default, and the job "
+    "continues.",
 )
 SCHEDULING_GATED = groups.PODS.declare(
     "SchedulingGated",
@@ -56,7 +58,9 @@ FAILED_MOUNT = groups.PODS.declare(
     "The kubelet cannot mount a volume, usually because its ConfigMap, Secret or key is missing. Other "
     "warnings of the kubelet, such as `FailedAttachVolume`, appear under their own reasons, too. Those "
     "that are common during a healthy start are reported only after 30 seconds.",
-    remedy="Create what the message names; the kubelet retries. After a node was lost, see [lost "
+    remedy="Create what the message names, such as the ConfigMap of `program.configMap` with `kubectl create "
+    "configmap NAME --from-file=train.py`. The job continues when the kubelet retries, which can take two "
+    "minutes. After a node was lost, see [lost "
     "nodes](../guide/operations.md#lost-nodes).",
 )
 INITIALIZING = groups.PODS.declare(

@@ -1,7 +1,7 @@
 """Collects what the planner needs to know about a job: its pods, their nodes, its aggregator, its step times.
 
 Almost all of it comes from the informer cache and from the pollers, which run in the background. Only the
-events of pending pods and the access modes of a user's PVC are read from the API server.
+events of pending pods and of their claim, and the access modes of a user's PVC, are read from the API server.
 """
 
 from collections.abc import Callable
@@ -17,6 +17,7 @@ from backupsync.lifecycle.aggregator import overdue_seconds
 from backupsync.lifecycle.types import JobStatus, Observed, ReplicaId
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples
+from backupsync_operator.controller import missing_objects
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollTarget
 from backupsync_operator.controller.checkpoint_claims import deletion_message, has_shared_storage
 from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
@@ -44,7 +45,7 @@ class Observation(NamedTuple):
     grant: Grant
     observed: Observed
     needs_pod_events: bool
-    """Whether a pod is pending for a reason that only its events give. No watch reports those."""
+    """Whether a pod is pending for a reason that only events give. No watch reports those."""
 
 
 class JobObserver:
@@ -80,8 +81,13 @@ class JobObserver:
     async def observe(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observation:
         """Observe a job, to which Kueue has given `grant`."""
         observed = self._from_caches(record, job, grant)
-        needs_pod_events = any(map(pod_observer.is_pending_without_reason, observed.replicas))
-        observed = await self._with_pod_events(record, observed)
+        needs_pod_events = any(
+            pod_observer.is_pending_without_reason(replica) or missing_objects.waits_for_claim(replica)
+            for replica in observed.replicas
+        )
+        written_spec = (self._cache.job(record.key) or {}).get("spec", {})
+        observed = await self._with_pod_events(record, observed, written_spec)
+        observed = await self._with_claim_events(record, observed, written_spec)
         shared_storage = await has_shared_storage(self._api, record, job)
         placeholders = self._placeholders.observe(record, self._clock())
         observed = structs.replace(observed, shared_storage=shared_storage, placeholders=placeholders)
@@ -126,10 +132,28 @@ class JobObserver:
             key_accepted=self._pollers.token_accepted(record.key),
         )
 
-    async def _with_pod_events(self, record: JobRecord, observed: Observed) -> Observed:
+    async def _with_pod_events(self, record: JobRecord, observed: Observed, spec: Object) -> Observed:
         pods = self._cache.owned(PODS, record.key, record.uid)
         await record.pod_events.refresh(self._api, observed.replicas, pods, self._clock())
-        return structs.replace(observed, replicas=tuple(map(record.pod_events.explained, observed.replicas)))
+        replicas = tuple(
+            missing_objects.explain_config_map(replica, spec, record.key.namespace)
+            for replica in map(record.pod_events.explained, observed.replicas)
+        )
+        return structs.replace(observed, replicas=replicas)
+
+    async def _with_claim_events(self, record: JobRecord, observed: Observed, spec: Object) -> Observed:
+        claim = missing_objects.unbound_claim(self._cache, record.key)
+        if claim is None or not any(map(missing_objects.waits_for_claim, observed.replicas)):
+            return observed
+        event_message = await record.pod_events.claim_message(self._api, claim, self._clock())
+        message = missing_objects.describe_missing_class(claim, event_message, spec)
+        if not message:
+            return observed
+        replicas = tuple(
+            structs.replace(replica, message=message) if missing_objects.waits_for_claim(replica) else replica
+            for replica in observed.replicas
+        )
+        return structs.replace(observed, replicas=replicas)
 
     def _checkpoint_loss(self, record: JobRecord, place: CheckpointLocation) -> str:
         """Return why the job's checkpoints will be or were deleted with its claim, or an empty string."""

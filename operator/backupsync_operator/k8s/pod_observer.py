@@ -250,13 +250,18 @@ def _exit_message(code: int, reason: str) -> str:
 
 
 class PodEvents:
-    """The latest events of one job's pending pods; listed on demand, as a cluster has too many to watch."""
+    """The latest events of one job's pending pods, and of the claim that they wait for.
+
+    They are listed on demand, as a cluster has too many to watch.
+    """
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[str, str]] = {}
         """Reason and message by pod name."""
         self._read_at: dict[str, float] = {}
         self._next_read_at = 0.0
+        self._claim_message = ""
+        self._next_claim_read_at = 0.0
 
     async def refresh(
         self, api: Api, replicas: Iterable[Replica], pods: Mapping[str, Object], now: float
@@ -273,14 +278,22 @@ class PodEvents:
             return
         self._next_read_at = now + EVENT_READ_SECONDS
         for name in sorted(overdue, key=self._read_at.__getitem__)[:MAX_PODS_PER_READ]:
-            meta = pods[name]["metadata"]
-            try:  # by uid: a pod of an earlier job may have had the same name
-                events = await api.select(EVENTS, meta["namespace"], f"involvedObject.uid={meta['uid']}")
-            except ApiError as error:  # the Role of an earlier version may not allow listing events
-                _log.info("cannot read the events of pod %s: %s", name, error)
+            events = await _list_events(api, pods[name])
+            if events is None:
                 return
             self._newest[name] = cause(events)
             self._read_at[name] = now
+
+    async def claim_message(self, api: Api, claim: Object, now: float) -> str:
+        """Return the message of an unbound claim's newest event, reading its events if that is due."""
+        created = seconds_of(claim["metadata"].get("creationTimestamp")) or 0.0
+        if now < created + EVENT_READ_SECONDS:
+            return ""
+        if now >= self._next_claim_read_at:
+            self._next_claim_read_at = now + EVENT_READ_SECONDS
+            newest = max(await _list_events(api, claim) or (), key=_order, default={})
+            self._claim_message = str(newest.get("message") or "")
+        return self._claim_message
 
     def explained(self, replica: Replica) -> Replica:
         """Return `replica` with the reason that its events give, if its status gives none."""
@@ -288,6 +301,16 @@ class PodEvents:
         if not reason or not is_pending_without_reason(replica):
             return replica
         return structs.replace(replica, reason=reason, message=message)
+
+
+async def _list_events(api: Api, subject: Object) -> list[Object] | None:
+    """Return the events of a pod or a claim, or None if they cannot be read."""
+    meta = subject["metadata"]
+    try:  # by uid: an object of an earlier job may have had the same name
+        return await api.select(EVENTS, meta["namespace"], f"involvedObject.uid={meta['uid']}")
+    except ApiError as error:  # the Role of an earlier version may not allow listing events
+        _log.info("cannot read the events of %s: %s", meta["name"], error)
+        return None
 
 
 def is_pending_without_reason(replica: Replica) -> bool:
