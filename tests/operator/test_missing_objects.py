@@ -107,6 +107,16 @@ def test_the_newest_event_of_a_claim_is_read_once_in_each_interval():
     assert api.requested == ["claim", "claim"]
 
 
+def test_many_starting_shards_do_not_delay_the_events_of_the_first_worker():
+    ids = [ReplicaId(role, rank, 1) for role in ("shard", "worker") for rank in range(128)]
+    ids = [ReplicaId("aggregator", 0, 1), ReplicaId("chief", 0, 1), *ids]
+    replicas = [Replica(id=id_, phase="Pending", node="a", pod=f"{id_.role}-{id_.rank}") for id_ in ids]
+    pods = {replica.pod: {"metadata": {"namespace": "team", "uid": replica.pod}} for replica in replicas}
+    api = GivenEvents()
+    asyncio.run(PodEvents().refresh(api, replicas, pods, EVENT_READ_SECONDS))
+    assert api.requested == ["aggregator-0", "chief-0", "shard-0", "worker-0"]
+
+
 async def lose_class(cluster, pod):
     """Do what Kubernetes does for the job's claim and its pod if the claim's class does not exist."""
     await cluster.until("the pod", lambda: cluster.api.get("pods", pod))

@@ -30,6 +30,7 @@ Part = Mapping[str, Any]
 EVENT_READ_SECONDS: Final = 10.0
 """How long a pod may be pending before its events are read, and the interval between reads."""
 MAX_PODS_PER_READ: Final = 4
+"""Limits the requests for a large job, and is enough for one pod of each role."""
 PULLING: Final = reasons.PULLING
 _NOT_BLOCKING: Final = (
     "FailedScheduling",  # the pod has been scheduled since
@@ -269,7 +270,7 @@ class PodEvents:
         """Read the events of overdue pods if that is due, starting with those read least recently."""
         overdue = [
             r.pod
-            for r in replicas
+            for r in sorted(replicas, key=lambda replica: replica.id.rank)  # one of each role comes first
             if is_pending_without_reason(r) and now >= (r.created or 0.0) + EVENT_READ_SECONDS
         ]
         self._newest = {name: newest for name, newest in self._newest.items() if name in overdue}
