@@ -144,3 +144,19 @@ def test_a_job_names_its_missing_class_and_trains_once_its_claim_is_bound(run, m
             await cluster.until("training", lambda: cluster.state() == "Running")
 
     run(body)
+
+
+def test_a_job_that_waits_for_its_upload_names_its_missing_class(run, monkeypatch):
+    monkeypatch.setattr("backupsync_operator.k8s.pod_observer.EVENT_READ_SECONDS", 0.05)
+
+    async def body(cluster):
+        program = {"entrypoint": "digits:Digits", "archive": {"sha256": "a" * 64}}
+        async with cluster.operator():
+            await cluster.api.put(
+                "backupsyncjobs", job(program=program, **long_form(storageClassName="fast"))
+            )
+            await lose_class(cluster, "digits-upload")
+            await cluster.until("the class", lambda: '"fast"' in cluster.condition("Accepted")["message"])
+            assert cluster.condition("Accepted")["reason"] == "UploadPending"
+
+    run(body)

@@ -4,6 +4,7 @@ The upload pod exits with 0 once the archive is complete. Until then the job is 
 it takes no GPUs, and an interrupted upload starts nothing.
 """
 
+import time
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -12,9 +13,10 @@ from backupsync.kube import names, pod_status
 from backupsync.lifecycle.pending_pods import TRANSIENT_REASONS
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_operator import render
-from backupsync_operator.controller import checkpoint_claims
+from backupsync_operator.controller import checkpoint_claims, missing_objects
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
 from backupsync_operator.controller.executor import MAX_BACKOFF_SECONDS, SHORT_BACKOFF_SECONDS
+from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import CLAIMS, PODS
@@ -51,7 +53,19 @@ class ProjectUploads:
         incomplete = _state_of(name, pod.get("status") or {})
         if incomplete is None:
             await self._children.delete(PODS, pod, 0.0)
+        elif incomplete.reason == reasons.UPLOAD_PENDING:
+            return await self._with_claim_events(record, incomplete)
         return incomplete
+
+    async def _with_claim_events(self, record: JobRecord, pending: IncompleteUpload) -> IncompleteUpload:
+        """Name the missing StorageClass, if the checkpoint claim is unbound for that reason."""
+        claim = missing_objects.unbound_claim(self._store, record.key)
+        if claim is None:
+            return pending
+        spec = (self._store.job(record.key) or {}).get("spec", {})
+        event_message = await record.pod_events.claim_message(self._api, claim, time.time())
+        message = missing_objects.describe_missing_class(claim, event_message, spec) or pending.message
+        return IncompleteUpload(pending.reason, message, pod_observer.EVENT_READ_SECONDS)
 
     async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
         """Create the claims and the pod, or return what prevents that."""
