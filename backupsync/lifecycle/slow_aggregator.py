@@ -15,6 +15,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.straggler_remediation import PAUSE_ANNOTATION, is_paused
 from backupsync.lifecycle.types import AggregatorMove, Replica
 from backupsync.lifecycle.types.changes import SlowAggregatorStateChanges
+from backupsync.spec import suggestions
 from backupsync.spec.quantities import cpu_limit_of, parse_quantity
 from backupsync.spec.stragglers import StragglerMode, StragglerRule
 from backupsync.stragglers import break_even
@@ -245,9 +246,10 @@ def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timi
         message = (
             f"moving the aggregator from node {move.node} to node {replica.node} did not help: iterations "
             f"take {duration(timing.iteration_seconds)}, and took {duration(before.iteration_seconds)}; it "
-            "stays there; raise resources.requests.cpu in spec.aggregator.template, or set "
-            "spec.aggregation.shards"
+            "stays there; raise resources.requests.cpu in spec.aggregator.template"
         )
+        if suggestions.allows_shards(draft.spec):
+            message += ", or set spec.aggregation.shards"
         _update(draft, useless_moves=draft.status.slow_aggregator.useless_moves + 1)
         draft.update(
             stragglers=with_suspicion(draft.status.stragglers, move.node, draft.now, -_SUSPICION_WEIGHT)

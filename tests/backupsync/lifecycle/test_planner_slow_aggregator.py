@@ -204,6 +204,16 @@ def test_moves_respect_the_cooldown_and_the_budget():
     assert world.epoch.attempt == 4
 
 
+@pytest.mark.parametrize(("mode", "advised"), [("Sync", True), ("Async", False)])
+def test_shards_are_advised_only_to_a_job_that_accepts_them(world, mode, advised):
+    world.aggregation = {"workers": 3, "backupWorkers": 0, "mode": mode}
+    world.settle()
+    move(world)
+    report(world, ALWAYS_SLOW, "node-b")
+    assert mentions(message(world), "did not help")
+    assert ("aggregation.shards" in message(world)) == advised
+
+
 def test_a_move_that_did_not_help_clears_the_node_and_raises_the_price(world):
     move(world)
     report(world, ALWAYS_SLOW, "node-b")
