@@ -20,7 +20,12 @@ _SAMPLES_MARGIN: Final = 2
 """A window should hold this many times `window.samples` on average, so that few windows fall short of it."""
 SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
-_MEMORY_ADVICE: Final = {"chief": SMALLER_SCRIPT_BATCH, "shard": "raise spec.aggregation.shards"}
+_MEMORY_ADVICE: Final = {
+    "aggregator": "",
+    "chief": SMALLER_SCRIPT_BATCH,
+    "shard": "raise spec.aggregation.shards",
+}
+"""What lowers the memory use of each role but workers. The batch size does not affect the aggregator."""
 SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 STRAGGLER_EVENTS: Final = (
     reasons.SPLIT_CHANGED,
@@ -77,7 +82,8 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:
         advice = _MEMORY_ADVICE.get(replica.id.role, memory_advice)
-        remedy = f"exit code 137, which usually means out of memory; {advice}, or give it more memory"
+        options = ", or ".join(filter(None, (advice, "give it more memory")))
+        remedy = f"exit code 137, which usually means out of memory; {options}"
         return f"{remedy}; {text}" if text else remedy
     signal = killed_by(replica.exit_code)
     if signal and not text.startswith("the program exited with"):

@@ -107,7 +107,7 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
     elif has_unusable_gpu(replica):
         _handle_unusable_gpu(draft, member, replica)
     elif member.candidate:
-        _drop_surge_replica(draft, member, describe_exit(replica))
+        _drop_surge_replica(draft, member, describe_exit(replica, draft.kind.memory_advice))
     elif replica.starts < member.starts and not draft.observed.pods:
         draft.note(f"{name_of(replica.id)} will restart in place")
     elif _may_have_finished(draft, member, replica):

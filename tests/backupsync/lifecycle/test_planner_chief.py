@@ -5,6 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 from simulated_chief import ChiefWorld
 
+from backupsync.lifecycle import with_candidate
 from backupsync.lifecycle.types import EmitEvent, ReplicaId, Start, Stop
 
 BACKENDS = pytest.mark.parametrize("pods", [False, True])
@@ -62,6 +63,18 @@ def test_the_job_succeeds_only_once_the_chief_has_exited(pods):
     world.exit(world.chief, 0)
     world.settle()
     assert (outcome(world), world.alive()) == (("Succeeded", "Completed"), [])
+
+
+@pytest.mark.parametrize("role", ["aggregator", "worker"])
+def test_advice_on_memory_names_no_field_that_is_left_to_the_script(role):
+    world = training()
+    world.status = with_candidate(world.status, 1)
+    world.reconcile()
+    world.boot()
+    world.oom(max((id_ for id_ in world.alive() if id_.role == role), key=lambda id_: id_.attempt))
+    events = [action.message for action in world.reconcile().actions if isinstance(action, EmitEvent)]
+    (advice,) = [message for message in events if "more memory" in message]
+    assert "spec.training" not in advice
 
 
 def test_the_job_succeeds_without_the_aggregator():
