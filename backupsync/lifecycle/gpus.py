@@ -15,7 +15,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
-from backupsync.spec import BelowQuorum
+from backupsync.spec import BelowQuorum, suggestions
 from backupsync.spec.pods import gpus_in
 
 _MAX_NODES: Final = 32
@@ -88,8 +88,7 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
         remark = Remark(
             reasons.GPUS_IDLE,
             f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker",
-            "set spec.worker.processes to Auto for one process per GPU, or to 1 if the program uses the "
-            "other GPUs itself",
+            suggestions.idle_gpus_remedy(draft.spec),
         )
         draft.update(remarks=(*others, remark))
         draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)

@@ -34,8 +34,8 @@ WORKER_REPLACED = groups.EVENTS.declare(
 GPUS_IDLE = groups.EVENTS.declare(
     "GpusIdle",
     "Each worker has several GPUs but one process, and `spec.worker.processes` is not set.",
-    remedy="Set it to [`Auto`](../advanced/gpus.md#how-many-processes), or to 1 if the program uses the other "
-    "GPUs itself.",
+    remedy="Set it to [`Auto`](../advanced/gpus.md#how-many-processes), or to 1 if the program uses the "
+    "other GPUs itself. The message names the fields that must change with it, such as `training.batchSize`.",
 )
 GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
     "GpuWorkersShareNode",
