@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import string
+import sys
 from contextlib import ExitStack
 from enum import StrEnum
 from importlib.resources import files
@@ -31,6 +32,14 @@ class Template(StrEnum):
     PROGRAM = "program"
 
 
+_DESCRIPTIONS: Final = {
+    Template.PROGRAM: "a model, a dataset and a loss; BackupSync runs the loop",
+    Template.DDP: "a torchrun script that does not import BackupSync",
+    Template.LOOP: "a plain PyTorch loop with its own optimizer",
+    Template.TRAINER: "a script with Hugging Face's Trainer",
+    Template.LIGHTNING: "a Lightning script",
+}
+"""The choices on a terminal, in the order in which they are shown."""
 _MANIFESTS: Final = {Template.PROGRAM: "program.yaml", Template.DDP: "ddp.yaml"}
 _REQUIREMENTS: Final = {
     Template.TRAINER: {"transformers": ">=4.57.1,<6", "accelerate": ">=1.3,<2"},
@@ -52,7 +61,7 @@ def init(
         ),
     ] = None,
     template: Annotated[
-        Template,
+        Template | None,
         typer.Option(
             "--template",
             "-t",
@@ -60,9 +69,10 @@ def init(
             help="program: a model, a dataset and a loss, with the optimizer in the manifest. ddp: a "
             "torchrun script that does not import BackupSync. loop, trainer and lightning: a plain PyTorch "
             "loop, a script with Hugging Face's Trainer, and a Lightning script. These three run with a "
-            "chief, one more copy of the script that runs its optimizer.",
+            "chief, one more copy of the script that runs its optimizer. (default: ask on a terminal, and "
+            "loop elsewhere)",
         ),
-    ] = Template.LOOP,
+    ] = None,
     name: Annotated[
         str | None,
         typer.Option("--name", metavar="NAME", help="Name of the job. (default: the directory's name)"),
@@ -70,7 +80,8 @@ def init(
 ) -> None:
     """Write a working example to start from: train.py and job.yaml.
 
-    For a new model, use `backupsync init --template program`. To try DDP mode, use `--template ddp`.
+    For a new model, use the template `program`. To try DDP mode, use `ddp`. On a terminal, the command asks
+    which one you want, unless you pass `--template`.
 
     The example trains on a CPU and downloads nothing. Start it with `backupsync run job.yaml`, and then
     replace its model and data with your own. Existing files are never overwritten.
@@ -78,9 +89,46 @@ def init(
     directory = directory or Path()
     if name is None:
         name = job_name_of(Path(f"{directory.resolve().name}.py"))
+    _refuse_to_overwrite(directory)
+    if template is None:
+        is_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))
+        template = _ask_for_template() if is_terminal else Template.LOOP
     _write(directory, _render(template, name))
     typer.echo(f"Wrote {directory / _SCRIPT} and {directory / _MANIFEST} for the job {name}.")
     typer.echo(_next_steps(directory, template))
+
+
+def _refuse_to_overwrite(directory: Path) -> None:
+    """Raise BackupSyncError if one of the files exists."""
+    if taken := [str(directory / name) for name in (_SCRIPT, _MANIFEST) if os.path.lexists(directory / name)]:
+        raise BackupSyncError(
+            f"{' and '.join(taken)} would be overwritten; name another directory, as in "
+            "`backupsync init my-job`"
+        )
+
+
+def _ask_for_template() -> Template:
+    """Ask until the answer is a template's name or number. Raises BackupSyncError if the input ends."""
+    answers = {"": Template.PROGRAM}
+    typer.echo("Which example do you want to start from?\n")
+    for number, (template, description) in enumerate(_DESCRIPTIONS.items(), start=1):
+        typer.echo(f"  {number}  {template:<9}  {description}")
+        answers[str(number)] = template
+        answers[template.value] = template
+    while True:
+        try:
+            answer = input(f"\nTemplate [{Template.PROGRAM}]: ").strip()
+        except EOFError:
+            typer.echo()
+            raise BackupSyncError(
+                "no template was chosen, so nothing was written; answer the question, or pass --template"
+            ) from None
+        except KeyboardInterrupt:
+            typer.echo()  # so that the shell's prompt begins on a new line
+            raise
+        if answer.lower() in answers:
+            return answers[answer.lower()]
+        typer.echo(f"{answer!r} is not a template; enter a name from the list, or its number.")
 
 
 def _render(template: Template, name: str) -> dict[str, str]:
@@ -100,11 +148,6 @@ def _render(template: Template, name: str) -> dict[str, str]:
 
 def _write(directory: Path, texts: dict[str, str]) -> None:
     """Create all the files or none of them. Raises BackupSyncError."""
-    if taken := [str(directory / name) for name in texts if os.path.lexists(directory / name)]:
-        raise BackupSyncError(
-            f"{' and '.join(taken)} would be overwritten; name another directory, as in "
-            "`backupsync init my-job`"
-        )
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as undo:
