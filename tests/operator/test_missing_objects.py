@@ -7,7 +7,11 @@ from message_facts import mentions
 from operator_cluster import forever, job
 
 from backupsync.lifecycle.types import Replica, ReplicaId
-from backupsync_operator.controller.missing_objects import describe_missing_class, explain_config_map
+from backupsync_operator.controller.missing_objects import (
+    describe_missing_class,
+    explain_claim,
+    explain_config_map,
+)
 from backupsync_operator.k8s.pod_observer import EVENT_READ_SECONDS, PodEvents
 
 NO_CONFIG_MAP = 'MountVolume.SetUp failed for volume "code" : configmap "my-code" not found'
@@ -71,9 +75,24 @@ def test_a_missing_class_is_named_with_the_field_that_the_user_wrote(event, spec
     assert ("spec.checkpoint.storage" in message) == (spec is SHORT)
 
 
-@pytest.mark.parametrize("event", ["", "Waiting for a volume to be created by the external provisioner"])
-def test_a_claim_that_is_being_provisioned_lacks_no_class(event):
-    assert describe_missing_class(CLAIM, event, SHORT) == ""
+@pytest.mark.parametrize(
+    ("scheduler", "event", "facts"),
+    [
+        (
+            UNBOUND,
+            "ReadWriteMany is not supported",
+            ["unbound immediate", "digits-checkpoint", "ReadWriteMany"],
+        ),
+        (UNBOUND, "", []),
+        ("0/2 nodes are available: 2 Insufficient cpu.", NO_CLASS_SET, []),
+    ],
+)
+def test_another_cause_of_an_unbound_claim_follows_the_schedulers_message(scheduler, event, facts):
+    replica = Replica(
+        id=ReplicaId("worker", 0, 1), phase="Pending", reason="Unschedulable", message=scheduler
+    )
+    message = explain_claim(replica, CLAIM, event, SHORT).message
+    assert mentions(message, *facts) if facts else message == scheduler
 
 
 class GivenEvents:

@@ -71,6 +71,15 @@ def unbound_claim(cache: InformerCache, key: Key) -> Object | None:
     return claim if claim is not None and claim["status"].get("phase") == "Pending" else None
 
 
+def explain_claim(replica: Replica, claim: Object, event_message: str, spec: Object) -> Replica:
+    """Add what the newest event of an unbound claim says to the message of a replica that waits for it."""
+    if not event_message or not waits_for_claim(replica):
+        return replica
+    # Other causes may pass. They keep the scheduler's words, which the planner reports only if they last.
+    other_cause = f"{replica.message.rstrip('.')}; PVC {claim['metadata']['name']}: {event_message}"
+    return structs.replace(replica, message=describe_missing_class(claim, event_message, spec) or other_cause)
+
+
 def describe_missing_class(claim: Object, event_message: str, spec: Object) -> str:
     """Return the cause and the remedy if a claim's event says that it lacks a StorageClass; else empty."""
     name = claim["metadata"]["name"]

@@ -146,11 +146,8 @@ class JobObserver:
         if claim is None or not any(map(missing_objects.waits_for_claim, observed.replicas)):
             return observed
         event_message = await record.pod_events.claim_message(self._api, claim, self._clock())
-        message = missing_objects.describe_missing_class(claim, event_message, spec)
-        if not message:
-            return observed
         replicas = tuple(
-            structs.replace(replica, message=message) if missing_objects.waits_for_claim(replica) else replica
+            missing_objects.explain_claim(replica, claim, event_message, spec)
             for replica in observed.replicas
         )
         return structs.replace(observed, replicas=replicas)
