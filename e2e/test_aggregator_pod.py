@@ -48,7 +48,7 @@ def test_without_a_durable_checkpoint_the_job_fails_instead_of_restarting(ns: Na
     ns.api.delete("pod", ns.name, name_of(pod))
     condition = job.wait_until_failed()
     assert condition["reason"] == "NoCheckpoint"
-    assert "volumeClaimTemplate" in condition["message"]
+    assert "checkpoint.storage" in condition["message"]
 
 
 @pytest.mark.full

@@ -255,7 +255,7 @@ _CHIEF: Final = replace(
     why_aggregator_left="was terminated, or handed over because the chief had to reconnect",
     shutdown_request="tell the chief to save, and all replicas to exit",
     download_command="get-files",
-    keep_model="set spec.checkpoint.volumeClaimTemplate",
+    keep_model="set spec.checkpoint.storage to a size such as 10Gi",
     memory_advice=SMALLER_SCRIPT_BATCH,
     early_exit_advice="the script must run its training loop on the workers too, not only on the chief",
 )

@@ -438,6 +438,8 @@ class JobKind:
     why_aggregator_left: str = "was asked to exit by something other than BackupSync"
     shutdown_request: str = SAVE_AND_EXIT
     download_command: str = "get-model"
-    keep_model: str = "set spec.checkpoint.volumeClaimTemplate, or set spec.checkpoint.path to an s3:// URL"
+    keep_model: str = (
+        "set spec.checkpoint.storage to a size such as 10Gi, or spec.checkpoint.path to an s3:// URL"
+    )
     memory_advice: str = SMALLER_BATCH
     early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'

@@ -21,7 +21,7 @@ from backupsync.runtime.exit_codes import Exit
 SUSPEND_REFUSED: Final = (
     "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
     "checkpoints with the aggregator's pod. To stop the job, delete it; to make the next one suspendable, "
-    "set spec.checkpoint.volumeClaimTemplate"
+    "set spec.checkpoint.storage"
 )
 
 

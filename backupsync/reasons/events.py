@@ -6,7 +6,7 @@ MODEL_NOT_KEPT = groups.EVENTS.declare(
     "ModelNotKept",
     "The job is accepted, but its checkpoints and its model are written to an `emptyDir`, so they are lost "
     "when the job ends.",
-    remedy="Delete the job, and run it with `spec.checkpoint.volumeClaimTemplate` or an [object "
+    remedy="Delete the job, and run it with a volume, such as `checkpoint.storage: 10Gi`, or an [object "
     "store](../advanced/object-stores.md). While it trains, `get-model` fetches its latest checkpoint.",
 )
 QUEUE_UNCHANGED = groups.EVENTS.declare(

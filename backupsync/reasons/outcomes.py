@@ -102,8 +102,8 @@ NO_CHECKPOINT = groups.FAILED.declare(
     "pod, deleted, or [not restored](../guide/operations.md#restore-a-job). With a chief: the chief was "
     "restarted, and its script did not resume. A job never silently restarts from iteration 0.",
     remedy="With a chief, make the script save checkpoints and load the latest one. Give the next job "
-    "durable storage: see [volumes](../guide/operations.md#checkpoints-and-volumes). If the checkpoints "
-    "exist elsewhere, name them in its `checkpoint.from`.",
+    "a [volume](../guide/operations.md#checkpoints-and-volumes), such as `checkpoint.storage: 10Gi`. If the "
+    "checkpoints exist elsewhere, name them in its `checkpoint.from`.",
 )
 NOTHING_TRAINED = groups.FAILED.declare(
     "NothingTrained",
