@@ -176,9 +176,9 @@ EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "In the median of the last 100 iterations, workers waited for longer than they computed, and shards "
     "would make the job at least 1.3 times as fast. The message names the cause: the aggregator's link, its "
     "CPU, or too few shards. Jobs on one host never get this warning.",
-    remedy="Suspend the job and set `aggregation.shards` as the message says, or let "
-    "[`plan`](../advanced/choose-n-and-b.md) compare the options. If the reported Gbit/s are far below the "
-    "link's speed, check the workers' links, and give the aggregator more CPUs.",
+    remedy="Suspend the job and set `aggregation.shards` as the message says, or to `Auto` for one shard per "
+    "worker. [`plan`](../advanced/choose-n-and-b.md) compares the options. If the reported Gbit/s are far "
+    "below the link's speed, check the workers' links, and give the aggregator more CPUs.",
 )
 BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(
     "BackupsWasted",
