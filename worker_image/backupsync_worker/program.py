@@ -24,8 +24,8 @@ _REQUIRED_METHODS: Final = ("model", "dataset", "loss")
 
 _NO_PYTHON_FILES: Final = (
     "that directory contains no Python files. Put the program next to the manifest for `backupsync run` or "
-    "`backupsync submit`; with `kubectl apply`, mount it from a ConfigMap at /program or build it into the "
-    "image"
+    "`backupsync submit`; with `kubectl apply`, put it into the ConfigMap that spec.program.configMap names, "
+    "or build it into the image"
 )
 
 
