@@ -182,9 +182,9 @@ FINISHED = groups.READY.declare(
 
 QUEUED = groups.SUSPENDED.declare(
     "Queued",
-    "The job has no pods, because the [queue](../advanced/queues.md) that its label names has no quota for it "
-    "yet, or has evicted it. The message comes from Kueue. The job starts, or resumes from its checkpoint, "
-    "when Kueue admits it. The event reports the wait for the first admission.",
+    "The job has no pods, because the [queue](../advanced/queues.md) that its label names has no quota for "
+    "it yet, or has evicted it. The message comes from Kueue. The job starts, or resumes from its "
+    "checkpoint, when Kueue admits it. The event reports the wait for the first admission.",
     also=[groups.READY, groups.EVENTS],
 )
 SUSPENDED = groups.SUSPENDED.declare(

@@ -82,8 +82,8 @@ FORBIDDEN = groups.PODS.declare(
     "Forbidden",
     "A quota, a LimitRange, a Pod Security level or an admission policy rejects the pod. The operator "
     "retries with a backoff of up to a minute. A job that has never trained instead gives its pods back to "
-    "an exceeded quota, and [waits for its turn](../advanced/queues.md#jobs-under-a-resourcequota). If waiting "
-    "cannot help, the job also reports [TemplateRefused](#templaterefused).",
+    "an exceeded quota, and [waits for its turn](../advanced/queues.md#jobs-under-a-resourcequota). If "
+    "waiting cannot help, the job also reports [TemplateRefused](#templaterefused).",
     remedy="The message names the quota or policy. The aggregator is created first, so workers cannot take "
     "its share of a quota. Wait, raise the quota, or adjust the template; everything that the operator adds "
     "satisfies `restricted`.",
