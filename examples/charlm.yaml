@@ -104,6 +104,7 @@ metadata:
 spec:
   program:
     entrypoint: charlm:CharacterModel
+    configMap: charlm-program  # on a cluster, the code comes from this ConfigMap
     args: {width: 64, layers: 2, length: 64}
   aggregation:
     workers: 2
@@ -128,14 +129,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/charlm
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: charlm-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

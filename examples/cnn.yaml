@@ -99,6 +99,7 @@ metadata:
 spec:
   program:
     entrypoint: cnn:ConvNet
+    configMap: cnn-program  # on a cluster, the code comes from this ConfigMap
   aggregation:
     workers: 3
     backupWorkers: 1
@@ -113,14 +114,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/cnn
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: cnn-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

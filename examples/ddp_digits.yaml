@@ -143,6 +143,7 @@ metadata:
 spec:
   program:
     script: ddp_digits.py
+    configMap: ddp-digits-program  # on a cluster, the code comes from this ConfigMap
     ddp: true
     resumes: true  # the script loads its own checkpoint, so a lost worker can be replaced
     argv: ["--steps", "300"]
@@ -157,11 +158,3 @@ spec:
     # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove program.resumes.
     volumeClaimTemplate:
       spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: ddp-digits-program}}

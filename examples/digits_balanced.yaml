@@ -57,6 +57,7 @@ metadata:
 spec:
   program:
     entrypoint: digits:Digits
+    configMap: digits-balanced-program  # on a cluster, the code comes from this ConfigMap
     args: {hidden: 64}
   aggregation:
     workers: 3
@@ -74,14 +75,4 @@ spec:
   checkpoint:
     path: out/digits-balanced
     everyIterations: 50
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: digits-balanced-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -57,6 +57,7 @@ metadata:
 spec:
   program:
     entrypoint: digits:Digits
+    configMap: digits-sharded-program  # on a cluster, the code comes from this ConfigMap
     args: {hidden: 64}
   aggregation:
     workers: 2
@@ -77,17 +78,7 @@ spec:
   checkpoint:
     path: out/digits-sharded
     everyIterations: 50
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: digits-sharded-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model
   # Workers and shards may run on spot machines. Keep the aggregator on a stable node, by a label of yours:
   # aggregator: {template: {spec: {nodeSelector: {pool: stable}}}}
   # Optional: shards run beside the workers by default. Each needs memory for two parts of the model.

@@ -61,6 +61,7 @@ metadata:
 spec:
   program:
     entrypoint: gpt2:GPT2
+    configMap: gpt2-program  # on a cluster, the code comes from this ConfigMap
     args: {name: openai-community/gpt2, length: 128}  # distilbert/distilgpt2 is two thirds of its size
   aggregation:
     workers: 2
@@ -80,14 +81,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/gpt2
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: gpt2-program}}
+    storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model

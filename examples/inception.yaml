@@ -91,6 +91,7 @@ metadata:
 spec:
   program:
     entrypoint: inception:Inception
+    configMap: inception-program  # on a cluster, the code comes from this ConfigMap
   aggregation:
     workers: 2
     backupWorkers: 1
@@ -105,14 +106,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/inception
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: inception-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

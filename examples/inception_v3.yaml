@@ -68,6 +68,7 @@ metadata:
 spec:
   program:
     entrypoint: inception_v3:InceptionV3
+    configMap: inception-v3-program  # on a cluster, the code comes from this ConfigMap
     args: {images: "", size: 299, classes: 1000}  # images: /data/imagenet, if it is mounted there
   aggregation:
     workers: 4
@@ -85,15 +86,10 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/inception-v3
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 5Gi}}}
+    storage: 5Gi  # on a cluster, a volume that keeps the checkpoints and the model
   worker:
     template:
       spec:
         containers:
           - name: worker
             resources: {limits: {nvidia.com/gpu: 1}}
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: inception-v3-program}}

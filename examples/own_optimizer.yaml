@@ -132,6 +132,7 @@ metadata:
 spec:
   program:
     script: own_optimizer.py
+    configMap: own-optimizer-program  # on a cluster, the code comes from this ConfigMap
     chief: true
     argv: ["--steps", "300"]
   aggregation:
@@ -140,15 +141,4 @@ spec:
   stragglers:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
-    # On a cluster this volume is the chief's working directory. Without a default StorageClass, add a
-    # storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: own-optimizer-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the chief's working directory

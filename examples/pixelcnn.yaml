@@ -93,6 +93,7 @@ metadata:
 spec:
   program:
     entrypoint: pixelcnn:PixelCNN
+    configMap: pixelcnn-program  # on a cluster, the code comes from this ConfigMap
   aggregation:
     workers: 2
     backupWorkers: 1
@@ -107,14 +108,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/pixelcnn
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: pixelcnn-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -112,6 +112,7 @@ metadata:
 spec:
   program:
     script: ppo.py
+    configMap: ppo-program  # on a cluster, the code comes from this ConfigMap
     args: {steps: 128}
   aggregation:
     workers: 2
@@ -125,14 +126,4 @@ spec:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
     path: out/ppo
-    # On a cluster the model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: ppo-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

@@ -22,6 +22,4 @@ spec:
   checkpoint:
     path: out
     everyIterations: 100
-    # On a cluster, this volume keeps the results. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

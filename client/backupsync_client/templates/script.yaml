@@ -17,6 +17,4 @@ spec:
   stragglers:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
-    # On a cluster, this volume keeps the results. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+    storage: 1Gi  # on a cluster, a volume that keeps the files that the script writes
