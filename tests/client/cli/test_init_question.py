@@ -37,7 +37,7 @@ def on_a_terminal(folder, *answers, options=(), redirected=None):
     typed = 0
     with subprocess.Popen([*INIT, *options], cwd=folder, preexec_fn=take_the_terminal) as process:
         os.close(terminal)
-        with open(keyboard, "r+b", buffering=0) as device, suppress(OSError):  # EIO once it has exited
+        with os.fdopen(keyboard, "r+b", buffering=0) as device, suppress(OSError):  # EIO once it has exited
             while chunk := device.read(4096):
                 screen += chunk
                 if screen.count(PROMPT) > typed:
