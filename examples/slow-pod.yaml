@@ -1,6 +1,7 @@
 # One of three worker pods is slow. The operator finds it through Prometheus and replaces it, and RATE rises.
 #   kubectl apply -f examples/slow-pod.yaml
 #   kubectl get bsj slow-pod --watch
+# `backupsync run examples/slow-pod.yaml` trains the same model on this machine, where no worker is slow.
 # docs/guide/first-job-on-a-cluster.md explains what you see. The job is at the end of this file.
 apiVersion: v1
 kind: ConfigMap
@@ -11,13 +12,13 @@ data:
   slow_pod.py: |
     """A small classifier on a cluster with one slow pod, which the operator finds and replaces.
 
-    Each worker pauses now and then, and the backup worker exists to hide that. In one pod, runaway processes use
-    up the CPU limit. That pod occupies the backup, so the job waits for every pause until the pod is replaced.
+    Sleeps stand in for the steps of a large model, so the job needs little CPU. Each worker pauses now and then,
+    and the backup worker exists to hide that. One pod is slow all the time and occupies the backup, so the job
+    waits for every pause until that pod is replaced.
     """
 
     import re
     import socket
-    import subprocess
     import time
 
     import torch
@@ -26,15 +27,9 @@ data:
 
     from backupsync_worker import Program
 
-    SLOW_POD = "slow-pod-worker-2-1"
-    """Rank 2, attempt 1. Its replacement is attempt 2."""
-
 
     class Quadrants(Program):
         """Classify noisy points by their quadrant."""
-
-        def __init__(self) -> None:
-            self.runaways: list[subprocess.Popen[bytes]] = []
 
         def model(self) -> nn.Module:
             return nn.Sequential(nn.Linear(2, 32), nn.ReLU(), nn.Linear(32, 4))
@@ -43,11 +38,7 @@ data:
             return points(8192, seed=0)
 
         def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
-            pod = socket.gethostname()
-            if pod == SLOW_POD and not self.runaways:
-                self.runaways = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(24)]
-            if worker := re.fullmatch(r"slow-pod-worker-(\d+)-\d+", pod):
-                imitate_a_larger_model(rank=int(worker[1]))
+            imitate_a_large_model(pod=socket.gethostname())
             inputs, labels = batch
             return nn.functional.cross_entropy(model(inputs), labels)
 
@@ -63,14 +54,16 @@ data:
         return TensorDataset(exact + 0.2 * noise, 2 * (exact[:, 0] > 0) + (exact[:, 1] > 0))
 
 
-    def imitate_a_larger_model(rank: int) -> None:
-        """Give a step the same cost in every pod, and on any hardware."""
-        until = time.thread_time() + 0.015
-        while time.thread_time() < until:  # 15 ms of work for the CPU
-            pass
-        time.sleep(0.1)  # as if it waited for a GPU
-        # The workers take turns to pause for up to 0.7 s, as if they opened their next data file.
-        time.sleep(max(0.0, 0.7 - (time.time() - rank) % 3))
+    def imitate_a_large_model(pod: str) -> None:
+        """Sleep for the time of a step. A pod is named JOB-worker-RANK-ATTEMPT; a local run does not sleep."""
+        worker = re.fullmatch(r".+-worker-(?P<rank>\d+)-\d+", pod)
+        if worker is None:
+            return
+        # The first pod of worker 2 takes ten times as long. Its replacement is JOB-worker-2-2.
+        time.sleep(1.0 if pod.endswith("-worker-2-1") else 0.1)
+        # Every 3 s, each worker in turn pauses for up to 0.7 s, as if it opened its next data file.
+        seconds_into_turn = (time.time() - int(worker["rank"])) % 3
+        time.sleep(max(0.0, 0.7 - seconds_into_turn))
   # end of slow_pod.py
 ---
 apiVersion: backupsync.dev/v1alpha1
@@ -79,29 +72,19 @@ metadata:
   name: slow-pod
 spec:
   program:
-    entrypoint: slow_pod:Quadrants
+    entrypoint: slow_pod:Quadrants  # a class that defines the model, the data and the loss
+    configMap: slow-pod-program  # on a cluster, the code comes from this ConfigMap
   aggregation:
-    workers: 2
-    backupWorkers: 1
+    workers: 2  # N: each iteration waits for this many gradients
+    backupWorkers: 1  # b: extra workers, so that it need not wait for the b slowest
+    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
+    adaptiveWait: true  # also uses the backup's gradient if it is only just late
+    overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
-    iterations: 10000
+    iterations: 5000
     batchSize: 32
     optimizer: {name: SGD, lr: 0.02}
   stragglers:
-    mode: Enforce  # replace a slow pod once that pays; the default only reports it
+    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
-    path: out/slow-pod
-    retention: Delete
-    # The model is saved to this volume. Without a default StorageClass, add a storageClassName.
-    volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-  worker:
-    template:
-      spec:
-        containers:
-          - name: worker
-            # The limit keeps the runaway processes from slowing down other pods.
-            resources: {requests: {cpu: 100m}, limits: {cpu: 400m}}
-            volumeMounts: [{name: program, mountPath: /program}]
-        volumes:
-          - {name: program, configMap: {name: slow-pod-program}}
+    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model

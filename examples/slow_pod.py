@@ -1,12 +1,12 @@
 """A small classifier on a cluster with one slow pod, which the operator finds and replaces.
 
-Each worker pauses now and then, and the backup worker exists to hide that. In one pod, runaway processes use
-up the CPU limit. That pod occupies the backup, so the job waits for every pause until the pod is replaced.
+Sleeps stand in for the steps of a large model, so the job needs little CPU. Each worker pauses now and then,
+and the backup worker exists to hide that. One pod is slow all the time and occupies the backup, so the job
+waits for every pause until that pod is replaced.
 """
 
 import re
 import socket
-import subprocess
 import time
 
 import torch
@@ -15,15 +15,9 @@ from torch.utils.data import TensorDataset
 
 from backupsync_worker import Program
 
-SLOW_POD = "slow-pod-worker-2-1"
-"""Rank 2, attempt 1. Its replacement is attempt 2."""
-
 
 class Quadrants(Program):
     """Classify noisy points by their quadrant."""
-
-    def __init__(self) -> None:
-        self.runaways: list[subprocess.Popen[bytes]] = []
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(2, 32), nn.ReLU(), nn.Linear(32, 4))
@@ -32,11 +26,7 @@ class Quadrants(Program):
         return points(8192, seed=0)
 
     def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
-        pod = socket.gethostname()
-        if pod == SLOW_POD and not self.runaways:
-            self.runaways = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(24)]
-        if worker := re.fullmatch(r"slow-pod-worker-(\d+)-\d+", pod):
-            imitate_a_larger_model(rank=int(worker[1]))
+        imitate_a_large_model(pod=socket.gethostname())
         inputs, labels = batch
         return nn.functional.cross_entropy(model(inputs), labels)
 
@@ -52,11 +42,13 @@ def points(count: int, seed: int) -> TensorDataset:
     return TensorDataset(exact + 0.2 * noise, 2 * (exact[:, 0] > 0) + (exact[:, 1] > 0))
 
 
-def imitate_a_larger_model(rank: int) -> None:
-    """Give a step the same cost in every pod, and on any hardware."""
-    until = time.thread_time() + 0.015
-    while time.thread_time() < until:  # 15 ms of work for the CPU
-        pass
-    time.sleep(0.1)  # as if it waited for a GPU
-    # The workers take turns to pause for up to 0.7 s, as if they opened their next data file.
-    time.sleep(max(0.0, 0.7 - (time.time() - rank) % 3))
+def imitate_a_large_model(pod: str) -> None:
+    """Sleep for the time of a step. A pod is named JOB-worker-RANK-ATTEMPT; a local run does not sleep."""
+    worker = re.fullmatch(r".+-worker-(?P<rank>\d+)-\d+", pod)
+    if worker is None:
+        return
+    # The first pod of worker 2 takes ten times as long. Its replacement is JOB-worker-2-2.
+    time.sleep(1.0 if pod.endswith("-worker-2-1") else 0.1)
+    # Every 3 s, each worker in turn pauses for up to 0.7 s, as if it opened its next data file.
+    seconds_into_turn = (time.time() - int(worker["rank"])) % 3
+    time.sleep(max(0.0, 0.7 - seconds_into_turn))
