@@ -38,7 +38,8 @@ def test_the_first_example_succeeds(ns: Namespace, tmp_path: Path) -> None:
     job.wait(lambda: job.state == "Running")
     assert {name_of(pod) for pod in job.pods()} == {
         "digits-aggregator-1",
-        *(f"digits-worker-{rank}-1" for rank in range(6)),
+        *(f"digits-worker-{rank}-1" for rank in range(3)),
+        *(f"digits-shard-{index}-1" for index in range(3)),
     }
 
     job.wait_until_succeeded()
@@ -80,8 +81,13 @@ def test_a_job_without_a_pvc_warns_that_its_model_is_lost(ns: Namespace, tmp_pat
 def test_the_example_explains_a_pvc_that_cannot_be_bound(ns: Namespace) -> None:
     program, job = yaml.safe_load_all(EXAMPLE.read_text())
     # An empty class is what a PVC gets on a cluster without a default StorageClass.
-    checkpoint = {"volumeClaimTemplate": {"spec": {"storageClassName": ""}}}
-    small = {"checkpoint": checkpoint, "aggregation": {"workers": 1, "backupWorkers": 0}}
+    resources = {"requests": {"storage": job["spec"]["checkpoint"].pop("storage")}}
+    claim = {"storageClassName": "", "accessModes": ["ReadWriteOnce"], "resources": resources}
+    small = {
+        "checkpoint": {"volumeClaimTemplate": {"spec": claim}},
+        "aggregation": {"workers": 1, "backupWorkers": 0},
+        "stragglers": {"mode": "Observe"},
+    }
     waiting = applied(ns, [program, merged(job, {"spec": small})])
 
     waiting.wait(lambda: any("storageClassName" in event.message for event in waiting.events()))

@@ -62,7 +62,7 @@ spec:
   aggregation:
     workers: 2
     backupWorkers: 1
-    shards: 2  # Between machines, use about one shard per machine.
+    shards: 2  # Unlike Auto, a number also gives a local run shards.
     mirrorShards: true  # If a shard is lost, the other takes over, and no iteration is lost.
     adaptiveWait: true  # Also use the backup worker's gradient if it is only just late.
     overlapForward: true  # Start the forward pass while parameters are still arriving.
@@ -74,7 +74,7 @@ spec:
     emaDecay: 0.99
     evaluation: {everyIterations: 100}
   stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out/digits-sharded
     everyIterations: 50

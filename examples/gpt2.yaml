@@ -66,6 +66,9 @@ spec:
   aggregation:
     workers: 2
     backupWorkers: 1
+    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
+    adaptiveWait: true  # also uses the backup's gradient if it is only just late
+    overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
     epochs: 1
     batchSize: 16
@@ -78,7 +81,7 @@ spec:
         - {match: ["*.ln_*", "*.bias"], weight_decay: 0.0}
     warmup: {examples: 160}
   stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out/gpt2
     storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model

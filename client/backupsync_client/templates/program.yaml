@@ -1,5 +1,5 @@
 # backupsync run job.yaml       trains as processes on this machine
-# backupsync submit job.yaml    trains as pods on a Kubernetes cluster
+# backupsync submit job.yaml    uploads train.py, and trains as pods on a Kubernetes cluster
 apiVersion: backupsync.dev/v1alpha1
 kind: BackupSyncJob
 metadata:
@@ -8,9 +8,14 @@ spec:
   program:
     entrypoint: train:Spirals
     args: {hidden: 64}
+    # For `kubectl apply`, run `kubectl create configmap $name --from-file=train.py`, and uncomment:
+    # configMap: $name
   aggregation:
-    workers: 2  # N: each step averages this many gradients, like the world size under DDP
-    backupWorkers: 1  # b: extra workers, so that no step waits for the b slowest
+    workers: 2  # N: each iteration waits for this many gradients
+    backupWorkers: 1  # b: extra workers, so that it need not wait for the b slowest
+    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
+    adaptiveWait: true  # also uses the backup's gradient if it is only just late
+    overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
     iterations: 400
     batchSize: 32  # per worker
@@ -18,7 +23,7 @@ spec:
     optimizer: {name: Adam, lr: 0.01}
     evaluation: {everyIterations: 100}
   stragglers:
-    mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
+    mode: Enforce  # replaces a slow worker once that pays; Observe only reports it
   checkpoint:
     path: out
     everyIterations: 100

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube.names import PROGRAM_DIRECTORY, program_name
-from backupsync.spec import parse_manifest_file
+from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.kube.names import program_name
+from backupsync.spec import load_manifest, parse_manifest_file
 from backupsync.spec.worker_minimum import threshold_cause
 from backupsync_client.cli.commands.init import Template, init
 
@@ -37,12 +38,36 @@ def test_the_program_in_the_manifest_is_the_one_beside_it(path):
 def test_on_a_cluster_the_program_is_where_the_worker_looks_for_it(path):
     found = parse_manifest_file(path.read_text())
     (config_map,) = found.others
-    pod = found.job.spec.worker.template["spec"]
-    (container,) = pod["containers"]
-    assert container["name"] == "worker"
-    assert container["volumeMounts"] == [{"name": "program", "mountPath": PROGRAM_DIRECTORY}]
-    assert pod["volumes"] == [{"name": "program", "configMap": {"name": config_map["metadata"]["name"]}}]
+    assert found.job.spec.program.config_map == config_map["metadata"]["name"]
     assert config_map["metadata"]["name"] == program_name(found.job.metadata.name)
+
+
+@manifests
+def test_on_a_cluster_the_results_are_kept(path):
+    assert checkpoint_location(parse_manifest_file(path.read_text()).job, "uid").durable
+
+
+@pytest.mark.parametrize("name", ["slow-pod", "digits", "gpt2"])
+def test_the_main_examples_have_the_settings_of_the_template(name, tmp_path):
+    init(tmp_path, Template.PROGRAM, "first")
+    template = load_manifest(tmp_path / "job.yaml").spec
+    example = load_manifest(EXAMPLES / f"{name}.yaml").spec
+    assert (example.aggregation, example.stragglers) == (template.aggregation, template.stragglers)
+
+
+def test_the_template_has_the_measured_settings(tmp_path):
+    init(tmp_path, Template.PROGRAM, "first")
+    spec = load_manifest(tmp_path / "job.yaml").spec
+    assert spec.aggregation.shards == "Auto"
+    assert spec.aggregation.adaptive_wait
+    assert spec.aggregation.overlap_forward
+    assert spec.stragglers.mode == "Enforce"
+    assert spec.checkpoint.storage
+
+
+def test_the_slow_pod_job_has_under_25_lines():
+    _, job = (EXAMPLES / "slow-pod.yaml").read_text().split("\n---\n")
+    assert len(job.splitlines()) < 25
 
 
 @manifests

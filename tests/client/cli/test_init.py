@@ -65,6 +65,15 @@ def test_the_job_is_named_after_its_directory(arguments, name):
     assert load_manifest(Path(arguments.split()[0], "job.yaml")).metadata.name == name
 
 
+def test_the_commented_config_map_is_the_one_that_the_comment_creates():
+    commands_after("init --template program --name 2024")
+    manifest = Path("job.yaml")
+    text = manifest.read_text()
+    manifest.write_text(text.replace("# configMap:", "configMap:"))
+    assert load_manifest(manifest).spec.program.config_map == "2024"
+    assert 'kubectl create configmap "2024" --from-file=train.py' in text
+
+
 def test_the_ddp_template_is_the_example():
     commands_after("init --template ddp")
     example = (ROOT / "examples/ddp_digits.py").read_text().replace("ddp_digits.py", "train.py")
