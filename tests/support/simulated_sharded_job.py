@@ -16,6 +16,7 @@ from torch import nn
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.short_forms import with_shards
 from backupsync.trace import read_trace
 from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator import main
@@ -82,6 +83,7 @@ class ShardedJob:
         wire=None,
         mirrors=None,
         fields=None,
+        auto=False,
         **sections,
     ) -> None:
         self.program, self.network = program or Program(), Network()
@@ -98,6 +100,8 @@ class ShardedJob:
         aggregation |= {"wire": {"chunkBytes": 4096, "transport": "Tcp"} | timing | (wire or {})}
         aggregation |= {"belowQuorum": {"deadlineSeconds": 80_000}, "nonFiniteLimit": 100} | (fields or {})
         self.job = job_with(aggregation, sections)
+        if auto:
+            self.job = with_shards(self.job, shards)
         self.spec, self.attempts = self.job.spec, dict.fromkeys(range(shards), 1)
         self.desired = Desired(
             term=0,

@@ -84,9 +84,13 @@ class PendingReply:
 class ShardLinks:
     """All connected shards. Sending never raises, but marks the link as lost."""
 
-    def __init__(self, link: Link, spec: JobSpec, uid: str, key: bytes, epoch: int) -> None:
+    def __init__(
+        self, link: Link, spec: JobSpec, uid: str, key: bytes, epoch: int, *, is_auto: bool = False
+    ) -> None:
         self.socket = link.socket
         self.count = spec.aggregation.shard_replicas
+        self.is_auto = is_auto
+        """Whether `count` comes from `shards: Auto`, and so takes no account of the model's size."""
         self.lost: dict[DesiredShard, ShardLink] = {}
         """The desired shards that have lost their connection."""
         self.on_report: Callable[[ShardLink, shard.Report | shard.MirrorReport], None] = lambda *_: None

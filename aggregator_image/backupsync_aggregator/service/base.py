@@ -18,6 +18,8 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec, Mode
+from backupsync.spec.job import AUTO_SHARDS_LABEL
+from backupsync.spec.pods import value_at
 from backupsync.trace import Header, Noticed
 from backupsync.trace.files import TraceError, decode
 from backupsync.waiting.parameter_server import GradientWaits
@@ -251,7 +253,8 @@ class Service(ABC):
         link = self._closing.enter_context(
             closing_(Link(launch.shard_endpoint, spec.aggregation.wire, secret))
         )
-        return ShardSupervisor(ShardLinks(link, spec, launch.uid, key, launch.epoch), spec)
+        is_auto = value_at(launch.manifest, "metadata", "labels", AUTO_SHARDS_LABEL) == "true"
+        return ShardSupervisor(ShardLinks(link, spec, launch.uid, key, launch.epoch, is_auto=is_auto), spec)
 
     @contextmanager
     def _writing(self) -> Iterator[None]:

@@ -78,7 +78,7 @@ class ShardedChiefStore(ChiefStore):
         if parts.all:
             self.partition = Partition(schema, self.partition.owners, parts.count)
         else:
-            self.partition = divide(self.spec, schema, parts.count)
+            self.partition = divide(self.spec, schema, parts.count, allow_empty=parts.links.is_auto)
             parts.assign()
         for index, part in enumerate(self.partition.parts):
             parts.send(index, shard.Allocate(part.entries))

@@ -95,7 +95,7 @@ class ShardedModel:
         self.frozen_digest = b""
         self._earlier_schemas = tuple(saved.document.get("earlier_schemas", ()))
         self._parts = parts
-        self.partition = divide(self.spec, self.schema, parts.count)
+        self.partition = divide(self.spec, self.schema, parts.count, allow_empty=parts.links.is_auto)
         self.state = ShardCheckpoints(parts, self.partition)
         """Reads and writes the tensors on the shards."""
         self._set_buffers({})
@@ -182,8 +182,8 @@ class ShardedModel:
         self.publish_buffers()
 
 
-def divide(spec: JobSpec, schema: Schema, shards: int) -> Partition:
-    """Divide the model. Raises ManifestError if a shard would get no parameter."""
+def divide(spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False) -> Partition:
+    """Divide the model. Unless `allow_empty`, raises ManifestError if a shard would get no parameter."""
     can_slice = partial(sliceable, spec.central_optimizer)
 
     def fits(count: int) -> bool:
@@ -191,7 +191,7 @@ def divide(spec: JobSpec, schema: Schema, shards: int) -> Partition:
         used_shards = {index for held in owners.values() for index in held}
         return len(used_shards) == count
 
-    if not fits(shards):
+    if not allow_empty and not fits(shards):
         most = next(count for count in range(shards - 1, 0, -1) if fits(count))
         why = "this model is too small for so many shards"
         if not all(map(can_slice, schema.trainable)):

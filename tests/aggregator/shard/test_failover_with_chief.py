@@ -15,6 +15,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.trace import Gradient
 from backupsync.wire import chief_messages as chief
 from backupsync.wire.schema import chunks
+from backupsync_aggregator.store import sharded_model
 from backupsync_worker.chief.chief_model import ChiefModel
 from backupsync_worker.chief.connection import ChiefConnection
 
@@ -32,8 +33,8 @@ def loss_of(model, ticket: int) -> torch.Tensor:
 class WithChief(Program):
     """A chief that runs SGD, and workers that fail unless they see exactly one of its versions."""
 
-    def __init__(self, compression=None) -> None:
-        self.job = ShardedJob(self, backups=1, chief=True, wire={"compression": compression})
+    def __init__(self, compression=None, **settings) -> None:
+        self.job = ShardedJob(self, backups=1, chief=True, wire={"compression": compression}, **settings)
         self.versions, self._tolerance = [], COMPRESSED if compression else EXACT
         self.job.network.start("chief", self._run_chief)
 
@@ -101,6 +102,17 @@ def test_every_step_gets_its_mean_while_machines_are_lost_and_return(seed):
             job.add_attempt(killed)
             job.start_worker(killed)
             network.run_until(lambda: job.live == [job.shard(index) for index in range(3)])
+        training.check_against_trace()
+
+
+def test_auto_shards_may_be_empty(monkeypatch):
+    monkeypatch.setattr(sharded_model, "sliceable", lambda *_: False)  # four tensors for five shards
+    training = WithChief(shards=5, auto=True)
+    with training.job as job:
+        job.start().train(2)
+        assert not job.store.partition.parts[4].entries
+        job.network.kill(job.shard(4))
+        job.train(2)
         training.check_against_trace()
 
 
