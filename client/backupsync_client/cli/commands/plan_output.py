@@ -174,7 +174,8 @@ def _chief(advice: Advice, run: TraceStats) -> Iterator[str]:
 
 def _failover(spec: JobSpec) -> Iterator[str]:
     """Say what a job with shards needs in order to lose a machine without losing an iteration."""
-    if not spec.has_chief and not spec.has_mirrors:
+    gets_mirrors = spec.aggregation.shards == "Auto" and spec.aggregation.mirror_shards is None
+    if not (spec.has_chief or spec.has_mirrors or gets_mirrors):
         yield (
             "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "
             "Mirrors double each shard's state, or triple it while a lost shard is replaced. They add about "

@@ -8,6 +8,7 @@ from typing import Final
 from backupsync.backup_advisor import Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec, suggestions
+from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
 from backupsync_client.cli.commands.plan_choice import (
@@ -37,7 +38,10 @@ def set_options(advice: Advice, run: TraceStats) -> str:
     spec = run.job.spec
     best = recommended(advice, run)
     current = current_split(advice, run)
-    fields = _shard_fields(planned_shards(advice, run), spec)
+    if run.job.has_auto_shards:
+        fields = _instead_of_auto_shards(advice, spec)
+    else:
+        fields = _shard_fields(planned_shards(advice, run), spec)
     fields |= dict.fromkeys(optional_speedups(advice, run), True)
     if advice.compression is not None:
         fields["aggregation.wire.compression"] = advice.compression
@@ -63,6 +67,19 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
     if shards == 1 and spec.aggregation.mirror_shards:
         fields["aggregation.mirrorShards"] = None
     if shards > 1 and spec.aggregation.mirror_shards is None and not spec.has_chief:
+        fields["aggregation.mirrorShards"] = True
+    return fields
+
+
+def _instead_of_auto_shards(advice: Advice, spec: JobSpec) -> dict[str, object]:
+    """Return the fields that replace `shards: Auto`, if it would not give the recommended number."""
+    if advice.sharding is None:
+        return {}
+    shards = advice.sharding.recommended.shards
+    if shards == min(advice.machines, MAX_SHARDS):
+        return {}
+    fields: dict[str, object] = {"aggregation.shards": shards}
+    if shards > 1 and not spec.has_chief and spec.aggregation.mirror_shards is not False:
         fields["aggregation.mirrorShards"] = True
     return fields
 

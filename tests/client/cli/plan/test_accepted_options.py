@@ -75,6 +75,17 @@ def test_the_wait_and_the_overlap_are_recommended_where_a_job_can_use_them(trace
     assert "overlapForward" not in with_a_slow_rank
 
 
+def test_auto_shards_are_replaced_only_by_a_better_number(trace, tmp_path):
+    def planned(*network):
+        return pasted(call("--trace", run, *network), tmp_path / "job.yaml").spec
+
+    run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True), aggregation={"shards": "Auto"})
+    assert planned("--link", 1, "--machines", 8).aggregation.shards == "Auto"
+    on_fast_links = planned("--link", 400, "--machines", 64)
+    assert 1 < on_fast_links.aggregation.shards < 64
+    assert on_fast_links.has_mirrors
+
+
 @pytest.fixture(scope="module")
 def measured_runs(tmp_path_factory):
     """The traces of a run with one very slow machine, and of a run in which half are twice as slow."""
