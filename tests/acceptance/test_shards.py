@@ -196,6 +196,19 @@ def test_virtual_time_drops_the_same_gradients_with_shards(jobs):
     assert_same_files(plain, sharded)
 
 
+def test_a_manifest_with_short_forms_runs_without_shards_and_replays_a_run_with_them(jobs):
+    job = jobs("short").write(aggregation={"workers": 1, "shards": 2})
+    assert job.run() == 0, job.explain()
+    job.write(
+        program={"configMap": "my-code"},
+        aggregation={"workers": 2, "shards": "Auto"},
+        checkpoint={"storage": "1Gi"},
+    )
+    assert_replays(job)
+    assert job.run(replace=True) == 0, job.explain()
+    assert not job.home.read_status().shard_histories
+
+
 def test_more_shards_than_the_model_can_be_divided_into_are_refused(jobs):
     job = jobs("tiny").write(aggregation={"workers": 1, "shards": 3})
     assert job.run() == 1, job.explain()

@@ -23,6 +23,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import BackupSyncJob, JobSpec
+from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync_client.local.events import NullObserver
 from backupsync_client.local.job_setup import RunOptions, prepare, start
@@ -98,6 +99,7 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
         )
     history = History.read(read_trace(trace))
     _require_one_batch_size(trace, history)
+    job = _with_traced_shards(job, history.header)
     _require_same(job, history.header)
     if not history.iterations:
         raise ReplayError(f"{trace}: contains no iterations to replay")
@@ -218,6 +220,13 @@ def _require_one_batch_size(trace: Path, history: History) -> None:
                 f"{line.batch_size_before} to {line.batch_size} at iteration {line.iteration}; to get a run "
                 "that can be replayed, start a new job with training.initFrom instead of changing the size"
             )
+
+
+def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
+    """Let `shards: Auto` stand for the traced run's number of shards, which depends on where it ran."""
+    if job.spec.aggregation.shards != "Auto":
+        return job
+    return with_shards(job, BackupSyncJob.model_validate(header.manifest).spec.aggregation.shard_replicas)
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
