@@ -47,7 +47,7 @@ from figures import (
 )
 from harness import network_namespaces
 from harness.measurement import Config, Row, split_budget
-from programs.slowness_patterns import DDP_PATTERNS, PATTERNS
+from programs.slowness_patterns import DDP_PATTERNS, PATTERNS, SERVER_PATTERNS
 from rich.console import Console
 from rich.table import Table
 
@@ -71,6 +71,7 @@ BENCHMARKS: Final = {
     "traffic": Benchmark(aggregator_throughput.measure, 4.5),
     "tail": Benchmark(straggler_speedup.measure, 5.5),
     "patterns": Benchmark(pattern_times.measure, 19, root=True),
+    "template": Benchmark(pattern_times.measure_template, 14, root=True),
     "shards": Benchmark(shard_links.measure, 25, root=True),
     "overlap-gain": Benchmark(overlap.measure_gain, 3, root=True),
     "overlap-loss": Benchmark(overlap.measure_loss, 5, root=True),
@@ -120,11 +121,16 @@ ALIASES: Final = {"ddp-healthy": "equal", "ddp-straggler": "one-2.36"}
 
 
 def select(figures: Sequence[str], rows: Sequence[str]) -> tuple[list[str], tuple[str, ...]]:
-    """Return the benchmarks and the rows that `--figures` and `--rows` name. A row selects its benchmark."""
-    rows = (*rows, *(ALIASES[name] for name in figures if name in ALIASES))
+    """Return the benchmarks and the rows that `--figures` and `--rows` name.
+
+    A row selects its benchmark, unless `--figures` names `template` and that has the row.
+    """
     named = [each for name in figures if name not in ALIASES for each in GROUPS.get(name, [name])]
-    implied = [name for name, own in ROWS.items() if any(row in own for row in rows)]
-    return list(dict.fromkeys([*named, *implied])), rows
+    aliased = [ALIASES[name] for name in figures if name in ALIASES]
+    template_rows = SERVER_PATTERNS if "template" in named else []
+    selecting = [row for row in rows if row not in template_rows] + aliased
+    implied = [name for name, own in ROWS.items() if any(row in own for row in selecting)]
+    return list(dict.fromkeys([*named, *implied])), (*rows, *aliased)
 
 
 def run(chosen: Sequence[str], config: Config) -> tuple[list[Row], bool]:
@@ -203,7 +209,7 @@ def main() -> int:
         nargs="+",
         choices=[row for own in ROWS.values() for row in own],
         default=[],
-        help="measure only these rows of `patterns` or `shards`",
+        help="measure only these rows of `patterns` or `shards`, or of `template` with --figures template",
     )
     parser.add_argument(
         "--against", default=Config._field_defaults["against"], help="the baseline of `regression` and `gpu`"

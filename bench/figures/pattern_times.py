@@ -1,4 +1,4 @@
-"""Benchmarks `patterns`, `ddp-accumulate` and `ddp-changing`: time per trained example vs. plain DDP.
+"""Benchmarks `patterns`, `template`, `ddp-accumulate`, `ddp-changing`: time per trained example vs. DDP.
 
 An example is weighted by its cost, so that leaving out costly mini-batches is no gain. A trial is a block of
 consecutive iterations. A row's value covers all its blocks, because a median would hide a cost that occurs
@@ -6,15 +6,15 @@ in only one of them.
 """
 
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from harness import network_namespaces as network
 from harness import pattern_sides
 from harness.measurement import Config, Row, write
-from harness.pattern_sides import BASELINE, BOTH, DDP_MODE, SIDES, History
+from harness.pattern_sides import ALL_SIDES, BASELINE, BOTH, DDP_MODE, SIDES, TEMPLATE, History
 from programs.pattern_script import Batch, Workload
-from programs.slowness_patterns import ALL_PATTERNS, PATTERNS, Pattern, Setup
+from programs.slowness_patterns import ALL_PATTERNS, PATTERNS, SERVER_PATTERNS, Pattern, Setup
 
 from backupsync.markdown import markdown_table
 from figures.shard_links import BUCKETS, FAST, FAST_ONE, MTU
@@ -22,6 +22,8 @@ from figures.shard_links import BUCKETS, FAST, FAST_ONE, MTU
 TRIALS: Final = 3
 COSTLY: Final = 1.25
 """A mini-batch is costly from this many steps on, which about one in five of the uneven ones takes."""
+TEMPLATE_GOAL: Final = "<= 1.10"
+"""For the template's time per trained example, under every pattern."""
 PER_EXAMPLE: Final = "time per trained example"
 PER_ITERATION: Final = "time per iteration"
 LEFT_OUT: Final = "work left out"
@@ -75,7 +77,9 @@ def side_rows(
         peer, own_goal = BASELINE if unit == "ratio" else "", goal if side == DDP_MODE else ""
         if (side, what) == (BOTH, PER_EXAMPLE):
             own_goal = pattern.server_goal
-        elif SIDES[side].balances and what == PER_EXAMPLE:
+        elif (side, what) == (TEMPLATE, PER_EXAMPLE):
+            own_goal = TEMPLATE_GOAL
+        elif ALL_SIDES[side].balances and what == PER_EXAMPLE:
             own_goal = pattern.balanced_goal
         rows[what] = Row(name, unit, own_goal, value(whole), min(trials), max(trials), peer)
     return rows
@@ -85,10 +89,10 @@ def pattern_rows(name: str, histories: Mapping[str, History], work: Workload) ->
     """Compare every side with plain DDP, and on equal machines a balanced side with its counterpart."""
     pattern, blocks, results = ALL_PATTERNS[name], work.schedule.blocks(name), Results()
     for side in (side for side in histories if side != BASELINE):
-        own = pattern_sides.workload(SIDES[side], work).schedule.blocks(name)
+        own = pattern_sides.workload(ALL_SIDES[side], work).schedule.blocks(name)
         ours = histories[side].since(own[0].start - blocks[0].start)
         results[side] = side_rows(pattern, side, ours, histories[BASELINE], blocks)
-        if pattern.has_equal_machines and (other := SIDES[side].balances) in histories:
+        if pattern.has_equal_machines and (other := ALL_SIDES[side].balances) in histories:
             row = side_rows(pattern, side, ours, histories[other], blocks)[PER_EXAMPLE]
             title = f"{side}: {OVER_UNBALANCED}, {pattern.title}"
             results[side][OVER_UNBALANCED] = row._replace(name=title, goal="<= 1.02", peer=other)
@@ -104,7 +108,7 @@ def _cell(row: Row | None) -> str:
 
 
 def markdown(results: Mapping[str, Results]) -> str:
-    """Return a table for docs/guide/performance.md, with a line per pattern, and the costly batches below it."""
+    """Return a Markdown table with a line per pattern, and the costly batches below it."""
     sides = dict.fromkeys(side for found in results.values() for side in found)
     columns = [(side, what) for side in sides for what in (PER_EXAMPLE, PER_ITERATION, LEFT_OUT)]
     headings = ["Relative to plain DDP", *(f"{side}: {what}" for side, what in columns)]
@@ -121,15 +125,17 @@ def markdown(results: Mapping[str, Results]) -> str:
     return "\n\n".join([markdown_table(headings, lines, right=range(1, len(headings))), *notes]) + "\n"
 
 
-def _measure_job(setup: Setup, names: list[str], config: Config) -> tuple[dict[str, Results], dict[str, Any]]:
+def _measure_job(
+    setup: Setup, names: list[str], side_names: Collection[str], config: Config
+) -> tuple[dict[str, Results], dict[str, Any]]:
     """Run the patterns of one setup. Returns the results by pattern, and the raw measurements."""
     # With micro-batches, steps and links are four times as fast, so that an iteration takes as long.
     scale = FAST if setup.micro_batches == 1 else FAST_ONE
     bucket_bytes, trials = 4 * scale.parameters // BUCKETS, min(TRIALS, config.repeats)
     work = Workload(scale.parameters, scale.step_seconds, bucket_bytes, names, trials)
-    sides = {
-        name: side for name, side in SIDES.items() if (side.ddp and not side.balances) or not setup.ddp_only
-    }
+    sides = {name: ALL_SIDES[name] for name in side_names}
+    if setup.ddp_only:
+        sides = {name: side for name, side in sides.items() if side.ddp and not side.balances}
     with network.machines(len(sides) * setup.machines, scale.gigabits, MTU, config.congestion):
         histories, load = pattern_sides.run(sides, work)
     results = {name: pattern_rows(name, histories, work) for name in names}
@@ -138,7 +144,9 @@ def _measure_job(setup: Setup, names: list[str], config: Config) -> tuple[dict[s
     return results, {"workload": work._asdict(), "CPU load": load, "sides": raw}
 
 
-def measure_patterns(benchmark: str, names: Sequence[str], config: Config) -> list[Row]:
+def measure_patterns(
+    benchmark: str, names: Sequence[str], config: Config, side_names: Collection[str] = SIDES
+) -> list[Row]:
     """Measure these patterns, and write their table. Raises RuntimeError without network namespaces."""
     network.require()
     jobs = dict[Setup, list[str]]()
@@ -146,7 +154,7 @@ def measure_patterns(benchmark: str, names: Sequence[str], config: Config) -> li
         jobs.setdefault(ALL_PATTERNS[name].setup, []).append(name)
     results, details, found = dict[str, Results](), list[dict[str, Any]](), list[Row]()
     for setup, together in jobs.items():
-        measured, raw = _measure_job(setup, together, config)
+        measured, raw = _measure_job(setup, together, side_names, config)
         results |= measured
         details.append(raw)
         ordered = {name: results[name] for name in names if name in results}
@@ -159,3 +167,11 @@ def measure_patterns(benchmark: str, names: Sequence[str], config: Config) -> li
 def measure(config: Config) -> list[Row]:
     """Measure the chosen rows of `patterns`. Raises RuntimeError without network namespaces."""
     return measure_patterns("patterns", config.chosen_rows(PATTERNS), config)
+
+
+def measure_template(config: Config) -> list[Row]:
+    """Measure the chosen rows of `template`. Raises RuntimeError without network namespaces.
+
+    Only plain DDP runs beside it, because further sides would compete with it for the host's CPUs.
+    """
+    return measure_patterns("template", config.chosen_rows(SERVER_PATTERNS), config, (BASELINE, TEMPLATE))

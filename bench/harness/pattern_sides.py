@@ -1,4 +1,4 @@
-"""The sides of the benchmark `patterns`: runs them at the same time, and reads what each has trained.
+"""The sides of `patterns` and `template`: runs them at the same time, and reads what each has trained.
 
 Pausing a job would distort the step times from which it decides, so each side has machines of its own.
 """
@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import psutil
+import yaml
 from programs import pattern_script
 from programs.pattern_script import BATCH, MIN_BATCH, START, Batch, Workload, log_file, read_batches
 
+from backupsync.spec import BackupSyncJob
+from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.trace import Gradient, Iteration, Line, read_trace
 from harness import network_namespaces as network
 from harness.interleaving import Side, Start, endless
@@ -50,7 +53,24 @@ SIDES: Final = {
     DDP_BALANCED: Variant(ddp=True, aggregation={}, balances=DDP_MODE),
     BOTH_BALANCED: Variant(ddp=False, aggregation={"shards": 8} | BOTH_FIELDS, balances=BOTH),
 }
-"""Each entry gets its own machines, rows and columns."""
+"""The sides of `patterns`. Each entry gets its own machines, rows and columns."""
+TEMPLATE: Final = "the template"
+TEMPLATE_FILE: Final = BENCH.parent / "client/backupsync_client/templates/program.yaml"
+
+
+def template_side(file: Path) -> Variant:
+    """Return the side that has a manifest's `spec.aggregation`, as on a cluster with N = 7 and b = 1."""
+    document = yaml.safe_load(file.read_text(encoding="utf-8"))
+    document["metadata"]["name"] = "template"
+    document["spec"]["aggregation"] |= {"workers": 7, "backupWorkers": 1}
+    job = BackupSyncJob.model_validate(document)
+    if job.has_auto_shards:
+        job = with_shards(job, auto_shard_count(job.spec))
+    fields = job.spec.aggregation.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    return Variant(ddp=False, aggregation=fields)
+
+
+ALL_SIDES: Final = SIDES | {TEMPLATE: template_side(TEMPLATE_FILE)}
 
 
 class History(NamedTuple):

@@ -89,6 +89,8 @@ PATTERNS: Final = {
     ),
 }
 """By the name that `--rows` takes."""
+SERVER_PATTERNS: Final = [name for name, pattern in PATTERNS.items() if not pattern.setup.ddp_only]
+"""The nine that a parameter server runs too."""
 DDP_PATTERNS: Final = {
     "ddp-accumulate": Pattern(
         "one machine 2.36 times slower, four micro-batches",

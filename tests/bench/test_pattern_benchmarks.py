@@ -9,6 +9,7 @@ from itertools import accumulate, islice
 from pathlib import Path
 
 import pytest
+import yaml
 
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Gradient, Iteration
@@ -161,3 +162,28 @@ def test_rows_and_former_names_select_their_benchmarks(bench, patterns, tmp_path
     assert chosen == ["patterns", "shards"]
     assert config._replace(rows=rows).chosen_rows(patterns.PATTERNS) == ["equal", "stalls"]
     assert config._replace(rows=("slow-16",)).chosen_rows(patterns.PATTERNS) == list(patterns.PATTERNS)
+
+
+def test_rows_restrict_the_template_without_selecting_the_patterns(bench, patterns, monkeypatch):
+    monkeypatch.syspath_prepend(Path(patterns.__file__).parents[1])  # bench/cluster has a bench.py too
+    select = bench("bench").select
+    assert select(["template"], ["equal"]) == (["template"], ("equal",))
+    assert select(["template"], ["equal", "slow-16"])[0] == ["template", "shards"]
+    assert select(["template", "ddp-healthy"], [])[0] == ["template", "patterns"]
+
+
+def test_the_templates_side_has_its_settings_as_on_a_cluster(bench, script, tmp_path):
+    sides, work = bench("harness.pattern_sides"), script.Workload(2**20, 1.0, 2**20, ["equal"], 1)
+
+    def aggregation(side):
+        return BackupSyncJob.model_validate(sides.manifest(side, work, tmp_path)).spec.aggregation
+
+    measured = aggregation(sides.ALL_SIDES[sides.TEMPLATE])
+    assert (measured.workers, measured.backup_workers, measured.shards) == (7, 1, 8)
+    assert measured.mirror_shards and measured.adaptive_wait and measured.overlap_forward
+
+    edited = yaml.safe_load(sides.TEMPLATE_FILE.read_text())
+    edited["spec"]["aggregation"] |= {"adaptiveWait": False, "wire": {"compression": "Int8"}}
+    (tmp_path / "edited.yaml").write_text(yaml.safe_dump(edited))
+    followed = aggregation(sides.template_side(tmp_path / "edited.yaml"))
+    assert (followed.adaptive_wait, followed.wire.compression) == (False, "Int8")
