@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from figures.pattern_times import PER_EXAMPLE
 from figures.saturation_model import BOUND
-from harness.pattern_sides import BOTH, BOTH_BALANCED, DDP_BALANCED, DDP_MODE
+from harness.pattern_sides import BOTH, BOTH_BALANCED, DDP_BALANCED, DDP_MODE, TEMPLATE
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -48,13 +48,15 @@ PATTERN_ORDER: Final = (
     "one-5", "one-2.36", "one-1.4", "one-1.15", "half-2", "slow-loader", "stalls", "uneven", "equal"
 )  # fmt: skip
 PATTERN_PANELS: Final = {
+    "Parameter server,\nwith the template's settings": (TEMPLATE,),
+    "Eight shards without mirrors, with\nadaptiveWait and overlapForward": (BOTH, BOTH_BALANCED),
     "DDP mode": (DDP_MODE, DDP_BALANCED),
-    "Parameter server with eight shards,\nadaptiveWait and overlapForward": (BOTH, BOTH_BALANCED),
 }
 PATTERN_BARS: Final = (
-    ("one backup worker", -0.2, COLOURS[0]),
-    ("balanced batches (the parameter server keeps its backup worker)", 0.2, COLOURS[1]),
+    ("one backup worker", COLOURS[0]),
+    ("balanced batches (the parameter server keeps its backup worker)", COLOURS[1]),
 )
+BAR_HEIGHT: Final = 0.4
 
 
 def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
@@ -79,25 +81,46 @@ def summary(results: Sequence[Data], axes: Sequence[Axes]) -> None:
     axes[0].margins(x=0.12)
 
 
-def patterns(results: Data, axes: Sequence[Axes]) -> None:
-    """Plot the time per trained example under each kind of slowness, with a panel for each mode."""
-    values = {row["name"]: row["median"] for row in results["rows"]}
+def patterns(results: Path) -> Figure | None:
+    """Plot the time per trained example of `template` and `patterns`, with a panel for each measured mode."""
+    files = [file for file in (results / "template.json", results / "patterns.json") if file.exists()]
+    values = {row["name"]: row["median"] for file in files for row in json.loads(file.read_text())["rows"]}
     titles = [PATTERNS[name].title for name in PATTERN_ORDER]
     titles = [title for title in titles if any(name.endswith(title) for name in values)]
-    longest = 1.0
-    for one, (mode, sides) in zip(axes, PATTERN_PANELS.items(), strict=True):
-        for side, (label, shift, colour) in zip(sides, PATTERN_BARS, strict=True):
-            names = (f"{side}: {PER_EXAMPLE}, {title}" for title in titles)
-            if found := {place + shift: values[name] for place, name in enumerate(names) if name in values}:
-                bars = one.barh(list(found), list(found.values()), 0.38, color=colour, label=label)
-                one.bar_label(bars, fmt="%.2f", padding=-26, color="white", fontsize=9, fontweight="bold")
-                longest = max(longest, *found.values())
-        one.axvline(1, color="0.15", linewidth=1, label="plain DDP", zorder=0.9)
-        one.set_yticks(range(len(titles)), titles if one is axes[0] else [""] * len(titles), fontsize=11)
-        one.set(title=mode, xlabel="time per trained example relative to plain DDP (lower is better)")
-        one.grid(visible=False, axis="y")
-    for one in axes:
-        one.set(xlim=(0, longest + 0.05), ylim=(max(1, len(titles)) - 0.5, -0.5))
+
+    def times(side: str) -> dict[int, float]:
+        names = (f"{side}: {PER_EXAMPLE}, {title}" for title in titles)
+        return {place: values[name] for place, name in enumerate(names) if name in values}
+
+    panels = {mode: [times(side) for side in sides] for mode, sides in PATTERN_PANELS.items()}
+    panels = {mode: sides for mode, sides in panels.items() if any(sides)}
+    if not panels:
+        return None
+    figure = Figure(figsize=(12.4, 5), layout="constrained")
+    axes = list(figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False).flat)
+    for one, (mode, sides) in zip(axes, panels.items(), strict=True):
+        _pattern_panel(one, mode, sides)
+    axes[0].set_yticks(range(len(titles)), titles, fontsize=11)
+    axes[0].set_ylim(len(titles) - 0.5, -0.5)
+    figure.suptitle("Time per trained example relative to plain DDP (lower is better)", fontsize=13)
+    entries = {
+        name: mark for one in axes for mark, name in zip(*one.get_legend_handles_labels(), strict=True)
+    }
+    figure.legend(entries.values(), entries.keys(), loc="outside lower center", ncols=3, frameon=False)
+    return figure
+
+
+def _pattern_panel(axes: Axes, mode: str, sides: Sequence[dict[int, float]]) -> None:
+    """Draw each side's times, which are keyed by the pattern's position."""
+    apply_style(axes)
+    for number, (times, (label, colour)) in enumerate(zip(sides, PATTERN_BARS, strict=False)):
+        shift = (number - (len(sides) - 1) / 2) * BAR_HEIGHT
+        places = [place + shift for place in times]
+        bars = axes.barh(places, list(times.values()), 0.95 * BAR_HEIGHT, color=colour, label=label)
+        axes.bar_label(bars, fmt="%.2f", padding=-26, color="white", fontsize=9, fontweight="bold")
+    axes.axvline(1, color="0.15", linewidth=1, label="plain DDP", zorder=0.9)
+    axes.set_title(mode, fontsize=11)
+    axes.grid(visible=False, axis="y")
 
 
 def cost(results: Data, axes: Sequence[Axes]) -> None:
@@ -193,7 +216,6 @@ def slower(results: Data, axes: Sequence[Axes]) -> None:
 
 PLOTS: Final[dict[str, tuple[Callable[[Any, Sequence[Axes]], None], int]]] = {
     "summary": (summary, 1),
-    "patterns": (patterns, 2),
     "cost": (cost, 2),
     "tail": (tail, 2),
     "growth": (growth, 2),
@@ -222,6 +244,9 @@ def draw(results: Path, out: Path) -> list[Path]:
         figure.legend(handles, labels, loc="outside lower center", ncols=3, frameon=False)
         paths.append(out / f"performance-{name}.png")
         save_figure(figure, paths[-1])
+    if pattern_figure := patterns(results):
+        paths.append(out / "performance-patterns.png")
+        save_figure(pattern_figure, paths[-1])
     return paths
 
 

@@ -187,3 +187,21 @@ def test_the_templates_side_has_its_settings_as_on_a_cluster(bench, script, tmp_
     (tmp_path / "edited.yaml").write_text(yaml.safe_dump(edited))
     followed = aggregation(sides.template_side(tmp_path / "edited.yaml"))
     assert (followed.adaptive_wait, followed.wire.compression) == (False, "Int8")
+
+
+def test_the_template_has_its_own_goal_and_panel(bench, script, tmp_path):
+    times, sides = bench("figures.pattern_times"), bench("harness.pattern_sides")
+    work, plots = script.Workload(64, 1.0, 64, ["equal"], 1), bench("plots")
+    batches = [script.Batch(iteration, 8, True) for iteration in range(12)]
+    seconds = {sides.BASELINE: 1, sides.TEMPLATE: 1.25, sides.DDP_MODE: 1.5}
+    histories = {side: sides.History(list(accumulate([one] * 12)), batches) for side, one in seconds.items()}
+    results = times.pattern_rows("equal", histories, work)
+    assert results[sides.TEMPLATE][times.PER_EXAMPLE].goal == "<= 1.10"
+
+    def bars():
+        return [[bar.get_width() for bar in axes.patches] for axes in plots.patterns(tmp_path).axes]
+
+    times.write(times.Config(tmp_path), "template", list(results[sides.TEMPLATE].values()), [])
+    assert bars() == [[1.25]]
+    times.write(times.Config(tmp_path), "patterns", list(results[sides.DDP_MODE].values()), [])
+    assert bars() == [[1.25], [1.5]]
