@@ -28,7 +28,7 @@ $(VENV)/.ready $(VENV)/.demo $(RELEASE_VENV)/.ready: pyproject.toml constraints.
 	@$(@D)/bin/pip install $$([ -t 2 ] || echo --quiet) --disable-pip-version-check --constraint constraints.txt $(PACKAGES)
 	@touch $@
 
-demo: $(DEMO_SETUP) ## Compare three training modes on the digits dataset with stragglers: out/demo/demo.png
+demo: $(DEMO_SETUP) ## Train with one slow machine: wait for it, add a backup worker, replace it (two minutes): out/demo/demo.png
 	$(BIN)/python examples/demo/demo.py --out out/demo
 
 demo-stragglers: $(DEMO_SETUP) ## Watch two slow workers being detected and replaced (90 seconds): out/stragglers/iteration-time.png
