@@ -80,6 +80,7 @@ prometheus:
   headers: {X-Scope-OrgID: team}
 stragglers: {annotateNodes: true, suspicionSeconds: 3600}
 notices: {enabled: false, cordon: false, extraTaints: [example.com/retiring]}
+admissionPolicy: {enabled: true}
 kueue: {enabled: true}
 dashboards: {enabled: true, namespace: team-b, labels: {dashboards: grafana}, annotations: {folder: Training}}
 grafana:

@@ -1,0 +1,41 @@
+{{/* "true" if the release includes the admission policy.
+
+     Helm cannot ask whether its user may create a policy, and even a `lookup` of one fails without permission. So
+     `auto` adds the policy only to a new release that also creates ClusterRoles. An upgrade keeps what the release
+     had, which an annotation of its Deployment records. */}}
+{{- define "backupsync.hasAdmissionPolicy" -}}
+{{- $enabled := toString (.Values.admissionPolicy).enabled -}}
+{{- $served := .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy" -}}
+{{- if eq $enabled "true" -}}
+  {{- /* Without a cluster, `helm template` knows no kinds, but assumes a recent version. */ -}}
+  {{- if or $served (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}
+true
+  {{- end -}}
+{{- else if and (ne $enabled "false") $served -}}
+  {{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (include "backupsync.fullname" .) -}}
+  {{- if and .Release.IsUpgrade $installed -}}
+    {{- if dig "metadata" "annotations" "backupsync.dev/admission-policy" "" $installed -}}
+true
+    {{- end -}}
+  {{- else if and .Values.rbac.create (or .Values.rbac.aggregate (not .Values.watch.namespaces)) -}}
+true
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Policies have no namespace, and releases in different namespaces may have the same name. */}}
+{{- define "backupsync.admissionPolicyName" -}}
+{{- printf "%s.%s" (include "backupsync.fullname" .) .Release.Namespace -}}
+{{- end -}}
+
+{{/* CEL for the volume mounts of a container: (list POD-SPEC CONTAINER-NAME). */}}
+{{- define "backupsync.celMounts" -}}
+({{ index . 0 }}.?containers.orValue([])
+  .filter(c, c.name == {{ index . 1 }} && has(c.volumeMounts) && c.volumeMounts != null)
+  .map(c, c.volumeMounts) + [dyn([])])[0]
+{{- end -}}
+
+{{/* CEL that normalizes an absolute path, and ends it with a slash. */}}
+{{- define "backupsync.celDirectory" -}}
+'/' + string({{ . }}).split('/').filter(part, part != '' && part != '.').map(part, part + '/').join('')
+{{- end -}}
