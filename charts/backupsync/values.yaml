@@ -323,7 +323,7 @@ grafana:
     # -- Registry and repository of the bundled Grafana's image.
     repository: grafana/grafana
     # -- Tag of the Grafana image.
-    tag: 12.1.0
+    tag: 12.4.16
     # -- Image digest (sha256:...). Takes precedence over the tag.
     digest: ""
     # -- Pull policy for the Grafana image.

@@ -31,7 +31,7 @@ from images.tool import Tool, ToolError
 NAMESPACE: Final = "backupsync-system"
 _CUSTOM_TORCH: Final = ("PYTHON_IMAGE", "TORCH_IMAGE", "WORKER_BASE")
 _VALUES: Final = {"operator": "image", "aggregator": "aggregator.image", "worker": "worker.image"}
-_GRAFANA_EXAMPLE: Final = "REGISTRY/grafana/grafana:12.1.0"
+_GRAFANA_EXAMPLE: Final = "REGISTRY/grafana/grafana:12.4.16"
 _HEARTBEAT_SECONDS: Final = 30
 
 

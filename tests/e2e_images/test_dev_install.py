@@ -78,14 +78,14 @@ def test_the_chart_accepts_the_values_and_uses_the_images():
     assert objects.one("Deployment", "-grafana") and objects.one("ConfigMap", "-dashboards")
 
 
-@pytest.mark.parametrize("image", ["", "mirror.example.com:5000/grafana/grafana:12.1.0"])
+@pytest.mark.parametrize("image", ["", "mirror.example.com:5000/grafana/grafana:12.4.16"])
 def test_nodes_without_a_registry_get_grafana_only_with_its_image(image):
     grafana = grafana_image({"GRAFANA_IMAGE": image})
     command = helm_command(Target("own", "e2e"), ["a:1", "b:1", "c:1"], [], grafana)
-    assert ("grafana.bundled=true" in command) == ("grafana.image.tag=12.1.0" in command[-1]) == bool(image)
+    assert ("grafana.bundled=true" in command) == ("grafana.image.tag=12.4.16" in command[-1]) == bool(image)
 
 
-@pytest.mark.parametrize("image", ["grafana/grafana:12.1.0", "example.com/grafana"])
+@pytest.mark.parametrize("image", ["grafana/grafana:12.4.16", "example.com/grafana"])
 def test_an_incomplete_name_of_grafanas_image_is_refused(image):
     with pytest.raises(InstallError, match="host and a tag"):
         grafana_image({"GRAFANA_IMAGE": image})
