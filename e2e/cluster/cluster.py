@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from cluster import cgroups, pki, process, storage, tools
+from cluster import cgroups, pki, process, progress, storage, tools
 from cluster.api import Api
 from cluster.control_plane import COMPONENTS, MACHINE, ControlPlane
 from cluster.disk_template import DiskTemplate
@@ -72,7 +72,7 @@ class Cluster(Faults):
         For a new cluster, passing images from buildah's storage here is faster than `load`.
         """
         clock = clock or Stopwatch()
-        with self._locked():
+        with progress.step("cluster: starting"), self._locked():
             with clock.part("packages and binaries"):
                 tools.install_packages()
                 tools.install(self.settings)
@@ -80,7 +80,7 @@ class Cluster(Faults):
                 self._kill_all()
                 shutil.rmtree(self.settings.log, ignore_errors=True)
             self.settings.save()
-            with clock.part("images"):
+            with clock.part("images"), progress.step("cluster: preparing images"):
                 self.images.add_own()
                 self._remember(images)
                 DiskTemplate(self.settings, self.images).prepare()
@@ -92,7 +92,7 @@ class Cluster(Faults):
             names = self.node_names() or [f"node{index + 1}" for index in range(count)]
             for name in names:  # record them first, so that the next `up` can finish an interrupted one
                 (self.settings.state / "nodes" / name).mkdir(parents=True, exist_ok=True)
-            with ThreadPoolExecutor() as pool:
+            with progress.step("cluster: starting Kubernetes"), ThreadPoolExecutor() as pool:
                 nodes = [pool.submit(self._switch_on, name, clock) for name in names]
                 self._start_control_plane(clock)
                 for one in [pool.submit(self._join, node, clock) for node in nodes]:

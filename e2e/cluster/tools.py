@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from cluster import progress
 from cluster.errors import ClusterError
 from cluster.settings import Settings
 from cluster.shell import locked, run
@@ -67,8 +68,9 @@ def install_packages() -> None:
     if not shutil.which("apt-get"):
         raise ClusterError(f"the cluster needs these Debian packages: {' '.join(missing)}")
     quiet = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-    run(["apt-get", "update", "-qq"], env=quiet, timeout=600)
-    run(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], env=quiet, timeout=1200)
+    with progress.step("cluster: installing Debian packages", note=" ".join(missing)):
+        run(["apt-get", "update", "-qq"], env=quiet, timeout=600)
+        run(["apt-get", "install", "-y", "-qq", "--no-install-recommends", *missing], env=quiet, timeout=1200)
 
 
 def require_go(name: str) -> None:
@@ -152,7 +154,8 @@ def _fetch(names: Sequence[str], target: Path) -> None:
             try:
                 if not prefix.exists():
                     command = [*create, "--root-prefix", f"{root}/root", "--prefix", str(prefix), CONDA[name]]
-                    run(command, env=environment, timeout=900)
+                    with progress.step(f"cluster: downloading {prefix.name}"):
+                        run(command, env=environment, timeout=900)
                 (prefix / "bin" / name).replace(target / name)
             except (ClusterError, OSError) as error:
                 print(f"cluster: could not fetch {name} from conda-forge: {error}", file=sys.stderr)
@@ -164,9 +167,9 @@ def _fetch(names: Sequence[str], target: Path) -> None:
 def _build(name: str, target: Path) -> None:
     module, package = source(name)
     require_go(name)
-    print(f"cluster: building {name} (this can take minutes the first time)", file=sys.stderr)
     # Static, because some run in images that contain nothing else. GOGC trades memory for build time.
     environment = {"GOGC": "400", **os.environ, "CGO_ENABLED": "0", "GOFLAGS": "-buildvcs=false"}
     command = ["go", "build", *flags(module.name), "-o", str(target / name), package]
-    run(command, cwd=module, env=environment, timeout=3600)
+    with progress.step(f"cluster: building {name}", note="this can take minutes the first time"):
+        run(command, cwd=module, env=environment, timeout=3600)
     (target / f".{name}").write_text(_key(name))

@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster import Cluster
+from cluster import Cluster, progress
 from cluster.errors import ClusterError
 from images import bases
 from images.tool import Tool, ToolError
@@ -72,7 +72,7 @@ def build(tool: Tool, environment: Mapping[str, str]) -> list[str]:
         arguments = common | base_arguments(tool, role, environment)
         if role == "worker":
             arguments |= {key: environment[key] for key in _FOR_THE_WORKER if environment.get(key)}
-        with timed(name):
+        with timed(f"build {name}"):
             tool.build(REPOSITORY / folder / "Dockerfile", REPOSITORY, name, arguments)
         print(f"  {tool.size(name)}")
         names.append(name)
@@ -92,7 +92,7 @@ def base_arguments(tool: Tool, role: str, environment: Mapping[str, str]) -> dic
         return {}
     for base in (bases.PYTHON, bases.TORCH) if role == "operator" else (bases.TORCH,):
         if not tool.has(base):
-            with timed(base):
+            with timed(f"build {base}"):
                 bases.make(tool, base)
     if role == "operator":
         return {"PYTHON_IMAGE": bases.PYTHON, "BUILD_IMAGE": bases.TORCH}
@@ -126,9 +126,10 @@ def revision() -> str:
 
 @contextmanager
 def timed(what: str) -> Iterator[None]:
-    """Print how long the body took."""
+    """Show that the body is running, and then how long it took."""
     began = time.monotonic()
-    yield
+    with progress.step(f"images: {what}", stream=sys.stdout):
+        yield
     print(f"{time.monotonic() - began:7.1f} s  {what}", flush=True)
 
 

@@ -14,7 +14,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
-from cluster import Cluster, ClusterError
+from cluster import Cluster, ClusterError, progress
 from cluster.images import PROMETHEUS
 from images import __main__ as building
 from images import bases
@@ -32,7 +31,6 @@ NAMESPACE: Final = "backupsync-system"
 _CUSTOM_TORCH: Final = ("PYTHON_IMAGE", "TORCH_IMAGE", "WORKER_BASE")
 _VALUES: Final = {"operator": "image", "aggregator": "aggregator.image", "worker": "worker.image"}
 _GRAFANA_EXAMPLE: Final = "REGISTRY/grafana/grafana:12.4.16"
-_HEARTBEAT_SECONDS: Final = 30
 
 
 class InstallError(Exception):
@@ -218,19 +216,10 @@ def install(arguments: Sequence[str]) -> None:
 
 @contextmanager
 def _step(title: str) -> Iterator[None]:
-    """Print a title, and then the elapsed time at intervals, because pip and helm can be silent for long."""
-    print(f"\n{title}", flush=True)
-    began, ended = time.monotonic(), threading.Event()
-
-    def report() -> None:
-        while not ended.wait(_HEARTBEAT_SECONDS):
-            print(f"{title}: {time.monotonic() - began:.0f} s so far", flush=True)
-
-    threading.Thread(target=report, daemon=True).start()
-    try:
+    """Begin a section of the output, and show that it is running."""
+    print()
+    with progress.step(title, stream=sys.stdout):
         yield
-    finally:
-        ended.set()
 
 
 def _require(*programs: str) -> None:
