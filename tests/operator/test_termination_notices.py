@@ -38,7 +38,7 @@ def test_which_taints_are_termination_notices(keys: tuple[str, ...], given: Obje
 
 
 def test_the_manual_names_every_taint() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "guide" / "operations.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "advanced" / "node-maintenance.md").read_text()
     assert [key for key in (*TERMINATION_TAINTS, CORDON) if f"`{key}`" not in page] == []
 
 
