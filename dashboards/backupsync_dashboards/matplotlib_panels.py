@@ -54,7 +54,8 @@ def format_value(value: float, unit: Unit, decimals: int | None = None) -> str:
     if unit == "s":
         return format_seconds(value)
     if unit == "percentunit":
-        return f"{value * 100:.0f} %"
+        percent = value * 100
+        return f"{percent:.0f} %" if percent >= 10 else f"{round(percent, 2):g} %"
     if unit == "bytes":
         return f"{_scaled(value)}B"
     if unit == "Bps":
