@@ -1,0 +1,217 @@
+"""`kubectl apply` warns about exactly those jobs whose model the operator will not keep."""
+
+import json
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+from backupsync import reasons
+from backupsync.kube.names import CHECKPOINT_DIRECTORY
+from support.api import Api, Object
+from support.helm import helm, try_helm
+from support.manifest import job_manifest, merged, pod_template
+from support.namespace import Namespace
+from support.operator import CHART, NAMESPACE, RELEASE, ROOT
+from support.waiting import wait
+
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("operator")]
+
+POLICY = f"{RELEASE}.{NAMESPACE}"
+PREVIOUS = ROOT / "tests" / "chart" / "previous" / "backupsync"
+CLAIM = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}
+VOLUMES: dict[str, Object] = {
+    "kept": {"persistentVolumeClaim": {"claimName": "mine"}},
+    "empty": {"emptyDir": {}},
+    "ephemeral": {"ephemeral": {"volumeClaimTemplate": CLAIM}},
+}
+SCRIPT: Object = {
+    "program": {"entrypoint": None, "script": "train.py"},
+    "training": None,
+    "aggregation": {"wire": None},
+    "checkpoint": {"everyIterations": None},
+}
+CHIEF = merged(SCRIPT, {"program": {"chief": True}})
+DDP = merged(SCRIPT, {"program": {"ddp": True}})
+STORAGE: Object = {"checkpoint": {"everyIterations": None, "storage": "1Gi"}}
+IN_DATA: Object = {"checkpoint": {"everyIterations": None, "path": "/data/run"}}
+
+
+def mounting(role: str, **paths: str) -> Object:
+    """Return a role's section, which mounts each of the named VOLUMES at a path."""
+    volumes = [{"name": name, **VOLUMES[name]} for name in paths]
+    mounts = [{"name": name, "mountPath": path} for name, path in paths.items()]
+    return {role: {"template": pod_template(role, {"volumes": volumes}, {"volumeMounts": mounts})}}
+
+
+def chief_with_volume(name: str, source: Object) -> Object:
+    """Return a chief's section that replaces one of the workers' volumes."""
+    return {"chief": {"template": {"spec": {"volumes": [{"name": name, **source}]}}}}
+
+
+SIDECAR = {
+    "name": "sidecar",
+    "image": "sidecar",
+    "volumeMounts": [{"name": "kept", "mountPath": CHECKPOINT_DIRECTORY}],
+}
+WITH_SIDECAR = {"spec": {"containers": [SIDECAR], "volumes": [{"name": "kept", **VOLUMES["kept"]}]}}
+KEPT: dict[str, Object] = {
+    "storage": STORAGE,
+    "claim": {"checkpoint": {"volumeClaimTemplate": CLAIM}},
+    "store": {"checkpoint": {"path": "s3://models/run"}},
+    "volume": IN_DATA | mounting("aggregator", kept="/data"),
+    "default-directory": mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
+    "deeper-volume": IN_DATA | mounting("aggregator", empty="/data", kept="/data/run/"),
+    "similar-name": IN_DATA | mounting("aggregator", kept="/data", empty="/data/ru"),
+    "unrelated-empty": STORAGE | mounting("aggregator", empty="/scratch"),
+    "chief-storage": CHIEF | STORAGE,
+    "chief-inherits": CHIEF | IN_DATA | mounting("worker", kept="/data"),
+    "chief-own-mount": CHIEF | IN_DATA | mounting("worker", empty="/data") | mounting("chief", kept="/data"),
+    "chief-own-volume": (
+        CHIEF | IN_DATA | mounting("worker", empty="/data") | chief_with_volume("empty", VOLUMES["kept"])
+    ),
+    "ddp-storage": DDP | STORAGE,
+    "ddp-volume": DDP | IN_DATA | mounting("worker", kept="/data"),
+}
+LOST: dict[str, Object] = {
+    "no-templates": {"checkpoint": None, "worker": None, "aggregator": None},
+    "relative-path": {"checkpoint": {"path": "out/run"}},
+    "empty": IN_DATA | mounting("aggregator", empty="/data"),
+    "ephemeral": IN_DATA | mounting("aggregator", ephemeral="/data"),
+    "deeper-empty": IN_DATA | mounting("aggregator", kept="/data", empty="/data/run"),
+    "untidy-path": {"checkpoint": {"path": "/data/./run//a"}}
+    | mounting("aggregator", kept="/data", empty="/data/run/"),
+    "empty-over-storage": {"checkpoint": {"storage": "1Gi", "path": "/data"}}
+    | mounting("aggregator", empty="/data"),
+    "unrelated-volume": mounting("aggregator", kept="/data"),
+    "workers-volume": mounting("worker", kept=CHECKPOINT_DIRECTORY),
+    "sidecars-volume": {"aggregator": {"template": WITH_SIDECAR}},
+    "chief": CHIEF,
+    "chief-inherits-empty": CHIEF | IN_DATA | mounting("worker", empty="/data"),
+    "chief-own-empty": CHIEF | IN_DATA | mounting("worker", kept="/data") | mounting("chief", empty="/data"),
+    "ddp": DDP,
+    "ddp-aggregators-volume": DDP | mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
+}
+
+
+def suspended(name: str, sections: Object) -> Object:
+    """Return the manifest of a job that starts no pods."""
+    manifest = job_manifest(name, **sections)
+    return merged(manifest, {"spec": {"runPolicy": {"suspend": True}}})
+
+
+def warnings(api: Api, namespace: str, manifest: Object, policy: str = POLICY) -> list[str]:
+    """Return a policy's warnings about a manifest, from a dry run that must succeed."""
+    output = api.kubectl("-n", namespace, "apply", "--dry-run=server", "-f", "-", text=json.dumps(manifest))
+    return [line for line in output.splitlines() if line.startswith("Warning:") and f"'{policy}'" in line]
+
+
+def wait_until_it_warns(ns: Namespace, policy: str = POLICY) -> None:
+    """The API server loads a new policy in the background."""
+    wait(lambda: warnings(ns.api, ns.name, suspended("probe", {}), policy))
+
+
+@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT)
+def test_kubectl_and_the_operator_warn_about_the_same_jobs(ns: Namespace) -> None:
+    wait_until_it_warns(ns)
+    manifests = {name: suspended(name, sections) for name, sections in (KEPT | LOST).items()}
+
+    printed = {name: warnings(ns.api, ns.name, manifest) for name, manifest in manifests.items()}
+    assert {name for name, lines in printed.items() if lines} == LOST.keys()
+    for name in LOST:
+        (line,) = printed[name]
+        assert "spec.checkpoint.storage" in line
+
+    jobs = [ns.start(name, manifest) for name, manifest in manifests.items()]
+    for job in jobs:
+        job.wait(partial(job.holds, "Accepted"))
+
+    def not_kept() -> set[str]:
+        events = [
+            event for event in ns.api.list("event", ns.name) if event["reason"] == reasons.MODEL_NOT_KEPT
+        ]
+        return {event["involvedObject"]["name"] for event in events}
+
+    wait(lambda: not_kept() >= LOST.keys(), explain=lambda: f"no event for {LOST.keys() - not_kept()}")
+    assert not_kept() == LOST.keys()
+
+
+def test_changes_and_jobs_of_other_controllers_get_no_warning(ns: Namespace) -> None:
+    wait_until_it_warns(ns)
+    foreign = job_manifest("foreign", runPolicy={"managedBy": "example.com/other"})
+    assert warnings(ns.api, ns.name, foreign) == []
+
+    ns.start("changed", suspended("changed", {}))
+    for change in (
+        ("scale", "bsj/changed", "--replicas=3"),
+        ("label", "bsj/changed", "team=a"),
+        (
+            "patch",
+            "bsj/changed",
+            "--subresource=status",
+            "--type=merge",
+            '--patch={"status":{"message":"a"}}',
+        ),
+    ):
+        assert "Warning" not in ns.api.kubectl("-n", ns.name, *change, "--dry-run=server")
+
+
+@pytest.fixture
+def second_release(ns: Namespace) -> Iterator[tuple[str, ...]]:
+    """Helm's options for a release `second` without pods. The user `second` may do all but touch policies."""
+    groups = ["", "apps", "policy", "backupsync.dev"]
+    groups += [f"{group}.k8s.io" for group in ("rbac.authorization", "networking", "coordination")]
+    role = {
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "ClusterRole",
+        "metadata": {"name": ns.name},
+        "rules": [{"apiGroups": groups, "resources": ["*"], "verbs": ["*"]}],
+    }
+    ns.api.kubectl("apply", "-f", "-", text=json.dumps(role))
+    ns.api.kubectl("create", "clusterrolebinding", ns.name, f"--clusterrole={ns.name}", "--user=second")
+    try:
+        wait(lambda: "yes" in ns.api.kubectl("auth", "can-i", "list", "secrets", "--as=second", check=False))
+        yield (
+            "--namespace",
+            ns.name,
+            "--set",
+            f"watch.namespaces={{{ns.name}}},crds.enabled=false,replicas=0",
+        )
+    finally:
+        helm(ns.api, "uninstall", "second", "--namespace", ns.name, "--ignore-not-found")
+        ns.api.kubectl("delete", "clusterrole,clusterrolebinding", ns.name)
+
+
+def has_policy(ns: Namespace) -> bool:
+    """Whether the second release has a policy."""
+    name = f"second-backupsync.{ns.name}"
+    return bool(ns.api.kubectl("get", "validatingadmissionpolicy", name, "--ignore-not-found"))
+
+
+def test_a_user_who_may_not_create_policies_can_install_and_upgrade(
+    ns: Namespace, second_release: tuple[str, ...]
+) -> None:
+    options = (*second_release, "--kube-as-user=second")
+    refused = try_helm(ns.api, "install", "second", str(CHART), *options)
+    assert "validatingadmissionpolic" in refused.stderr
+    helm(ns.api, "install", "second", str(CHART), *options, "--set", "admissionPolicy.enabled=false")
+    helm(ns.api, "uninstall", "second", "--namespace", ns.name, "--kube-as-user=second")
+
+    helm(ns.api, "install", "second", str(PREVIOUS), *options)
+    notes = helm(ns.api, "upgrade", "second", str(CHART), *options)
+    assert "admissionPolicy.enabled=true" in notes
+    assert not has_policy(ns)
+
+
+def test_a_second_release_warns_in_its_namespaces_until_that_is_turned_off(
+    ns: Namespace, second_release: tuple[str, ...]
+) -> None:
+    policy = f"second-backupsync.{ns.name}"
+    helm(ns.api, "install", "second", str(CHART), *second_release)
+    wait_until_it_warns(ns, policy)
+    assert warnings(ns.api, "default", suspended("elsewhere", {}), policy) == []
+
+    helm(ns.api, "upgrade", "second", str(CHART), *second_release)
+    assert has_policy(ns)
+    helm(ns.api, "upgrade", "second", str(CHART), *second_release, "--set", "admissionPolicy.enabled=false")
+    assert not has_policy(ns)
