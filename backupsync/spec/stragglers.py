@@ -1,6 +1,6 @@
 """`spec.stragglers`: the rule for persistently slow workers, and limits on remediation.
 
-docs/advanced/straggler-detection.md explains the break-even rule, and docs/reference/threshold-rule.md the
+docs/reference/break-even-rule.md explains the break-even rule, and docs/reference/threshold-rule.md the
 thresholds.
 """
 

@@ -26,7 +26,7 @@ _ADAM_FIRST_BETA: Final = 0.9
 _ADAM_SECOND_BETA: Final = 0.999
 """torch's defaults."""
 _LOCAL_STEPS_FIRST_BETA: Final = 0.5
-"""Adam's first beta with local steps, as in docs/advanced/across-machines.md."""
+"""Adam's first beta with local steps, as in docs/advanced/slow-networks.md."""
 _LOWEST_DECAY: Final = 0.01
 """Keeps `emaDecay` above 0, as the manifest requires, when it is raised to a high power."""
 _HIGHEST_DECAY: Final = 0.99999999
