@@ -1,0 +1,29 @@
+# Fine-tunes a pretrained Hugging Face model. finetune.py then saves the result for from_pretrained.
+# Locally:       backupsync run examples/finetune.yaml
+# On a cluster:  kubectl create configmap finetune-code --from-file=examples/finetune.py
+#                kubectl apply -f examples/finetune.yaml
+apiVersion: backupsync.dev/v1alpha1
+kind: BackupSyncJob
+metadata:
+  name: finetune
+spec:
+  program:
+    entrypoint: finetune:FineTune
+    args: {pretrained: distilbert/distilgpt2}  # a name on the Hub, or a folder
+    configMap: finetune-code  # on a cluster, holds finetune.py
+    requirements: ["transformers==5.27.1"]  # on a cluster, installed when a worker starts
+  aggregation:
+    workers: 2
+    backupWorkers: 1
+    shards: Auto  # on a cluster, splits the parameter server into one shard per worker
+    adaptiveWait: true  # also uses the backup's gradient if it is only just late
+    overlapForward: true  # starts the forward pass while parameters are still arriving
+  training:
+    iterations: 20
+    batchSize: 2
+    optimizer: {name: AdamW, lr: 0.00005}
+  stragglers:
+    mode: Enforce  # replaces a slow worker once that pays
+  checkpoint:
+    path: out/finetune
+    storage: 10Gi  # on a cluster, a volume that keeps the checkpoints and the model
