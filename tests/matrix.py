@@ -38,6 +38,7 @@ ALSO_GPU_SUITE = {"newest"}
 ONLY_GPU_SUITE = {"older-nccl"}
 FOLDERS = {
     "frameworks": [
+        "tests/parity/test_finetune_example.py",
         "tests/parity/test_trainer.py",
         "tests/worker/integrations",
         "tests/worker/chief/test_accelerate.py",

@@ -258,5 +258,6 @@ def test_a_ddp_script_learns(
 
 def test_every_example_has_a_test() -> None:
     source = Path(__file__).read_text()
-    manifests = {path.stem for path in EXAMPLES.glob("*.yaml")} - {"slow-pod"}  # e2e/test_tutorial.py runs it
+    run_elsewhere = {"slow-pod", "finetune"}  # by e2e/test_tutorial.py and parity/test_finetune_example.py
+    manifests = {path.stem for path in EXAMPLES.glob("*.yaml")} - run_elsewhere
     assert manifests == set(re.findall(r'train\(\s*"(\w+)"', source) + re.findall(r'"(\w+)\.yaml"', source))

@@ -18,6 +18,7 @@ STEPS = 4
 SMALLER = {
     "charlm_across": {"aggregation": {"localSteps": 2}},
     "cnn": {"program": {"args": {"data": "digits"}}},
+    "finetune": {"program": {"args": {"block_tokens": 16}}},
     "gpt2": {
         "program": {"args": {"name": "distilbert/distilgpt2", "length": 32}},
         "training": {"batchSize": 4, "accumulate": 1},
@@ -26,8 +27,9 @@ SMALLER = {
     "ppo": {"program": {"args": {"steps": 16}}},
 }
 SCRIPTS_WITH_A_CHIEF = {"own_optimizer", "hf_trainer", "lightning_digits"}
+LARGE_OR_DOWNLOADED = {"finetune", "gpt2", "inception_v3"}
 MANIFESTS = [
-    pytest.param(path.stem, marks=pytest.mark.parity if path.stem in ("gpt2", "inception_v3") else ())
+    pytest.param(path.stem, marks=pytest.mark.parity if path.stem in LARGE_OR_DOWNLOADED else ())
     for path in sorted(EXAMPLES.glob("*.yaml"))
     if path.stem not in {*SCRIPTS_WITH_A_CHIEF, "ddp_digits"}
 ]

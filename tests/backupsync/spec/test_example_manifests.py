@@ -12,7 +12,13 @@ from backupsync.spec.worker_minimum import threshold_cause
 from backupsync_client.cli.commands.init import Template, init
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-manifests = pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.yaml")), ids=lambda path: path.stem)
+MANIFESTS = sorted(EXAMPLES.glob("*.yaml"))
+FINETUNE = EXAMPLES / "finetune.yaml"
+"""The one manifest that does not embed its program."""
+manifests = pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.stem)
+manifests_with_code = pytest.mark.parametrize(
+    "path", [path for path in MANIFESTS if path != FINETUNE], ids=lambda path: path.stem
+)
 
 
 def embedded(text, directory=EXAMPLES):
@@ -22,7 +28,7 @@ def embedded(text, directory=EXAMPLES):
     return module.embedded(text, directory)
 
 
-@manifests
+@manifests_with_code
 def test_the_program_in_the_manifest_is_the_one_beside_it(path):
     text = path.read_text()
     assert embedded(text) == text, "regenerate with `make docs`"
@@ -34,7 +40,7 @@ def test_the_program_in_the_manifest_is_the_one_beside_it(path):
     assert config_map["data"] == {program.name: program.read_text()}
 
 
-@manifests
+@manifests_with_code
 def test_on_a_cluster_the_program_is_where_the_worker_looks_for_it(path):
     found = parse_manifest_file(path.read_text())
     (config_map,) = found.others
@@ -42,12 +48,17 @@ def test_on_a_cluster_the_program_is_where_the_worker_looks_for_it(path):
     assert config_map["metadata"]["name"] == program_name(found.job.metadata.name)
 
 
+def test_the_manifest_without_its_program_says_how_to_create_the_config_map():
+    name = load_manifest(FINETUNE).spec.program.config_map
+    assert f"kubectl create configmap {name} --from-file=examples/finetune.py" in FINETUNE.read_text()
+
+
 @manifests
 def test_on_a_cluster_the_results_are_kept(path):
     assert checkpoint_location(parse_manifest_file(path.read_text()).job, "uid").durable
 
 
-@pytest.mark.parametrize("name", ["slow-pod", "digits", "gpt2"])
+@pytest.mark.parametrize("name", ["slow-pod", "digits", "gpt2", "finetune"])
 def test_the_main_examples_have_the_settings_of_the_template(name, tmp_path):
     init(tmp_path, Template.PROGRAM, "first")
     template = load_manifest(tmp_path / "job.yaml").spec
