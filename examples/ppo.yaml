@@ -1,4 +1,4 @@
-# Reinforcement learning: PPO on CartPole. See docs/advanced/reinforcement-learning.md for the pitfalls.
+# Reinforcement learning: PPO on CartPole. See reinforcement-learning.md for the pitfalls.
 #   backupsync run examples/ppo.yaml            locally: runs ppo.py from this directory
 #   kubectl apply -f examples/ppo.yaml          on a cluster: runs the copy in the ConfigMap
 # The worker image must also contain gymnasium; see docs/advanced/bring-your-own-image.md.
