@@ -7,7 +7,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def test_every_reference_page_names_its_generator():
-    """Only the pages on rules are written by hand. `make docs` overwrites the others."""
+    """Only the listed pages are written by hand. `make docs` overwrites the others."""
     banner = re.compile(r"^<!-- .*made by `.+; do not edit\. -->$", re.IGNORECASE | re.MULTILINE)
     pages = (DOCS / "reference").glob("*.md")
     written = [page.name for page in pages if not banner.search(page.read_text(encoding="utf-8"))]
@@ -15,6 +15,8 @@ def test_every_reference_page_names_its_generator():
         "break-even-rule.md",
         "ddp.md",
         "diagnosis.md",
+        "failures.md",
         "gradient-aggregation.md",
+        "prometheus.md",
         "threshold-rule.md",
     ]
