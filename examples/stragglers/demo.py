@@ -12,21 +12,25 @@ story.jsonl, the trace, events and logs.
 """
 
 import argparse
-import os
-import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 from bad_machine import BadMachine
 from picture import draw, figures
+from rich.console import Console
 
-from backupsync.local.events import Event, event, read_events
+from backupsync.trace import Iteration
+from backupsync_client.local.events import Event, event
 
 HERE = Path(__file__).resolve().parent
+sys.path.append(str(HERE.parent / "demo"))
+
+from background_job import BackgroundJob, JobFiles  # noqa: E402
+from shortened_settings import shortened_settings  # noqa: E402
+
 JOB = "stragglers"
 BAD = (1, 3)
 """Ranks whose first attempts get bad machines."""
@@ -35,62 +39,35 @@ HEALTHY_ITERATIONS = 120
 TOLD = ("Straggler", "CandidatePromoted", "WorkerRestarted", "CPUOversubscribed", "Completed")
 
 
-class Run:
-    """The job's process and its output files."""
-
-    def __init__(self, out: Path) -> None:
-        self.home = out / "state" / "jobs" / JOB
-        self.events, self.trace = self.home / "events.jsonl", self.home / "trace.jsonl"
-        shutil.rmtree(self.home, ignore_errors=True)  # left by an earlier run
-        command = [sys.executable, "-m", "backupsync.cli", "run", str(HERE / "job.yaml"), "--replace"]
-        command += ["--inject", str(HERE / "machine.yaml"), "--state-dir", str(out / "state")]
-        environment = {**os.environ, "PYTHONPATH": str(HERE.parent)}
-        self.log = out / "run.log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
-
-    @property
-    def over(self) -> bool:
-        """Whether it has ended."""
-        return self.process.poll() is not None
-
-    @property
-    def iterations(self) -> int:
-        """Iterations so far."""
-        return self.trace.read_bytes().count(b'"kind":"iteration"') if self.trace.exists() else 0
-
-    def fresh_events(self, known: int) -> Iterator[Event]:
-        """Return the events after the first `known`."""
-        return (happened for number, happened in enumerate(read_events(self.events)) if number >= known)
-
-
-def watch(run: Run) -> list[Event]:
+def watch(job: BackgroundJob) -> list[Event]:
     """Print events until the job ends; return them, with the time when the slowdown started."""
-    machines = [BadMachine(run.events, rank, attempt=1) for rank in BAD]
-    begun, known, story = time.time(), 0, list[Event]()
+    machines = [BadMachine(job.files.events, rank, attempt=1) for rank in BAD]
+    begun = time.time()
+    story: list[Event] = []
     bad = False
     try:
-        while not run.over:
+        while job.is_running:
             time.sleep(0.2)
-            if not bad and run.iterations >= HEALTHY_ITERATIONS:
+            if not bad and iterations(job) >= HEALTHY_ITERATIONS:
                 bad = True
                 for machine in machines:
                     machine.begin()
                 ranks = " and ".join(map(str, BAD))
                 story.append(event("Warning", "MachinesGoBad", f"slowing down workers {ranks}"))
                 say(story[-1], begun)
-            for happened in run.fresh_events(known):
-                known += 1
+            for happened in job.new_events():
                 story.append(happened)
                 if happened.reason.startswith(TOLD):
                     say(happened, begun)
     finally:
         for machine in machines:
             machine.close()
-        if not run.over:
-            run.process.terminate()
-            run.process.wait()
     return story
+
+
+def iterations(job: BackgroundJob) -> int:
+    """Count the job's iterations so far."""
+    return sum(isinstance(line, Iteration) for line in job.files.trace_lines())
 
 
 def say(happened: Event, begun: float) -> None:
@@ -104,21 +81,17 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("out/stragglers"), help="output directory")
     out: Path = parser.parse_args().out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    print(
-        f"N=4, b=1, windows of 2 s; all workers are healthy for the first {HEALTHY_ITERATIONS} iterations",
-        flush=True,
-    )
-    run = Run(out)
-    story = watch(run)
-    if run.process.returncode:
-        print(f"the job has failed, see {run.log}")
-        return 1
+    print(f"N=4, b=1; all workers are healthy for the first {HEALTHY_ITERATIONS} iterations", flush=True)
+    Console().print("", shortened_settings(HERE / "job.yaml"), "")
+    with BackgroundJob(HERE / "job.yaml", HERE / "machine.yaml", JobFiles(out, JOB)) as job:
+        story = watch(job)
+    job.check()
     print("\n$ backupsync explain stragglers", flush=True)
     explain = [sys.executable, "-m", "backupsync.cli", "explain", JOB, "--state-dir", str(out / "state")]
     subprocess.run([*explain, "--local"], check=True)
     (out / "story.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(story))
     picture = out / "iteration-time.png"
-    phases = draw(run.trace, story, picture)
+    phases = draw(job.files.trace, story, picture)
     print(f"\n{figures(phases)}\nplot: {picture}")
     replaced = {e.message.split(":")[0] for e in story if e.reason == "StragglerReplaced"}
     if len(replaced) < len(BAD):
