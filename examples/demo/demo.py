@@ -1,168 +1,127 @@
-"""`make demo`: compares N=4 with b=2, N=6 with b=0, and 6 asynchronous workers under the same stragglers.
+"""`make demo`: six machines train the same examples, and one of them is slow. README.md explains the result.
 
-It trains the digits model three times with the same seeds and number of examples, prints a comparison, and
-writes report.json (`runs[]`), demo.png and details.png. The stragglers come from profile.yaml: step times
-have a Gumbel tail measured in production traces, and rank 5 is always 2.36 times slower.
-
-The synchronous runs share one optimizer, whose learning rate scales with the number of averaged gradients.
-The asynchronous run uses the best optimizer of a small sweep, because it barely trains with their momentum.
+It waits for the slow machine, adds a backup worker, lets the job replace the slow worker, and finally trains
+asynchronously. It prints a comparison, and writes demo.png, details.png and report.json (`runs[]`).
 """
 
 import argparse
 import json
 import os
-import subprocess
 import sys
-import textwrap
+import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Final
 
+import msgspec
+import summary
+import timeline
 import yaml
-from matplotlib.figure import Figure
-from rich.console import Console
-from rich.table import Table
+from background_job import BackgroundJob, JobFiles
+from rich.console import Console, RenderableType
+from rich.padding import Padding
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.text import Text
+from runs import MANIFEST, PROFILE, REPLACED, RUNS, Result, Run, manifest_of, read_result, save_digits
+from shortened_settings import shortened_settings
 
-from backupsync.report import read_report
-from backupsync_client.plotting.report import COLOURS, plot
+from backupsync import reasons
+from backupsync.trace import Header, Iteration, Line
+from backupsync_client.plotting.report import plot
 
-HERE = Path(__file__).resolve().parent
-TARGET = 0.95
-EVALUATE_EXAMPLES = 1920
-ASYNC_TRAINING = {"optimizer": {"name": "SGD", "lr": 0.2}, "scaling": "None"}
-RUNS = (
-    ("N=4, b=2", {"mode": "BackupSync", "workers": 4, "backupWorkers": 2}),
-    ("N=6, b=0", {"mode": "Sync", "workers": 6}),
-    ("async on 6", {"mode": "Async", "workers": 6}),
+WIDTH: Final = 80
+INDENT: Final = 5
+POLL_SECONDS: Final = 0.5
+"""Reading the trace more often would take CPU time from the job."""
+SHOWN_EVENTS: Final = (reasons.STRAGGLER_DETECTED, reasons.STRAGGLER_REPLACED)
+INTRODUCTION: Final = (
+    "Six machines train a small network on handwritten digits, and one of them is 2.36 times slower. The "
+    "training is real, but the machines are simulated: each is a process that sleeps until its step has "
+    "taken about 0.1 s. No job is told which one is slow. The four runs take about two minutes."
 )
-BAR_LABELS = (
-    "Backup workers\nwait for the first 4 of 6",
-    "Sync\nwaits for all 6",
-    "Async\napplies stale gradients",
-)
 
 
-def manifest(name: str, aggregation: dict[str, Any], out: Path) -> dict[str, Any]:
-    """Return the manifest with another aggregation, evaluated at the same example counts."""
-    job = yaml.safe_load((HERE / "digits.yaml").read_text())
-    job["metadata"]["name"] = name
-    job["spec"]["aggregation"] = aggregation
-    if aggregation["mode"] == "Async":
-        job["spec"]["training"].update(ASYNC_TRAINING)
-    accepted = 1 if aggregation["mode"] == "Async" else aggregation["workers"]
-    batch = job["spec"]["training"]["batchSize"]
-    job["spec"]["training"]["evaluation"] = {"everyIterations": EVALUATE_EXAMPLES // (accepted * batch)}
-    job["spec"]["checkpoint"] = {"path": str(out / name / "checkpoints"), "everyIterations": 100}
-    return job
-
-
-def run(label: str, aggregation: dict[str, Any], out: Path) -> Path:
-    """Run one job to its end; return the path of its report."""
-    name = "demo-" + aggregation["mode"].lower()
-    path = out / f"{name}.yaml"
-    path.write_text(yaml.safe_dump(manifest(name, aggregation, out), sort_keys=False))
-    report = out / f"{name}.json"
-    print(f"\n=== {label} ===", flush=True)
-    command = [sys.executable, "-m", "backupsync.cli", "run", str(path), "--replace"]
-    command += ["--inject", str(HERE / "profile.yaml"), "--report", str(report)]
-    command += ["--trace", str(out / f"{name}.trace.jsonl"), "--state-dir", str(out / "state")]
-    subprocess.run(command, check=True, env={**os.environ, "PYTHONPATH": str(HERE.parent)})
-    return report
-
-
-def time_to(report: dict[str, Any], accuracy: float) -> float | None:
-    """Return the wall seconds until an evaluation first reached `accuracy`, or None."""
-    reached = (
-        e["wall_seconds"] for e in report["evaluations"] if e["metrics"].get("accuracy", 0) >= accuracy
+def train(run: Run, out: Path, console: Console) -> Result:
+    """Run one job to its end, and show its progress and what it does about the slow worker."""
+    manifest = manifest_of(run, out)
+    path = out / f"{run.name}.yaml"
+    path.write_text(yaml.safe_dump(manifest, sort_keys=False))
+    columns = (
+        TextColumn(" " * (INDENT - 1)),
+        BarColumn(),
+        TextColumn("{task.description}"),
+        TimeElapsedColumn(),
     )
-    return next(reached, None)
-
-
-def table(reports: list[dict[str, Any]]) -> Table:
-    """Build the table that compares the three runs."""
-    result = Table(title="Three runs with the same examples and stragglers")
-    result.add_column("", justify="left")
-    for label, _ in RUNS:
-        result.add_column(label, justify="right")
-
-    def row(name: str, cell: Any) -> None:
-        result.add_row(name, *(cell(report) for report in reports))
-
-    row("iterations", lambda r: f"{r['iterations']}")
-    row("iteration time, median", lambda r: f"{r['iteration_seconds']['p50'] * 1e3:.0f} ms")
-    row("iteration time, p99", lambda r: f"{r['iteration_seconds']['p99'] * 1e3:.0f} ms")
-    row("ideal iteration time", ideal)
-    row("measured / ideal", over_ideal)
-    row("gradients dropped", lambda r: f"{r['dropped_ratio']:.0%}")
-    row("wall time", lambda r: f"{r['wall_seconds']:.1f} s")
-    row(f"wall time to {TARGET:.0%}", lambda r: seconds(time_to(r, TARGET)))
-    row("test accuracy", lambda r: f"{r['final']['accuracy']:.1%}")
+    progress = Progress(
+        *columns, console=console, transient=True, refresh_per_second=4, disable=not console.is_terminal
+    )
+    with BackgroundJob(path, PROFILE, JobFiles(out, run.name)) as job, progress:
+        bar = progress.add_task("starting the workers", total=None)
+        while job.is_running:
+            time.sleep(POLL_SECONDS)
+            if share := trained_share(job.files.trace_lines()):
+                progress.update(bar, description=f"{share:4.0%} trained", completed=share, total=1)
+            for event in job.new_events():
+                if event.reason in SHOWN_EVENTS:
+                    finding = event.message.partition(";")[0]  # the rest is advice for a real machine
+                    indented(console, Text.assemble((event.reason, "yellow"), f": {finding}"))
+    job.check()
+    result = read_result(run, out)
+    indented(console, Text(f"Trained in {result.report.wall_seconds:.1f} s.", "green"))
     return result
 
 
-def ideal(report: dict[str, Any]) -> str:
-    """Format the N-th order statistic of the injected step times, which asynchronous runs do not have."""
-    return f"{report['ideal_seconds']['p50'] * 1e3:.0f} ms" if report["ideal_seconds"] else "-"
+def trained_share(trace: Sequence[Line]) -> float:
+    """Return the share of its examples that a job has trained so far."""
+    examples = max((line.examples for line in trace if isinstance(line, Iteration)), default=0)
+    if not examples:
+        return 0.0
+    header = next(line for line in trace if isinstance(line, Header))
+    training = header.manifest["spec"]["training"]
+    return examples / (training["epochs"] * header.batches_per_epoch * training["batchSize"])
 
 
-def over_ideal(report: dict[str, Any]) -> str:
-    """Median iteration time over the median ideal one."""
-    if not report["ideal_seconds"]:
-        return "-"
-    return f"{report['iteration_seconds']['p50'] / report['ideal_seconds']['p50']:.2f} ×"
+def indented(console: Console, content: RenderableType) -> None:
+    """Print something below a run's heading."""
+    console.print(Padding.indent(content, INDENT))
 
 
-def seconds(value: float | None) -> str:
-    """Format a duration, or "not reached"."""
-    return "not reached" if value is None else f"{value:.1f} s"
+def summarize(results: Sequence[Result], out: Path, console: Console) -> None:
+    """Write the pictures and the combined report, and print the comparison."""
+    sync, backup, replaced, asynchronous = results
+    reports = [result.report for result in results]
+    (out / "report.json").write_text(json.dumps({"runs": msgspec.to_builtins(reports)}, indent=1))
+    timeline.draw([sync, backup, replaced]).savefig(out / "demo.png", dpi=150)
+    plot(reports, out / "details.png")
 
-
-def draw(reports: list[dict[str, Any]]) -> Figure:
-    """Draw each run's wall time as a bar, labelled with its final accuracy."""
-    figure = Figure(figsize=(8, 2.7), layout="constrained")
-    figure.suptitle("Time to train on the same number of examples, with one slow worker of six")
-    axes = figure.subplots()
-    bars = axes.barh((1, 2, 0), [r["wall_seconds"] for r in reports], color=COLOURS, tick_label=BAR_LABELS)
-    times = [seconds(r["wall_seconds"]) for r in reports]
-    axes.bar_label(bars, times, label_type="center", color="white", fontsize=14, fontweight="bold")
-    axes.bar_label(bars, [f"{r['final']['accuracy']:.1%} test accuracy" for r in reports], padding=8)
-    axes.margins(x=0.33)
-    axes.set(xticks=[], frame_on=False)
-    axes.tick_params(length=0, pad=8, labelsize=11)
-    return figure
-
-
-def conclusion(reports: list[dict[str, Any]]) -> str:
-    """Explain the result. It quotes times and names no winner, as a busy machine can change the order."""
-    backup, sync, asynchronous = (seconds(r["wall_seconds"]) for r in reports)
-    return (
-        f"Training took {sync} when it waited for the slow worker, {backup} with backup workers, and "
-        f"{asynchronous} with Async, which never waits and whose gradients were only "
-        f"{reports[2]['staleness']['mean']:.0f} updates old on average. They get staler with more workers: "
-        "on 100 simulated machines, backup workers reach the same quality sooner than Async "
-        "(bench/paper/results.md)."
-    )
-
-
-def summarize(paths: list[Path], out: Path) -> None:
-    """Write the combined report and the plots, and print the comparison."""
-    reports = [json.loads(path.read_text()) for path in paths]
-    (out / "report.json").write_text(json.dumps({"runs": reports}, indent=1))
-    draw(reports).savefig(out / "demo.png", dpi=150)
-    plot([read_report(path) for path in paths], out / "details.png")
-    Console().print("", table(reports))
-    print(f"report: {out / 'report.json'}\nplot: {out / 'demo.png'}\ndetails: {out / 'details.png'}\n")
-    print(textwrap.fill(conclusion(reports), 80, break_on_hyphens=False))
-    print("\nNext, watch slow workers being detected and replaced:\n  make demo-stragglers")
+    console.print("", summary.table(results))
+    console.print(f"\n{summary.about_replacement(replaced)}\n\n{summary.about_async(asynchronous)}\n")
+    for what, name in (("Picture", "demo.png"), ("Details", "details.png"), ("Report", "report.json")):
+        console.print(f"{what + ':':9}{os.path.relpath(out / name)}", soft_wrap=True)
+    console.print("\nNext, train a model of your own: docs/guide/first-job.md")
 
 
 def main() -> None:
-    """Run the three jobs and compare them."""
+    """Run the four jobs and compare them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("out/demo"), help="output directory")
     out: Path = parser.parse_args().out.resolve()
     out.mkdir(parents=True, exist_ok=True)
-    summarize([run(label, aggregation, out) for label, aggregation in RUNS], out)
+    console = Console(width=min(WIDTH, Console().width), markup=False, highlight=False)
+    console.print(f"\n{INTRODUCTION}")
+    save_digits(out)
+    results = []
+    for number, run in enumerate(RUNS, 1):
+        console.print(Text.assemble(f"\n{number}/{len(RUNS)}  ", (run.title, "bold"), f": {run.description}"))
+        if run is REPLACED:
+            indented(console, "By default, that takes four minutes or more. This run shortens it:")
+            console.print(Padding(shortened_settings(MANIFEST), (1, 0, 1, INDENT), expand=False))
+        results.append(train(run, out, console))
+    summarize(results, out, console)
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit(130)
