@@ -13,6 +13,7 @@ from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
 from backupsync_client.cli.commands.plan_choice import (
     current_split,
+    drops_shards,
     optional_speedups,
     planned_shards,
     planned_steps,
@@ -39,7 +40,7 @@ def set_options(advice: Advice, run: TraceStats) -> str:
     best = recommended(advice, run)
     current = current_split(advice, run)
     if run.job.has_auto_shards:
-        fields = _instead_of_auto_shards(advice, spec)
+        fields = _instead_of_auto_shards(advice, run)
     else:
         fields = _shard_fields(planned_shards(advice, run), spec)
     fields |= dict.fromkeys(optional_speedups(advice, run), True)
@@ -71,11 +72,12 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
     return fields
 
 
-def _instead_of_auto_shards(advice: Advice, spec: JobSpec) -> dict[str, object]:
+def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object]:
     """Return the fields that replace `shards: Auto`, if it would not give the recommended number."""
-    if advice.sharding is None:
+    if advice.sharding is None and not drops_shards(advice, run):
         return {}
-    shards = advice.sharding.recommended.shards
+    spec = run.job.spec
+    shards = planned_shards(advice, run)
     if shards == min(advice.machines, MAX_SHARDS):
         return {}
     fields: dict[str, object] = {"aggregation.shards": shards}

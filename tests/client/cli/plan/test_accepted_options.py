@@ -2,6 +2,7 @@
 
 import shlex
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 from feature_jobs import is_valid, valid_documents
@@ -14,6 +15,7 @@ from typer.testing import CliRunner
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.spec import BackupSyncJob, Mode
 from backupsync.spec.overrides import Overrides
+from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Gradient, read_trace
 from backupsync_client.cli.app import app
 from backupsync_client.cli.commands.plan_advice import Network, advise_job
@@ -84,6 +86,14 @@ def test_auto_shards_are_replaced_only_by_a_better_number(trace, tmp_path):
     on_fast_links = planned("--link", 400, "--machines", 64)
     assert 1 < on_fast_links.aggregation.shards < 64
     assert on_fast_links.has_mirrors
+
+
+def test_auto_shards_that_ran_on_one_host_are_turned_off(trace):
+    path = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True))
+    header, *lines = read_trace(Path(path))
+    job = with_shards(BackupSyncJob.model_validate(header.manifest), 4)
+    run = read_trace_stats([header, *lines], "the run", job)
+    assert "--set aggregation.shards=1" in set_options(advise_job(run, Network(4), noise_scale=4.0), run)
 
 
 @pytest.fixture(scope="module")
