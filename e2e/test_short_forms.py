@@ -1,4 +1,4 @@
-"""A manifest with `program.configMap`, `checkpoint.storage` and `shards: Auto`, from its start to its model."""
+"""A job with `program.configMap`, `checkpoint.storage` and `shards: Auto`, from its start to its model."""
 
 import pytest
 import torch
