@@ -7,7 +7,8 @@ tokens as the weight. The weighted mean is the Trainer's loss.
 """
 
 from collections.abc import Callable
-from typing import Any, ClassVar
+from dataclasses import dataclass
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -17,16 +18,27 @@ from backupsync_worker import chief
 from backupsync_worker.tensors.loss_scaling import backward_scaled
 
 
+@dataclass
+class _CountUse:
+    """Whether the loss of the current micro-batch has used its `num_items_in_batch`."""
+
+    is_used: bool = False
+
+
+_COUNT: Final = _CountUse()
+"""Compiled code repeats an assignment to this object in every call, but not one to a tensor class."""
+
+
 def weighted_loss(trainer: Any, original: Any, model: Any, batch: Any) -> tuple[Tensor, float]:
     """Return a micro-batch's mean loss and its weight. `original` has the methods of the user's class."""
     accumulate = trainer.args.gradient_accumulation_steps
     (inputs,), items = original.get_batch_samples(iter([batch]), 1, trainer.args.device)
     count = None if items is None else torch.as_tensor(items * accumulate).as_subclass(_WatchedCount)
-    _WatchedCount.used = False
+    _COUNT.is_used = False
     run = _without_backward if _ends_with_backward(trainer) else _with_backward
     with replaced(trainer, "current_gradient_accumulation_steps", accumulate):
         loss_share = run(trainer, lambda: original.training_step(model, inputs, count))
-    by_items = _WatchedCount.used and trainer.args.average_tokens_across_devices
+    by_items = _COUNT.is_used and trainer.args.average_tokens_across_devices
     return loss_share * accumulate, float(items) if by_items else 1.0
 
 
@@ -36,7 +48,7 @@ def factor_under_torchrun(trainer: Any, count: Any) -> int:
     It multiplies the loss by the number of processes, to undo the division by the tokens of all of them. It
     does that even for a model that ignores their `count`, such as T5.
     """
-    ignored = isinstance(count, _WatchedCount) and not _WatchedCount.used
+    ignored = isinstance(count, _WatchedCount) and not _COUNT.is_used
     return chief.world_size() if ignored and trainer.args.average_tokens_across_devices else 1
 
 
@@ -46,17 +58,21 @@ class _WatchedCount(Tensor):
     Many models and overrides of `compute_loss` accept it and ignore it. Their micro-batches count equally.
     """
 
-    used: ClassVar[bool] = False
-
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.to:
             return super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
         with torch._C.DisableTorchFunctionSubclass():
             result = func(*args, **(kwargs or {}))
-        if func.__name__ != "__get__" or isinstance(result, Tensor):
-            _WatchedCount.used = True
+        reads_value = func.__name__ != "__get__" or isinstance(result, Tensor)
+        if reads_value and not _compiler_inspects_inputs():
+            _COUNT.is_used = True
         return result
+
+
+def _compiler_inspects_inputs() -> bool:
+    """Return whether the caller is torch.compile itself, and not the code that it traces."""
+    return torch.compiler.is_compiling() and not torch.compiler.is_dynamo_compiling()
 
 
 def _ends_with_backward(trainer: Any) -> bool:
