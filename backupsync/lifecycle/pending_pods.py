@@ -33,7 +33,7 @@ SLOW_REASONS: Final = (reasons.INITIALIZING, reasons.PULLING)
 _SIDECAR: Final = reasons.SIDECAR_NOT_RUNNING
 _NO_CLASS: Final = (
     "if `kubectl get storageclass` shows no default class, delete the job and its PVC, and set "
-    "spec.checkpoint.volumeClaimTemplate.spec.storageClassName"
+    "spec.checkpoint.volumeClaimTemplate.spec.storageClassName (a template replaces checkpoint.storage)"
 )
 _HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
 _ROLES_WITH_CLAIM: Final = ("aggregator", "chief")

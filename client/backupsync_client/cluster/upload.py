@@ -147,7 +147,8 @@ def _check_claim(connection: Connection, job: Object) -> None:
         if claim and not (claim["spec"].get("storageClassName") or claim["spec"].get("volumeName")):
             raise ClusterError(
                 f"a project above 1 MiB needs a volume, but the claim {name} has no StorageClass; ask for a "
-                "default one, or set spec.checkpoint.volumeClaimTemplate.spec.storageClassName"
+                "default one, or set spec.checkpoint.volumeClaimTemplate.spec.storageClassName (a "
+                "template replaces checkpoint.storage)"
             )
 
 

@@ -107,7 +107,8 @@ def _state_of(pod: str, status: Object) -> IncompleteUpload | None:
     if "unbound immediate" in str(why):
         why = (
             "its PVC is not bound yet (see `kubectl describe pvc`); without a default StorageClass, set "
-            "spec.checkpoint.volumeClaimTemplate.spec.storageClassName, or upload less than 1 MiB (--exclude)"
+            "spec.checkpoint.volumeClaimTemplate.spec.storageClassName (a template replaces "
+            "checkpoint.storage), or upload less than 1 MiB (--exclude)"
         )
     message = f"waiting for pod {pod}, which receives the project"
     return IncompleteUpload(reasons.UPLOAD_PENDING, f"{message}: {why}" if why else message)
