@@ -26,7 +26,8 @@ BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "BackoffLimitExceeded",
     "One rank crashed more than `spec.runPolicy.backoffLimit` times, without training for 10 minutes and 10 "
     "gradients in between. Deletions, evictions and lost nodes never count. The message has the termination "
-    "message of the last attempt, usually your program's traceback. In a DDP job, every restart counts.",
+    "message of the last attempt, usually your program's traceback. In a DDP job, the limit applies to the "
+    "total of [the restarts that count](ddp.md#lost-and-slow-workers).",
     remedy="Read `backupsync logs NAME --rank R`.",
 )
 AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
