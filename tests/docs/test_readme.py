@@ -17,13 +17,14 @@ def leaves(value, path=()):
     return {name: leaf for key in value for name, leaf in leaves(value[key], (*path, key)).items()}
 
 
-def test_the_manifest_is_a_valid_part_of_the_example_that_is_applied():
+def test_the_manifest_is_the_whole_job_of_the_example_and_has_under_25_lines():
     (shown,) = re.findall(r"```yaml\n(.*?)```", README, re.DOTALL)
-    (file,) = re.findall(r"kubectl apply -f (\S+)", README)
+    (file,) = re.findall(r"kubectl apply -f (examples/\S+)", README)
     *_, job = yaml.safe_load_all((ROOT / file).read_text(encoding="utf-8"))
 
     assert parse_manifest(shown).spec.stragglers.mode == "Enforce"
-    assert leaves(yaml.safe_load(shown)).items() <= leaves(job).items()
+    assert yaml.safe_load(shown) == job
+    assert len(shown.splitlines()) < 25
 
 
 def test_the_chart_has_the_values_that_are_set():

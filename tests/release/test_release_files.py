@@ -124,7 +124,7 @@ def test_the_packages_page_has_no_relative_link(checkout, source):
 
     assert "https://arxiv.org/abs/1604.00981" in links
     assert all(link.startswith(("https://", "#")) for link in links)
-    for path in (f"raw/v{VERSION}/docs/images/stragglers-replaced.png", f"blob/v{VERSION}/CONTRIBUTING.md"):
+    for path in (f"raw/v{VERSION}/docs/images/demo.png", f"blob/v{VERSION}/CONTRIBUTING.md"):
         assert (f"{source}/{path}" in links) is bool(source)
 
 
