@@ -5,75 +5,87 @@ site_description: Synchronous SGD with backup workers, for PyTorch and Kubernete
 site_url: !ENV [SITE_URL, null]
 
 nav:
-  - Overview: README.md
-  - Get started:
+  - Is it for me?: README.md
+  - Guide:
       - guide/first-job.md
       - guide/first-job-on-a-cluster.md
-      - repository/examples/from-a-run-to-a-result.md
-  - Bring your training code:
-      - advanced/slow-or-stuck.md
-      - guide/ddp.md
-      - advanced/balance-batches.md
-      - advanced/own-optimizer.md
-      - advanced/transformers.md
-      - advanced/lightning.md
       - guide/write-a-program.md
-      - advanced/coming-from-ddp.md
-      - advanced/reinforcement-learning.md
-  - Run jobs:
+      - guide/ddp.md
       - guide/run-a-job.md
-      - advanced/monitor-a-job.md
-      - advanced/ddp-on-a-cluster.md
-      - advanced/save-on-sigterm.md
-      - advanced/chief-on-a-cluster.md
-      - advanced/gpus.md
-      - advanced/bring-your-own-image.md
-  - Tune performance:
-      - advanced/choose-n-and-b.md
-      - advanced/across-machines.md
-      - advanced/test-with-stragglers.md
-      - guide/performance.md
-      - repository/bench/paper/results.md
-  - Operate a cluster:
-      - guide/install.md
-      - advanced/connect-prometheus.md
-      - advanced/watch-in-grafana.md
-      - guide/operations.md
-      - advanced/suspected-nodes.md
-      - advanced/object-stores.md
-      - advanced/queues.md
-      - advanced/gitops.md
-      - advanced/service-mesh.md
-  - Solve problems:
       - guide/troubleshooting.md
-      - Conditions and reasons: reference/reasons.md
-      - Alert runbooks: runbooks/
-  - Understand the design:
-      - architecture.md
-      - advanced/gradient-aggregation.md
-      - advanced/straggler-detection.md
-      - advanced/guarantees.md
-      - advanced/kubernetes.md
-      - advanced/security-model.md
-      - glossary.md
+      - guide/make-it-faster.md
+      - guide/install.md
+      - guide/operations.md
+      - guide/how-it-works.md
+      - guide/performance.md
+  - Advanced:
+      - Programs:
+          - advanced/gpus.md
+          - advanced/bring-your-own-image.md
+          - advanced/coming-from-ddp.md
+          - repository/examples/README.md
+          - repository/examples/reinforcement-learning.md
+      - Scripts with a chief:
+          - advanced/own-optimizer.md
+          - advanced/transformers.md
+          - advanced/lightning.md
+          - advanced/chief-on-a-cluster.md
+      - Jobs:
+          - advanced/start-and-resume.md
+          - advanced/track-experiments.md
+          - repository/examples/from-a-run-to-a-result.md
+          - advanced/save-on-sigterm.md
+          - advanced/object-stores.md
+      - Speed:
+          - advanced/balance-batches.md
+          - advanced/shards.md
+          - advanced/overlap-forward.md
+          - advanced/slow-networks.md
+          - advanced/choose-n-and-b.md
+          - advanced/test-with-stragglers.md
+      - Platform:
+          - advanced/install-options.md
+          - advanced/watch-in-grafana.md
+          - advanced/node-maintenance.md
+          - advanced/restore-a-job.md
+          - advanced/suspected-nodes.md
+          - advanced/queues.md
+          - advanced/gitops.md
+          - advanced/service-mesh.md
+          - advanced/kubernetes.md
+          - advanced/security-model.md
   - Reference:
+      - Job manifest: reference/manifest.md
+      - Command line: reference/cli.md
       - Program API: reference/program.md
       - Python client: reference/python-client.md
-      - Command line: reference/cli.md
-      - Job manifest: reference/manifest.md
-      - reference/features.md
       - Job status and validation: reference/api.md
       - Helm chart values: reference/helm.md
       - reference/metrics.md
-      - reference/threshold-rule.md
-      - Injection profile: reference/profile.md
-      - Report format: reference/report.md
-      - Trace format: reference/trace.md
+      - reference/prometheus.md
+      - Rules:
+          - reference/features.md
+          - reference/gradient-aggregation.md
+          - reference/ddp.md
+          - reference/break-even-rule.md
+          - reference/threshold-rule.md
+          - reference/failures.md
+      - Conditions and reasons: reference/reasons.md
+      - reference/diagnosis.md
+      - Alert runbooks: runbooks/
+      - File formats:
+          - Report format: reference/report.md
+          - Trace format: reference/trace.md
+          - Injection profile: reference/profile.md
+      - glossary.md
   - Project:
+      - architecture.md
       - repository/CHANGELOG.md
       - repository/CONTRIBUTING.md
       - repository/SECURITY.md
       - Benchmarks: repository/bench/README.md
+      - repository/bench/results.md
+      - repository/bench/paper/results.md
       - repository/backupsync/wire/README.md
       - Architecture decisions: adr/
 
