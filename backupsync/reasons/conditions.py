@@ -319,7 +319,7 @@ AGGREGATOR_STILL_SLOW = groups.SLOW_AGGREGATOR.declare(
     "AggregatorStillSlow",
     "A slow aggregator has moved, and is not much faster on its new node. It stays there, and its old node "
     "is no longer suspected.",
-    remedy="Request more CPUs for the aggregator, or use [shards](../advanced/across-machines.md#shards) "
+    remedy="Request more CPUs for the aggregator, or use [shards](../advanced/shards.md) "
     "with `aggregation.shards: Auto`.",
     also=[groups.STRAGGLER_EVENTS],
 )

@@ -5,8 +5,8 @@ from backupsync.reasons import groups
 STRAGGLERS_NAMED = groups.STRAGGLERS_PRESENT.declare(
     "StragglersNamed",
     "The workers in the message are stragglers and have not recovered.",
-    remedy="See the [remediations](../advanced/straggler-detection.md#remediation) and the [guards that "
-    "suppress them](../advanced/straggler-detection.md#guards). The worker's assessment names the guard.",
+    remedy="See the [remediations](break-even-rule.md#remediation) and the [guards that "
+    "suppress them](break-even-rule.md#guards). The worker's assessment names the guard.",
 )
 NO_STRAGGLERS = groups.STRAGGLERS_PRESENT.declare(
     "NoStragglers", "Detection is running, and no worker is persistently slow."
@@ -158,8 +158,8 @@ STRAGGLER_DETECTED = groups.STRAGGLER_EVENTS.declare(
     "StragglerDetected",
     "A worker is persistently slow. The message says how slow compared with its peers, for how long, and "
     "where it spends its time.",
-    remedy="See [straggler detection](../advanced/straggler-detection.md). In mode Observe, no action is "
-    "taken.",
+    remedy="See [straggler detection](../guide/how-it-works.md#when-a-slow-pod-is-replaced). In mode "
+    "Observe, no action is taken.",
 )
 STRAGGLER_RECOVERED = groups.STRAGGLER_EVENTS.declare(
     "StragglerRecovered",

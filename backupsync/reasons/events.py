@@ -41,7 +41,7 @@ GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
     "GpuWorkersShareNode",
     "Several GPU workers of a DDP job run on one node. NCCL connects separate pods through the network "
     "instead of NVLink or shared memory, which can cost more time than a straggler.",
-    remedy="Run [one worker per machine](../advanced/ddp-on-a-cluster.md#gpus), with all of its GPUs.",
+    remedy="Run [one worker per machine](ddp.md#gpus-on-a-cluster), with all of its GPUs.",
 )
 WORKER_HUNG = groups.EVENTS.declare(
     "WorkerHung",
@@ -90,14 +90,14 @@ WORKER_CRASHED = groups.EVENTS.declare(
 RESTORED = groups.EVENTS.declare(
     "Restored",
     "The job has the status of a job with another uid, as after a [restore from a "
-    "backup](../guide/operations.md#restore-a-job).",
+    "backup](../advanced/restore-a-job.md).",
 )
 NODE_LEAVING = groups.EVENTS.declare(
     "NodeLeaving",
-    "A node has a [termination notice](../guide/operations.md#node-termination-notices): the taint in the "
-    "message. Its workers get replacements, in a DDP job only with `program.savesOnSigterm`. An aggregator "
-    "moves if another node has room and can reach its checkpoints. A chief stays, and saves when it is "
-    "evicted. The event is a `Warning` if the job's progress would be lost with the node.",
+    "A node has a [termination notice](../advanced/node-maintenance.md#node-termination-notices): the taint "
+    "in the message. Its workers get replacements, in a DDP job only with `program.savesOnSigterm`. An "
+    "aggregator moves if another node has room and can reach its checkpoints. A chief stays, and saves when "
+    "it is evicted. The event is a `Warning` if the job's progress would be lost with the node.",
     remedy="After a `Warning`, run `backupsync get-model NAME` or `get-files` while the node still exists.",
 )
 MOVE_CANCELLED = groups.EVENTS.declare(
@@ -139,7 +139,7 @@ CHIEF_REPLACED = groups.EVENTS.declare(
 )
 WORKERS_RESTARTED = groups.EVENTS.declare(
     "WorkersRestarted",
-    "All workers of a [DDP job](../advanced/ddp-on-a-cluster.md) restart, because one failed, hung, was lost "
+    "All workers of a [DDP job](../guide/ddp.md#on-a-cluster) restart, because one failed, hung, was lost "
     "or is a straggler.",
     remedy="Check in the log that the script has resumed from its checkpoint.",
 )

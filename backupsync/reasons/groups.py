@@ -72,12 +72,12 @@ WELL_SPLIT: Final = Group(
 SLOW_AGGREGATOR: Final = Group(
     "Condition SlowAggregator",
     "A job on a cluster has this condition once its [aggregator has been "
-    "slow](../guide/operations.md#a-slow-aggregator). Backup workers cannot compensate for that. Each "
+    "slow](failures.md#a-slow-aggregator). Backup workers cannot compensate for that. Each "
     "reason is also an event.",
 )
 SLOW_SHARDS: Final = Group(
     "Condition SlowShards",
-    "Only jobs that are running [shards](../advanced/across-machines.md#shards) have this condition. Backup "
+    "Only jobs that are running [shards](../advanced/shards.md) have this condition. Backup "
     "workers cannot compensate for a slow shard.",
 )
 SHARDS_REDUNDANT: Final = Group(

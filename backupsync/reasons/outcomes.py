@@ -100,7 +100,7 @@ BAD_INPUT = groups.FAILED.declare(
 NO_CHECKPOINT = groups.FAILED.declare(
     "NoCheckpoint",
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
-    "pod, deleted, or [not restored](../guide/operations.md#restore-a-job). With a chief: the chief was "
+    "pod, deleted, or [not restored](../advanced/restore-a-job.md). With a chief: the chief was "
     "restarted, and its script did not resume. A job never silently restarts from iteration 0.",
     remedy="With a chief, make the script save checkpoints and load the latest one. Give the next job "
     "a [volume](../guide/operations.md#checkpoints-and-volumes), such as `checkpoint.storage: 10Gi`. If the "
@@ -199,5 +199,5 @@ REPLAY_DIVERGED = groups.FAILED.declare(
     "ReplayDiverged",
     "A replay computed a gradient that differs from the one in the trace (local runs only). The message "
     "names the iteration and the rank.",
-    remedy="See [what a replay needs](../guide/run-a-job.md#replay-a-run).",
+    remedy="See [what a replay needs](../advanced/start-and-resume.md#replay-a-run).",
 )

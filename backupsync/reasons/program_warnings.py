@@ -289,8 +289,8 @@ DATA_PARALLEL_IGNORED = groups.PROGRAM_WARNINGS.declare(
 ASSIGNED_IN_THE_CALLER = groups.PROGRAM_WARNINGS.declare(
     "AssignedInTheCaller",
     "The caller of `backupsync.run` has given a class or module a value that is [not "
-    "sent](../advanced/monitor-a-job.md#from-python-and-notebooks), such as loaded data or another class, or "
-    "has edited the file since importing it. Workers use the value in the file.",
+    "sent](../advanced/track-experiments.md#from-python-and-notebooks), such as loaded data or another "
+    "class, or has edited the file since importing it. Workers use the value in the file.",
     remedy="Pass such values in `program.args`.",
 )
 FROZEN_IN_ONE_WORKER = groups.PROGRAM_WARNINGS.declare(
@@ -330,8 +330,8 @@ SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(
     "SkippingUnsafe",
     "In a DDP job, some or all backward passes are computed even by a late rank, because skipping them could "
     "give a wrong result or hang. The message names the cause. Those passes run as in plain DDP.",
-    remedy="Training is correct, but waits for slow workers. [DDP mode](../guide/ddp.md#when-a-pass-is-not-"
-    "skipped) lists the causes.",
+    remedy="Training is correct, but waits for slow workers. [DDP mode](../reference/ddp.md#when-a-pass-is-"
+    "not-skipped) lists the causes.",
 )
 DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
     "DdpNotUsed",
