@@ -80,8 +80,8 @@ def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object
     shards = planned_shards(advice, run)
     if shards == min(advice.machines, MAX_SHARDS):
         return {}
-    fields: dict[str, object] = {"aggregation.shards": shards}
-    if shards > 1 and not spec.has_chief and spec.aggregation.mirror_shards is not False:
+    fields = _shard_fields(shards, spec) | {"aggregation.shards": shards}
+    if shards > 1 and spec.has_mirrors:  # the operator has added them, so the manifest lacks the field
         fields["aggregation.mirrorShards"] = True
     return fields
 
