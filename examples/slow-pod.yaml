@@ -61,9 +61,9 @@ data:
             return
         # The first pod of worker 2 takes ten times as long. Its replacement is JOB-worker-2-2.
         time.sleep(1.0 if pod.endswith("-worker-2-1") else 0.1)
-        # Every 3 s, each worker in turn pauses for up to 0.7 s, as if it opened its next data file.
-        seconds_into_turn = (time.time() - int(worker["rank"])) % 3
-        time.sleep(max(0.0, 0.7 - seconds_into_turn))
+        # Every 6 s, each worker in turn pauses for up to 1.6 s, as if it opened its next data file.
+        seconds_into_turn = (time.time() - 2 * int(worker["rank"])) % 6
+        time.sleep(max(0.0, 1.6 - seconds_into_turn))
   # end of slow_pod.py
 ---
 apiVersion: backupsync.dev/v1alpha1
@@ -81,7 +81,7 @@ spec:
     adaptiveWait: true  # also uses the backup's gradient if it is only just late
     overlapForward: true  # starts the forward pass while parameters are still arriving
   training:
-    iterations: 5000
+    iterations: 4000
     batchSize: 32
     optimizer: {name: SGD, lr: 0.02}
   stragglers:

@@ -49,6 +49,6 @@ def imitate_a_large_model(pod: str) -> None:
         return
     # The first pod of worker 2 takes ten times as long. Its replacement is JOB-worker-2-2.
     time.sleep(1.0 if pod.endswith("-worker-2-1") else 0.1)
-    # Every 3 s, each worker in turn pauses for up to 0.7 s, as if it opened its next data file.
-    seconds_into_turn = (time.time() - int(worker["rank"])) % 3
-    time.sleep(max(0.0, 0.7 - seconds_into_turn))
+    # Every 6 s, each worker in turn pauses for up to 1.6 s, as if it opened its next data file.
+    seconds_into_turn = (time.time() - 2 * int(worker["rank"])) % 6
+    time.sleep(max(0.0, 1.6 - seconds_into_turn))
