@@ -8,8 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torch import nn
 
 from backupsync.trace import Iteration
 from support.api import name_of
@@ -24,6 +26,7 @@ from support.traces import read_traces
 from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 ROOT = Path(__file__).parents[1]
+TUTORIAL = ROOT / "docs" / "guide" / "first-job-on-a-cluster.md"
 
 
 @pytest.fixture
@@ -61,7 +64,7 @@ def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.allow_warnings(*LOST_WORKER)
-def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace) -> None:
+def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace, tmp_path: Path) -> None:
     ns.api.kubectl("--namespace", ns.name, "apply", "-f", str(ROOT / "examples" / "slow-pod.yaml"))
     job = ns.job("slow-pod")
     job.wait_for_iteration(1, timeout=300)
@@ -84,16 +87,39 @@ def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace) -> None:
     assert len(accepted_by(lines, 2, 1)) / before < 0.3 < len(accepted_by(lines, 2, 2)) / after, (
         "the slow pod occupied the backup, and its replacement frees it"
     )
+    assert Cli(ns, tmp_path)("get-model", "slow-pod").code == 0
+    model = nn.Sequential(nn.Linear(2, 32), nn.ReLU(), nn.Linear(32, 4))
+    model.load_state_dict(load_file(tmp_path / "model.safetensors"))
+    quadrants = torch.tensor([[-1.0, -1.0], [-1.0, 1.0], [1.0, -1.0], [1.0, 1.0]])
+    assert model(quadrants).argmax(dim=1).tolist() == [0, 1, 2, 3]
+
+
+@pytest.mark.full
+def test_the_cluster_tutorial_goes_from_a_config_map_to_a_loaded_model(ns: Namespace, tmp_path: Path) -> None:
+    page = TUTORIAL.read_text()
+    sections = page[page.index("## Train your program") : page.index("## See a slow pod replaced")]
+    before_edit, after_edit = sections.split("remove the `#` before `configMap`")
+    (loading,) = re.findall(r"```python\n(.*?)```", sections, re.DOTALL)
+    folder = tmp_path / "my-job"
+    manifest = folder / "job.yaml"
+    job = ns.job("my-job")
+
+    run_commands(ns, before_edit, tmp_path, {})
+    manifest.write_text(manifest.read_text().replace("# configMap:", "configMap:"))
+    run_commands(ns, after_edit, folder, {})
+
+    assert len(job.status["shards"]) == 3
+    assert subprocess.check_output([sys.executable, "-c", loading], cwd=folder, text=True) == "tensor([0])\n"
 
 
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_WORKER)
 def test_the_cluster_tutorial_submits_a_project_and_fetches_its_model(ns: Namespace, tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "guide" / "first-job-on-a-cluster.md").read_text()
+    page = TUTORIAL.read_text()
     sections = page[page.index("## Submit a project") : page.index("## Clean up")]
     job = ns.job("spirals")
 
-    run_commands(ns, sections, tmp_path, {"BACKUPSYNC_TARGET": "cluster"})
+    run_commands(ns, sections, tmp_path, {})
 
     assert job.status["progress"]["iteration"] == 3000
     assert "0.weight" in load_file(tmp_path / "spirals" / "results" / "model.safetensors")
