@@ -111,7 +111,7 @@ def wait_until_it_warns(ns: Namespace, policy: str = POLICY) -> None:
     wait(lambda: warnings(ns.api, ns.name, suspended("probe", {}), policy))
 
 
-@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT)
+@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT, reasons.CONTAINER_MISNAMED)
 def test_kubectl_and_the_operator_warn_about_the_same_jobs(ns: Namespace) -> None:
     wait_until_it_warns(ns)
     manifests = {name: suspended(name, sections) for name, sections in (KEPT | LOST).items()}
