@@ -52,7 +52,7 @@ def balance(loader: "DataLoader[Any]", *, max_batch_size: int, multiple_of: int 
     """Give slower ranks fewer examples of each global batch, and faster ranks more. Call it in every rank.
 
     Multiply a loss that is a mean by the result's `weight`, as in `(loss * loader.weight).backward()`. The
-    guide "Give slower machines smaller batches" covers other losses, Accelerate, the Trainer and Lightning.
+    guide "Balanced batches" covers other losses, Accelerate, the Trainer and Lightning.
     Outside DDP mode, the batches are those of `loader`, and the weight is 1.
 
     Args:

@@ -20,7 +20,7 @@ _HEAD: Final = """\
 Every condition, event and warning of a job has a reason, which is one CamelCase word, and a message. Read the
 message first, because it names the field, the value and the fix. Then look up the reason here. An entry
 without "What to do" needs no action. If you have no reason to look up, start with
-[Troubleshooting](../guide/troubleshooting.md).
+[Slow, stuck or failed](../guide/troubleshooting.md).
 """
 _EXIT_CODES: Final = "Exit codes of a job's processes"
 _EXIT_HEAD: Final = """\
