@@ -290,13 +290,19 @@ class Executor:
             self._messenger.send_evaluation(peer, effect.iteration, self.model_store)
             self._recorder.evaluates(effect.member)
 
+    def _rounding_protocol(self, gradient: Gradient) -> int | None:
+        """Return the protocol whose rounding a gradient used, or None if the job does not compress."""
+        if isinstance(self._clock, VirtualClock):  # a few processes of one version compute for all ranks
+            return next(iter(self._protocols.values()), None)
+        return self._protocols.get(MemberId(gradient.rank, gradient.attempt))
+
     def _record(self, effect: effects.Record) -> None:
         line = effect.line
         if isinstance(line, Ended):
             self._ended = line
             return
         if isinstance(line, Gradient):
-            if protocol := self._protocols.get(MemberId(line.rank, line.attempt)):
+            if protocol := self._rounding_protocol(line):
                 line = msgspec.structs.replace(line, protocol=protocol)
             if not isinstance(self._clock, VirtualClock):
                 line = self.busy.completed(self._updates.gradient(line))

@@ -6,7 +6,7 @@ import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
 
-from backupsync.trace import Iteration
+from backupsync.trace import Gradient, Iteration
 from backupsync_client.cli.app import app
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
@@ -90,6 +90,15 @@ def test_an_adaptive_job_reports_and_keeps_its_choice_and_can_be_replayed(job):
     assert job.report["resized_to"] == [3, 1]
     assert "WellSplit=True (SplitKept)" in job.call("explain", job.name, "--local").stdout
     assert mentions(job.call("plan", job.name).stdout, "already uses", "keep")
+    assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
+
+
+@pytest.mark.slow
+def test_compressed_gradients_of_more_ranks_than_processes_can_be_replayed(job):
+    job.write(aggregation={"workers": 9, "wire": {"compression": "Int8"}}, training={"iterations": 4})
+
+    assert job.run(*profile(job, ONE_SLOW)) == 0, job.explain()
+    assert all(line.protocol for line in job.trace if isinstance(line, Gradient))
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
 
 
