@@ -27,6 +27,7 @@ from backupsync_client.cluster.submission import Submission, read_submission
 
 DEFAULT_STORAGE: Final = "10Gi"
 _GPU: Final = "nvidia.com/gpu"
+_STORAGE_FIELD: Final = ("spec", "checkpoint", "storage")
 _pod_option: Final = partial(typer.Option, rich_help_panel="Pods that run your code")
 _upload_option: Final = partial(typer.Option, rich_help_panel="Files to upload")
 
@@ -259,7 +260,14 @@ def submission_of(
         selection = selection._replace(include=(*selection.include, *pip.uploads))
         if source.is_script and not source.is_module:
             source, selection = _locate_script(source, selection, pods.image)
-    text = source.text(**pods.sections(shared_volume=source.enables("resumes")))
+    sections = pods.sections(shared_volume=source.enables("resumes"))
+    if any(setting.path == _STORAGE_FIELD and setting.value for setting in source.changes.settings):
+        if pods.storage is not None:
+            raise BackupSyncError(
+                "--storage and --set checkpoint.storage both size the volume; pass only one"
+            )
+        del sections["checkpoint"]  # the long form of that field
+    text = source.text(**sections)
     changes = _with_options(source, text, pods, pip, selection)
     job = parse_manifest_file(text, str(source.manifest), changes).job
     project = select_project(source.manifest, job, selection) if selection else None

@@ -74,6 +74,7 @@ def test_the_job_is_named_after_the_script(script, name):
         ("submit --dry-run absent.py", "name that with --image"),
         ("submit --dry-run --image= train.py", "--image '': is empty"),
         ("submit --dry-run --storage= train.py", "--storage '': is empty"),
+        ("submit --dry-run --storage=1Gi --set checkpoint.storage=2Gi train.py", "pass only one"),
         ("submit job.yaml --dry-run --gpus 1", "--gpus 1: applies only to a script"),
         ("submit --dry-run --program job.yaml train.py", "does not contain train.py"),
         ("validate train.py", "backupsync run --dry-run train.py"),
@@ -82,6 +83,14 @@ def test_the_job_is_named_after_the_script(script, name):
 def test_bad_input_is_refused_with_a_remedy(line, expected):
     result = call(line)
     assert (result.exit_code, expected in result.stderr) == (2, True), result.stderr
+
+
+def test_a_script_may_size_its_volume_with_the_manifests_field():
+    write({"train.py": ""})
+    checkpoint = parse_manifest(
+        printed("submit --dry-run --set checkpoint.storage=2Gi train.py")
+    ).spec.checkpoint
+    assert (checkpoint.storage, checkpoint.volume_claim_template) == ("2Gi", None)
 
 
 def test_submit_uploads_the_script_with_its_imports_and_its_output_can_be_submitted_again():
