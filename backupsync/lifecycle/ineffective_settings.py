@@ -46,8 +46,8 @@ def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
     elif not can_detect(settings, total, choice.rule):
         yield (
             f"stragglers.minimumPeers ({settings.minimum_peers}) requires {settings.minimum_peers + 1} "
-            f"workers, and the job has {total}; add workers, or lower minimumPeers (the minimum is 2); the "
-            f"job uses the rule Threshold, because {choice.reason}"
+            f"workers, and the job has {total}; add workers, or lower minimumPeers (its minimum of 2 "
+            f"needs 3 workers); the job uses the rule Threshold, because {choice.reason}"
         )
     metrics = draft.find_condition("MetricsAvailable")
     if draft.observed.pods and metrics is not None and metrics.reason == reasons.NOT_CONFIGURED:

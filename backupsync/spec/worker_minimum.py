@@ -42,7 +42,8 @@ def too_few_for_threshold(cause: ThresholdCause) -> str:
     return (
         f"stragglers.mode %s can never act: the rule Threshold applies because {wording.because}, and "
         "comparing a worker with minimumPeers (%d) others needs %d workers, but workers + backupWorkers is "
-        f"%d; {wording.remedy}, lower minimumPeers (the minimum is 2), or set mode to Observe"
+        f"%d; {wording.remedy}, lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to "
+        "Observe"
     )
 
 

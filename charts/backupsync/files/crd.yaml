@@ -326,13 +326,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers others needs more workers; set stragglers.rule
-            to BreakEven, lower minimumPeers (the minimum is 2), or set mode to Observe
+            to BreakEven, lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers (%d) others needs %d workers, but workers + backupWorkers
-            is %d; set stragglers.rule to BreakEven, lower minimumPeers (the minimum is 2), or set mode
-            to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers
-            + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
+            is %d; set stragglers.rule to BreakEven, lower minimumPeers (its minimum of 2 needs 3 workers),
+            or set mode to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers,
+            self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
             self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
@@ -344,13 +344,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers others needs more workers; set stragglers.rule
-            to BreakEven, lower minimumPeers (the minimum is 2), or set mode to Observe
+            to BreakEven, lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because stragglers.rule selects
             it, and comparing a worker with minimumPeers (%d) others needs %d workers, but workers + backupWorkers
-            is %d; set stragglers.rule to BreakEven, lower minimumPeers (the minimum is 2), or set mode
-            to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers
-            + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
+            is %d; set stragglers.rule to BreakEven, lower minimumPeers (its minimum of 2 needs 3 workers),
+            or set mode to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers,
+            self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
             self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
@@ -364,13 +364,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.slow, late,
             patience or recovery differs from its default, and comparing a worker with minimumPeers others
-            needs more workers; set stragglers.rule to BreakEven, lower minimumPeers (the minimum is 2),
-            or set mode to Observe
+            needs more workers; set stragglers.rule to BreakEven, lower minimumPeers (its minimum of 2
+            needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because stragglers.slow, late,
             patience or recovery differs from its default, and comparing a worker with minimumPeers (%d)
             others needs %d workers, but workers + backupWorkers is %d; set stragglers.rule to BreakEven,
-            lower minimumPeers (the minimum is 2), or set mode to Observe'.format([self.spec.stragglers.mode,
+            lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe'.format([self.spec.stragglers.mode,
             self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
@@ -388,13 +388,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because stragglers.slow, late,
             patience or recovery differs from its default, and comparing a worker with minimumPeers others
-            needs more workers; set stragglers.rule to BreakEven, lower minimumPeers (the minimum is 2),
-            or set mode to Observe
+            needs more workers; set stragglers.rule to BreakEven, lower minimumPeers (its minimum of 2
+            needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because stragglers.slow, late,
             patience or recovery differs from its default, and comparing a worker with minimumPeers (%d)
             others needs %d workers, but workers + backupWorkers is %d; set stragglers.rule to BreakEven,
-            lower minimumPeers (the minimum is 2), or set mode to Observe'.format([self.spec.stragglers.mode,
+            lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe'.format([self.spec.stragglers.mode,
             self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
@@ -411,13 +411,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because this is a DDP job without
             program.savesOnSigterm, and comparing a worker with minimumPeers others needs more workers;
-            set program.savesOnSigterm if the script saves on SIGTERM, lower minimumPeers (the minimum
-            is 2), or set mode to Observe
+            set program.savesOnSigterm if the script saves on SIGTERM, lower minimumPeers (its minimum
+            of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because this is a DDP job without
             program.savesOnSigterm, and comparing a worker with minimumPeers (%d) others needs %d workers,
             but workers + backupWorkers is %d; set program.savesOnSigterm if the script saves on SIGTERM,
-            lower minimumPeers (the minimum is 2), or set mode to Observe'.format([self.spec.stragglers.mode,
+            lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe'.format([self.spec.stragglers.mode,
             self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
@@ -437,13 +437,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because this is a DDP job without
             program.savesOnSigterm, and comparing a worker with minimumPeers others needs more workers;
-            set program.savesOnSigterm if the script saves on SIGTERM, lower minimumPeers (the minimum
-            is 2), or set mode to Observe
+            set program.savesOnSigterm if the script saves on SIGTERM, lower minimumPeers (its minimum
+            of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because this is a DDP job without
             program.savesOnSigterm, and comparing a worker with minimumPeers (%d) others needs %d workers,
             but workers + backupWorkers is %d; set program.savesOnSigterm if the script saves on SIGTERM,
-            lower minimumPeers (the minimum is 2), or set mode to Observe'.format([self.spec.stragglers.mode,
+            lower minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe'.format([self.spec.stragglers.mode,
             self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers
             + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
@@ -453,13 +453,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers others needs more workers; add workers, lower
-            minimumPeers (the minimum is 2), or set mode to Observe
+            minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers (%d) others needs %d workers, but workers
-            + backupWorkers is %d; add workers, lower minimumPeers (the minimum is 2), or set mode to
-            Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers
-            + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
+            + backupWorkers is %d; add workers, lower minimumPeers (its minimum of 2 needs 3 workers),
+            or set mode to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers,
+            self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
             self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
@@ -470,13 +470,13 @@ spec:
           message: >-
             this stragglers.mode can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers others needs more workers; add workers, lower
-            minimumPeers (the minimum is 2), or set mode to Observe
+            minimumPeers (its minimum of 2 needs 3 workers), or set mode to Observe
           messageExpression: >-
             'stragglers.mode %s can never act: the rule Threshold applies because aggregation.mode is
             Async, and comparing a worker with minimumPeers (%d) others needs %d workers, but workers
-            + backupWorkers is %d; add workers, lower minimumPeers (the minimum is 2), or set mode to
-            Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers, self.spec.stragglers.minimumPeers
-            + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
+            + backupWorkers is %d; add workers, lower minimumPeers (its minimum of 2 needs 3 workers),
+            or set mode to Observe'.format([self.spec.stragglers.mode, self.spec.stragglers.minimumPeers,
+            self.spec.stragglers.minimumPeers + 1, self.spec.aggregation.workers + self.spec.aggregation.backupWorkers])
           fieldPath: .spec.stragglers
         - rule: >-
             self.spec.stragglers.mode == 'Observe' || self.spec.aggregation.workers + self.spec.aggregation.backupWorkers
