@@ -82,8 +82,8 @@ def _guard(records: BreakEvenRecords, group: Sequence[SlowWorker]) -> GuardRefus
         return GuardRefusal("CircuitBreaker", "no action is taken because too many workers are slow")
     iterations_left = records.context.job.iterations_left
     seconds_left = None
-    if iterations_left is not None and records.samples.iteration_p50 > 0:
-        seconds_left = iterations_left * records.samples.iteration_p50
+    if iterations_left is not None and records.samples.iteration_mean > 0:
+        seconds_left = iterations_left * records.samples.iteration_mean
     if not break_even.repays(group, records.price, seconds_left):
         return GuardRefusal("EndsSoon", "no action is taken because training ends before that would pay")
     return None

@@ -325,9 +325,9 @@ def place_of(job: JobView, member: MemberView) -> str:
 
 def windows_ahead(spec: StragglerSpec, job: JobView, samples: Samples) -> float | None:
     """Return the number of windows until training ends, or None if it is unknown."""
-    if job.iterations_left is None or samples.iteration_p50 <= 0:
+    if job.iterations_left is None or samples.iteration_mean <= 0:
         return None
-    length = max(spec.window.iterations, spec.window.seconds / samples.iteration_p50)
+    length = max(spec.window.iterations, spec.window.seconds / samples.iteration_mean)
     return job.iterations_left / length
 
 

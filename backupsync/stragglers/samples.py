@@ -100,6 +100,17 @@ class Samples(Struct, frozen=True, kw_only=True):
     """CamelCase reason for the problem."""
 
     @property
+    def iteration_mean(self) -> float:
+        """The mean iteration time in seconds; 0 if unknown.
+
+        The time until training ends follows from this. The median leaves out the iterations in which the job
+        waits, which can be most of its time.
+        """
+        if self.window_iterations and self.window_seconds:
+            return self.window_seconds / self.window_iterations
+        return self.iteration_p50
+
+    @property
     def version(self) -> tuple[object, ...]:
         """What changes when the planner has something new to decide. Blocks without slow workers do not."""
         return (

@@ -56,6 +56,8 @@ class SimulatedJob:
         self.restarts_on_request, self.has_capacity = True, True
         """Workers restart on request, and a surge replica is scheduled and takes over one window later."""
         self.iteration = 0.21
+        self.pause_per_iteration = 0.0
+        """What rare long iterations add to the mean iteration time, but not to the median."""
         self.epoch, self.window, self.now = 1, 0, 10_000.0
         self.history = StragglerHistory()
         self.attempts = dict.fromkeys(range(total), 1)
@@ -102,11 +104,13 @@ class SimulatedJob:
     def window_samples(self) -> Samples:
         """Return the aggregator's samples for the latest window."""
         workers = [self._sample(m) for m in self.members.values() if m.rank not in self.absent]
+        mean_seconds = self.iteration + self.pause_per_iteration
+        iterations = max(self.spec.window.iterations, round(self.spec.window.seconds / mean_seconds))
         return Samples(
             at=self.now,
             window_id=self.window,
-            window_iterations=self.spec.window.iterations,
-            window_seconds=self.spec.window.seconds,
+            window_iterations=iterations,
+            window_seconds=iterations * mean_seconds,
             iteration_p50=self.iteration,
             epoch=self.epoch,
             workers=tuple(workers),

@@ -247,6 +247,14 @@ def test_a_replacement_that_the_rest_of_the_job_cannot_repay_is_left_out():
     assert job.run_until_action() == BLOCK_SECONDS
 
 
+def test_rare_long_iterations_count_towards_the_time_that_can_repay_a_replacement():
+    job = PricedJob(replacementSeconds=300).slow_first(1)
+    job.pause_per_iteration = job.iteration
+    job.scene["iterations_left"] = round(600 / job.iteration)  # 1,200 s, and 1,050 s repay the price
+    job.run_until_action()
+    assert job.remediations() == ["Surge 1"]
+
+
 def test_the_budget_and_the_cooldown_apply():
     job = PricedJob(replacementSeconds=1, budget={"perRank": 2})
     job.members = {rank: structs.replace(member, node="node-a") for rank, member in job.members.items()}

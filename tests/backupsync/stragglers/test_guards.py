@@ -221,7 +221,16 @@ def test_a_job_too_short_for_detection_is_reported_once():
 def test_the_jobs_length_is_unknown_until_an_iteration_is_timed():
     job = SimulatedJob()
     job.scene["iterations_left"] = 8 * job.spec.window.iterations
-    job.assess(structs.replace(job.window_samples(), iteration_p50=0.0))
+    job.assess(structs.replace(job.window_samples(), iteration_p50=0.0, window_seconds=0.0))
+    assert job.reasons() == []
+
+
+def test_rare_long_iterations_count_towards_the_length_of_a_job():
+    job = SimulatedJob()
+    job.iteration = 0.1
+    job.pause_per_iteration = 0.1
+    job.scene["iterations_left"] = 6000  # ten windows of 120 s, but five by the median
+    job.close()
     assert job.reasons() == []
 
 
