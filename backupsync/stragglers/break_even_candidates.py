@@ -26,8 +26,8 @@ def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, Work
     # A blocked worker is priced alone, because its loss must not make the others due.
     for workers in (replaceable, *([worker] for worker in blocked)):
         for candidate in _due(records, workers, verdicts):
-            is_over_thresholds = candidate.rank in candidates
-            if is_over_thresholds:  # the guards of this rule do not keep such a worker
+            by_thresholds = candidates.get(candidate.rank)
+            if by_thresholds is not None and by_thresholds.guard is None:  # it is enough that one rule acts
                 candidates[candidate.rank] = structs.replace(candidate, guard=None)
             else:
                 candidates[candidate.rank] = candidate

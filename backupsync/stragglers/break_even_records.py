@@ -150,8 +150,7 @@ class BreakEvenRecords:
     def misses_saving(self) -> bool:
         """Whether only the mode keeps the job from replacing its slow workers."""
         job = self._ctx.job
-        is_blocked = job.no_restart or job.paused or job.starving or self._state.breaker_blocks
-        if is_blocked or (self._ctx.ends_soon and not self._state.missed_saving):
+        if job.no_restart or job.paused or job.starving or self._state.breaker_blocks:
             return False
         return self._ctx.spec.mode is not StragglerMode.ENFORCE
 

@@ -120,12 +120,6 @@ def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusa
         )
     if history.breaker_open:
         yield GuardRefusal("CircuitBreaker", "no action is taken because the whole job is slow")
-    if ctx.ends_soon:
-        yield GuardRefusal(
-            "EndsSoon",
-            f"no action is taken because training ends too soon (in about {ctx.windows_left:.1f} metrics "
-            "windows)",
-        )
 
 
 def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> Iterator[GuardRefusal]:
@@ -342,9 +336,21 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
             reading=reading,
             because=verdicts[reading.member.rank].reason,
             restart_first=not ctx.records[reading.member.rank].urgent,
+            guard=_warm_up_guard(ctx),
         )
         for reading in stragglers
     ]
+
+
+def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
+    """Block a remediation if training ends before the thresholds could assess the new process."""
+    if not ctx.ends_soon:
+        return None
+    return GuardRefusal(
+        "EndsSoon",
+        f"no action is taken because training ends too soon (in about {ctx.windows_left:.1f} metrics "
+        "windows)",
+    )
 
 
 def _blocking_guard(ctx: Context, history: StragglerHistory, candidate: Candidate) -> GuardRefusal | None:

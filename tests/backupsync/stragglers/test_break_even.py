@@ -255,6 +255,30 @@ def test_rare_long_iterations_count_towards_the_time_that_can_repay_a_replacemen
     assert job.remediations() == ["Surge 1"]
 
 
+@pytest.mark.parametrize("workers", [3, 8])
+@pytest.mark.parametrize(("iteration_seconds", "seconds_left"), [(0.1, 300), (30.0, 3600)])
+def test_a_replacement_that_pays_is_made_even_in_the_last_metrics_windows(
+    workers, iteration_seconds, seconds_left
+):
+    job = PricedJob(workers).slow_first(1, factor=4.0)
+    job.iteration = iteration_seconds
+    job.scene["iterations_left"] = round(seconds_left / iteration_seconds)
+    assert job.run_until_action() == LASTING_SECONDS
+    assert job.remediations() == ["Surge 1"]
+
+
+@pytest.mark.parametrize(("seconds_left", "remediations"), [(30, []), (300, ["Surge 1"])])
+def test_near_the_end_a_worker_over_the_thresholds_is_replaced_only_if_that_pays(seconds_left, remediations):
+    job = PricedJob(8).slow_first(1, factor=4.0)
+    job.scene |= {"paused": True, "iterations_left": round(seconds_left / job.iteration)}
+    job.run(1800)
+    (record,) = [record for record in job.history.ranks if record.straggler]
+    assert record.streak >= job.spec.patience.without_slack
+    job.scene["paused"] = False
+    job.run(BLOCK_SECONDS)
+    assert job.remediations() == remediations
+
+
 def test_the_budget_and_the_cooldown_apply():
     job = PricedJob(replacementSeconds=1, budget={"perRank": 2})
     job.members = {rank: structs.replace(member, node="node-a") for rank, member in job.members.items()}
@@ -352,14 +376,22 @@ def test_a_change_to_the_thresholds_forgets_the_stragglers_that_they_cannot_see(
     assert job.stragglers() == []
 
 
-@pytest.mark.parametrize(
-    "scene",
-    [{"paused": True}, {"starving": True}, {"no_restart": "it cannot resume"}, {"iterations_left": 1000}],
-)
+@pytest.mark.parametrize("scene", [{"paused": True}, {"starving": True}, {"no_restart": "it cannot resume"}])
 def test_observe_promises_nothing_that_enforce_would_refuse(scene):
     job = PricedJob(mode="Observe").slow_first(1)
     job.scene |= scene
     job.run(3600)
+    assert "StragglerNotReplaced" not in job.reasons()
+    assert job.history.break_even.missed_saving == 0
+    assert "would have saved" not in job.verdict(1).reason
+
+
+def test_observe_promises_nothing_in_a_job_that_ends_before_a_replacement_would_pay():
+    job = PricedJob(mode="Observe").slow_first(1)
+    for seconds_left in range(580, 0, -round(BLOCK_SECONDS)):  # due after 420 s, and repaid after 630 s
+        job.scene["iterations_left"] = round(seconds_left / job.iteration)
+        job.run(BLOCK_SECONDS)
+    assert job.verdict(1).guard == "Observe"
     assert "StragglerNotReplaced" not in job.reasons()
     assert job.history.break_even.missed_saving == 0
     assert "would have saved" not in job.verdict(1).reason
