@@ -206,16 +206,16 @@ def _slow(history: RankHistory) -> Remark:
         reasons.SKIPPING_DOES_NOT_PAY,
         f", whose passes are {history.slowdown:.2f} times slower{loader}; skipping would raise the time per "
         "trained example",
-        "the report of the waiting says whether its machine is the cause",
+        "the time breakdown says whether its machine is the cause",
     )
 
 
-_SEE_BREAKDOWN: Final = "the report of the waiting says what is known about the cause"
+_SEE_BREAKDOWN: Final = "the time breakdown says what is known about the cause"
 _LATE_DATA: Final = Remark(
     reasons.SKIPPING_DOES_NOT_PAY,
     " to load its data or do other work between passes; skipping would not lower the time per trained "
     "example",
-    "the report of the waiting says whether data loading or other work takes that time",
+    "the time breakdown says whether data loading or other work takes that time",
 )
 _COSTLY: Final = Remark(
     reasons.SKIPPING_DOES_NOT_PAY,

@@ -72,7 +72,7 @@ SKIPPING_DOES_NOT_PAY = groups.TRAINING_WARNINGS.declare(
     "The ranks of a DDP job wait for late workers that do not skip. Either they have costly batches, which "
     "the model must learn from, or skipping for their slow machine or late data would raise the time per "
     "trained example.",
-    remedy="The report of the waiting, which `backupsync explain` shows, says what is known about the cause. "
+    remedy="The time breakdown, which `backupsync explain` shows, says what is known about the cause. "
     "`aggregation.skipPolicy: IterationTime` skips these passes, but changes what the model learns or how "
     "long that takes.",
 )
