@@ -144,8 +144,8 @@ def _check_surge(
 def _replaced_event(surge: RemediationRecord, member: MemberView) -> Event:
     where = f" on node {member.node}" if member.node else ""
     message = (
-        f"the slow worker {surge.rank} has been replaced: attempt {member.attempt}{where} has replaced "
-        f"attempt {surge.attempt}"
+        f"the slow worker {surge.rank} has been replaced: attempt {member.attempt}{where} has taken over "
+        f"from attempt {surge.attempt}"
     )
     return Event(kind="Normal", reason=reasons.STRAGGLER_REPLACED, message=message)
 
