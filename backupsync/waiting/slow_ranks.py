@@ -48,6 +48,12 @@ _MIN_PHASE_SHARE: Final = 0.2
 _MIN_PHASE_EXPONENT: Final = 0.25
 """Each phase of a slow machine shows this power of its slowdown: 1.19 if it is twice as slow. It need not
 show all of it, because a part of the phase may be bound by something else, such as launching kernels."""
+_COMPILING_SHARE: Final = 0.5
+"""Compiling explains a slowdown only if it happens in more than this share of a rank's steps. A slowdown is a
+median, which fewer steps cannot move."""
+_RECENT_SHARE: Final = 0.5
+"""A rank is still stalling if it has stalled in this last part of the iterations. Stalls that ended earlier,
+such as those of a cold cache, need no remedy."""
 
 
 class Slowness(NamedTuple):
@@ -114,7 +120,7 @@ def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bo
     if own.hooks > peer.hooks or own.modules > peer.modules:
         return True
     compiling_steps = sum(own.compilations > peer.compilations for own, peer in pairs)
-    if compiling_steps > len(pairs) / 2:
+    if compiling_steps > _COMPILING_SHARE * len(pairs):
         return True
     if all(peer.forward_share is None for _, peer in pairs):
         return False
@@ -211,7 +217,7 @@ def stalling_ranks(iterations: Sequence[Steps]) -> dict[int, Slowness]:
             share = stalls.share / stalls.steps
             is_frequent = stalls.stalled >= _MIN_STALLS or stalls.stalled == stalls.steps >= MIN_PAIRS
             stands_out = rate >= STANDS_OUT * typical_rate and share >= STANDS_OUT * typical_share
-            continues = stalls.last >= len(iterations) / 2  # it has stalled in the later half
+            continues = stalls.last >= (1 - _RECENT_SHARE) * len(iterations)
             min_slowdown = max(math.exp(_SLOWER), stalling.get(rank, Slowness()).slowdown)
             if is_frequent and stands_out and continues and 1 + share > min_slowdown:
                 stalling[rank] = Slowness(cause, 1 + share)

@@ -27,8 +27,12 @@ _MIN_OF_WORST: Final = 0.2
 """A rank is named if it has caused this share of the waiting that the worst rank has caused."""
 _LASTING: Final = 3
 """A rank is also named if it has caused `_ONGOING_SHARE` in this many of the last lines. In a long run, a new
-problem would otherwise take long to show. A machine must have been slow in as many lines, or in half of a
-short run, because a shared CPU is often slower for a moment."""
+problem would otherwise take long to show. A machine must have been slow in as many lines, because a shared
+CPU is often slower for a moment."""
+_LASTING_SHARE: Final = 0.5
+"""In a run that is too short for `_LASTING`, a machine must have been slow in this share of the lines."""
+_DOMINANT_SHARE: Final = 0.5
+"""A part with more than this share of a delay is reported as its source, because it outweighs all others."""
 _ONGOING_SHARE: Final = 2 * MIN_SHARE
 """A few lines are noisier than a whole run, so they must show more."""
 _MIN_OF_EXCESS: Final = 0.25
@@ -178,7 +182,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
         doubtful: dict[str, Delay] = {}
         unexplained_seconds = 0.0
         for delay in self.delays.values():
-            is_lasting = self.slow_lines.get(_key(delay), 0) >= min(_LASTING, self.lines / 2)
+            is_lasting = self.slow_lines.get(_key(delay), 0) >= min(_LASTING, _LASTING_SHARE * self.lines)
             if (delay.cause in SLOW_MACHINE or _is_unexplained(delay)) and not is_lasting:
                 unknown = structs.replace(
                     delay, cause="unknown", slowdown=1.0, excess=delay.excess or Excess(), hidden_seconds=0.0
@@ -191,7 +195,8 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
                     unexplained_seconds += delay.seconds
         large_seconds = MIN_UNEXPLAINED * self.seconds
         for delay in doubtful.values():
-            has_most = unexplained_seconds >= large_seconds and delay.seconds > unexplained_seconds / 2
+            is_dominant = delay.seconds > _DOMINANT_SHARE * unexplained_seconds
+            has_most = unexplained_seconds >= large_seconds and is_dominant
             stands_out = delay.seconds >= large_seconds or has_most or self._is_ongoing(delay)
             if stands_out and delay.seconds >= _MIN_UNEXPLAINED_SECONDS:
                 yield delay
@@ -301,7 +306,7 @@ def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay]) 
         message += _facts(worst, excess)
     elif ranks and cause == "unknown":
         message += ", either data loading or other work between steps"
-    elif cause == "data" and excess.loader_start_seconds > max(0.0, excess.other_seconds / 2):
+    elif cause == "data" and excess.loader_start_seconds > max(0.0, _DOMINANT_SHARE * excess.other_seconds):
         message += ", mostly from the start of the loader to its first batch"
         remedy = _loader_start_remedy(excess.loader_start_seconds, excess.worker_start_seconds)
     if worst.line and not _is_unexplained(worst):
@@ -319,7 +324,7 @@ def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay]) 
 
 def _loader_start_remedy(loader_start_seconds: float, worker_start_seconds: float) -> str:
     """Persistent workers do not make a sampler faster, or a first batch that is slow to read."""
-    return PERSISTENT_WORKERS if worker_start_seconds > loader_start_seconds / 2 else ""
+    return PERSISTENT_WORKERS if worker_start_seconds > _DOMINANT_SHARE * loader_start_seconds else ""
 
 
 def _facts(delay: Delay, excess: Excess) -> str:
