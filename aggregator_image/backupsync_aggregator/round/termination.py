@@ -1,7 +1,7 @@
 """Ends a job: early stopping, the final evaluation and the notification of workers."""
 
 import math
-from typing import Literal
+from typing import Final, Literal
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
@@ -14,6 +14,9 @@ from backupsync_aggregator.round.effects import Finish, SendOutcome
 from backupsync_aggregator.round.state import Conclusion, Plateau, State
 from backupsync_aggregator.round.trace_lines import gradient_line, warning_line
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
+
+_MAX_REMEDY_LENGTH: Final = 2048
+"""A program may return any number of metrics, but the message that lists them goes into the job's status."""
 
 
 def end(
@@ -153,7 +156,7 @@ def _require_metrics(state: State, metrics: dict[str, float]) -> None:
         fact = f"spec.{field}.metric = {metric!r}: the program's evaluation does not return this metric"
         remedy = "define an `evaluate` that returns it"
         if metrics:
-            remedy = f"use one of {', '.join(sorted(metrics))}"[:2048]
+            remedy = f"use one of {', '.join(sorted(metrics))}"[:_MAX_REMEDY_LENGTH]
         if state.conclusion is None:
             end(state, "Failed", reasons.UNKNOWN_METRIC, f"{fact}; {remedy}")
             return
