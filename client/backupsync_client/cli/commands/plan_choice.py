@@ -4,6 +4,7 @@ from backupsync.backup_advisor import MIN_SPEEDUP, Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.run_warnings.bottleneck import overlap_gain
 from backupsync.spec import suggestions
+from backupsync.spec.aggregation import MAX_SHARDS
 
 
 def recommended(advice: Advice, run: TraceStats) -> Split:
@@ -53,6 +54,11 @@ def planned_shards(advice: Advice, run: TraceStats) -> int:
     if drops_shards(advice, run):
         return 1
     return run.job.spec.aggregation.shard_replicas or 1
+
+
+def keeps_auto_shards(advice: Advice, run: TraceStats) -> bool:
+    """Whether the job has `shards: Auto`, and that gives the number of shards in the plan."""
+    return run.job.has_auto_shards and planned_shards(advice, run) == min(advice.machines, MAX_SHARDS)
 
 
 def optional_speedups(advice: Advice, run: TraceStats) -> dict[str, str]:

@@ -13,6 +13,7 @@ from backupsync_client.cli.commands.plan_advice import Network
 from backupsync_client.cli.commands.plan_choice import (
     current_split,
     drops_shards,
+    keeps_auto_shards,
     optional_speedups,
     planned_shards,
     planned_steps,
@@ -30,7 +31,7 @@ def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
     noise = "too large to measure" if advice.noise_scale >= MAX_NOISE_SCALE else f"{advice.noise_scale:,.1f}"
     yield f"{advice.machines} machines, gradient noise scale {noise}\n"
     if advice.sharding is not None:
-        yield from _shards(advice.sharding)
+        yield from _shards(advice.sharding, keeps_auto=keeps_auto_shards(advice, run))
     yield from _splits(advice, run)
     if not prefers_balancing(advice, run):
         yield from _best_split(advice, run)
@@ -124,7 +125,7 @@ def _balancing(advice: Advice, run: TraceStats) -> Iterator[str]:
         yield f"{speedup}, but {advice.best.split} reaches {advice.best.speed:.2f}: keep equal batches."
 
 
-def _shards(sharding: ShardAdvice) -> Iterator[str]:
+def _shards(sharding: ShardAdvice, *, keeps_auto: bool) -> Iterator[str]:
     best = sharding.recommended
     current = sharding.current
     shown = {count.shards: count for count in (*sharding.counts, current)}
@@ -136,17 +137,15 @@ def _shards(sharding: ShardAdvice) -> Iterator[str]:
             f"{speed:>8.2f}  {_marks(count, best, current)}"
         ).rstrip()
     place = "on their own machines" if sharding.dedicated else "on the workers' machines"
+    keep = f"leave aggregation.shards at {'Auto' if keeps_auto else best.shards}"
     if best is not current:
         layout = f"With {best.shards} shards {place}" if best.shards > 1 else "Without shards"
         yield f"\n{layout}, the job trains {sharding.speed:.1f} times as fast."
         yield f"The rest of this plan assumes aggregation.shards: {best.shards}.\n"
     elif len(sharding.counts) == 1:
-        yield f"\nThe model is too small for more shards: leave aggregation.shards at {best.shards}.\n"
+        yield f"\nThe model is too small for more shards: {keep}.\n"
     else:
-        yield (
-            f"\nMore shards {place} would speed up training by less than 5 %: leave aggregation.shards at "
-            f"{best.shards}.\n"
-        )
+        yield f"\nMore shards {place} would speed up training by less than 5 %: {keep}.\n"
 
 
 def _marks(row: object, best: object, current: object) -> str:

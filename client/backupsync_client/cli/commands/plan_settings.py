@@ -8,12 +8,12 @@ from typing import Final
 from backupsync.backup_advisor import Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import JobSpec, Mode, Scaling, TrainingSpec, suggestions
-from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
 from backupsync_client.cli.commands.plan_choice import (
     current_split,
     drops_shards,
+    keeps_auto_shards,
     optional_speedups,
     planned_shards,
     planned_steps,
@@ -76,10 +76,10 @@ def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object
     """Return the fields that replace `shards: Auto`, if it would not give the recommended number."""
     if advice.sharding is None and not drops_shards(advice, run):
         return {}
+    if keeps_auto_shards(advice, run):
+        return {}
     spec = run.job.spec
     shards = planned_shards(advice, run)
-    if shards == min(advice.machines, MAX_SHARDS):
-        return {}
     fields = _shard_fields(shards, spec) | {"aggregation.shards": shards}
     if shards > 1 and spec.has_mirrors:  # the operator has added them, so the manifest lacks the field
         fields["aggregation.mirrorShards"] = True

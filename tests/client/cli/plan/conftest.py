@@ -23,17 +23,19 @@ def trace(tmp_path):
         traffic=None,
         chief=False,
         sections=(),
+        labels=(),
         **training,
     ):
         spec = MANIFEST["spec"] | dict(sections) | {"training": MANIFEST["spec"]["training"] | training}
         spec["aggregation"] = spec["aggregation"] | dict(aggregation)
         if chief:
             spec |= {"program": {"script": "job.yaml", "chief": True}, "training": {}}
-        (tmp_path / "job.yaml").write_text(json.dumps(MANIFEST | {"spec": spec}))
+        manifest = MANIFEST | {"metadata": MANIFEST["metadata"] | {"labels": dict(labels)}, "spec": spec}
+        (tmp_path / "job.yaml").write_text(json.dumps(manifest))
         path = tmp_path / "trace.jsonl"
         path.unlink(missing_ok=True)
         with TraceWriter(path) as writer:
-            writer.write(structs.replace(header("BackupSync"), manifest=MANIFEST | {"spec": spec}))
+            writer.write(structs.replace(header("BackupSync"), manifest=manifest))
             if traffic is not None:
                 writer.write(traffic)
             for line in long_trace(1, updates)[1:]:

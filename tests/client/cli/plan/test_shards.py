@@ -5,6 +5,7 @@ from long_trace import long_trace
 from message_facts import mentions
 from msgspec import structs
 
+from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.trace import Gradient, TraceWriter
 
 from .plan_runs import advice_of, call, exchanges_of, pasted, traffic_of
@@ -51,6 +52,18 @@ def test_all_predictions_use_the_exchange_time_with_the_recommended_shards(trace
     assert advice["sharding"]["recommended"]["exchangeSeconds"] == pytest.approx(exchange)
     assert advice["exchanging"]["exchangeSeconds"] == pytest.approx(exchange)
     assert advice["divisions"][0]["iterationSeconds"] == pytest.approx(0.1 + exchange)
+
+
+def test_a_job_whose_auto_shards_are_right_is_told_to_keep_auto(trace):
+    run = trace(
+        exchanges_of(0.02),
+        aggregation={"shards": 3},
+        labels={AUTO_SHARDS_LABEL: "true"},
+        traffic=traffic_of(25, shards=3),
+    )
+    output = call("--trace", run).stdout
+    assert "leave aggregation.shards at Auto" in output
+    assert "aggregation.shards=" not in output
 
 
 def test_a_run_that_had_shards_is_extrapolated_from_their_links(trace):
