@@ -6,7 +6,9 @@ import pytest
 from message_facts import mentions
 
 from backupsync.ddp.timeline import Pass, Timeline, Work
+from backupsync.trace import Delay
 from backupsync.waiting.attribution import WaitAnalyzer
+from backupsync.waiting.losses import NO_STEPS
 from backupsync.waiting.steps import Step
 from backupsync.waiting.totals import WaitingTotals, name_ranks
 from backupsync.wire.ddp_messages import Done
@@ -324,3 +326,88 @@ def test_an_unexplained_delay_keeps_its_rank_only_if_it_stands_out(pause, peer_p
     delays = delays_of(iterations + [[Step(1), Step(1)]] * 18)
     assert (("unknown", 1) in delays) == is_named
     assert sum(delays.values()) == pytest.approx(pause + peer_pause)
+
+
+def line_of(iterations, seconds=0.0, dropped=NO_STEPS):
+    """Return the line for these lists of steps. Rank 1 is on node b."""
+    analyzer = WaitAnalyzer()
+    analyzer.nodes[1] = "b"
+    for steps in iterations:
+        analyzer.add(dict(enumerate(steps)), seconds, dropped=dropped)
+    return analyzer.flush(0, 0)
+
+
+def test_an_iteration_needs_an_awaited_step_and_a_second_one_to_be_analyzed():
+    assert line_of([[Step(1)]]) is None
+    assert line_of([[]], dropped={0: Step(1), 1: Step(1)}) is None
+    assert line_of([[Step(1)]], dropped={1: Step(2)}).delays == ()
+
+
+@pytest.mark.parametrize(("measured", "seconds", "communication"), [(10, 10, 2.5), (7, 8, 0.5)])
+def test_communication_is_a_usual_transfer_and_the_time_after_the_last_rank(measured, seconds, communication):
+    line = line_of([[Step(1, data=2, push=0.5), Step(1, data=6, push=1)]], measured)
+    assert (line.seconds, line.communication_seconds, line.loading_seconds) == (seconds, communication, 2)
+
+
+def test_waiting_is_divided_among_the_causes_in_proportion_to_their_delays():
+    delays = delays_of([[Step(1, data=0, other=2), Step(1, data=3, gc=1)]])
+    assert delays == {("data", 1): 1.5, ("gc", 1): 0.5}
+
+
+def test_only_the_delay_that_a_slow_machine_causes_has_its_slowdown():
+    delays = line_of([[Step(1), Step(2, gc=1)]] * 5).delays
+    assert {(delay.cause, delay.node, delay.slowdown) for delay in delays} == {
+        ("compute", "b", 2),
+        ("gc", "b", 1),
+    }
+
+
+@pytest.mark.parametrize(
+    ("late", "cause", "slowdown"), [(Step(2), "compute", 2), (Step(1, data=1), "data", 1)]
+)
+def test_a_hidden_loss_is_a_delay_without_waiting(late, cause, slowdown):
+    (delay,) = line_of([[Step(1)]] * 8, 1.0, dropped={1: late}).delays
+    assert delay == Delay(cause=cause, seconds=0, rank=1, node="b", slowdown=slowdown, hidden_seconds=2)
+
+
+@pytest.mark.parametrize("data", [0.0, None], ids=["extra work", "a loader that cannot be seen"])
+def test_work_between_passes_gets_the_line_of_its_longest_instance(data):
+    late_steps = [Step(1, data, other=seconds, line=f"line {seconds}") for seconds in (2, 3, 2)]
+    (delay,) = line_of([Step(1, data), late] for late in late_steps).delays
+    assert (delay.seconds, delay.line) == (7, "line 3")
+
+
+@pytest.mark.parametrize(
+    ("fields", "line"),
+    [
+        (passes(1.4, 0.6), "forward"),
+        (passes(0.4, 1.6), "backward"),
+        (passes(0.5, 0.7, other=1.35), "between"),
+    ],
+)
+def test_an_unexplained_delay_gets_the_line_of_the_phase_that_has_lost_most(fields, line):
+    usual = Step(**USUAL, other=1, forward_line="forward", backward_line="backward", line="between")
+    (delay,) = line_of([[usual, usual._replace(**fields)]]).delays
+    assert (delay.cause, delay.line) == ("unknown", line)
+
+
+@pytest.mark.parametrize(("seconds", "iterations"), [(0.9, 1), (1.1, 2)])
+def test_the_facts_leave_out_delays_under_a_tenth_of_the_longest(seconds, iterations):
+    (delay,) = line_of([[Step(1), Step(1 + seconds)], [Step(1), Step(11)]]).delays
+    assert (delay.excess.iterations, delay.seconds) == (iterations, pytest.approx(10 + seconds))
+
+
+def test_the_facts_about_a_known_cause_or_a_lasting_slowdown_include_the_short_delays():
+    (loading,) = line_of([Step(1, data=0), Step(1, data=seconds)] for seconds in (0.5, 10)).delays
+    (lasting,) = line_of([Step(1), Step(seconds, hooks=1)] for seconds in [2] * 19 + [40]).delays
+    assert (loading.excess.iterations, lasting.excess.iterations) == (2, 20)
+
+
+def test_no_rank_is_named_for_its_inputs_if_another_had_the_largest_once():
+    steps = [Step(1, size=100), Step(2, size=200)]
+    assert delays_of([steps] * 19 + [steps[::-1]]).keys() == {("batches", None)}
+
+
+def test_less_time_in_the_kernel_does_not_make_an_unexplained_delay_stand_out():
+    iterations = [[Step(1, system=0.5), Step(3.1)]] + [[Step(1), Step(1)]] * 19
+    assert delays_of(iterations).keys() == {("unknown", None)}

@@ -1,5 +1,6 @@
 """Balancing is recommended where it would help, and a balanced worker is compared by its time per example."""
 
+import math
 import re
 from pathlib import Path
 
@@ -8,12 +9,13 @@ from feature_jobs import EIGHT_GPUS
 from message_facts import mentions
 
 from backupsync.balancing import GUIDE
-from backupsync.trace import Membership
-from backupsync.waiting.balancing_advice import server_option
+from backupsync.batch_ranges import MAX_BATCH_SIZE
+from backupsync.trace import Iteration, Membership
+from backupsync.waiting.balancing_advice import RecentSteps, server_option
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
-from .test_parameter_server import Job
+from .test_parameter_server import Job, gradient, late_gradient
 
 
 def option(batches=100, training=(), **aggregation):
@@ -119,3 +121,137 @@ def test_balanced_batches_are_not_called_uneven():
     findings = job.run(41, compute=0.01, examples=32, share=1.0).end().findings
     (slow,) = [finding for finding in findings if finding.cause != "unknown"]
     assert (slow.cause, slow.ranks, slow.ratio) == ("compute", (0, 2, 3), 0)  # they do half the work
+
+
+# The following tests give exact times on both sides of each correction.
+
+SLOW_RANK = Finding(cause="compute", ranks=(1,), ratio=0.3)
+DDP_STEP = {"passes": 1, "examples": 32}
+
+
+def recent(*gradients, seconds=2.0, backups=0, count=1, steps=None):
+    """Add `count` iterations with these gradients to `steps`."""
+    steps = steps or RecentSteps()
+    live = len(gradients)
+    sizes = {"required": live - backups, "accepted": live - backups, "live": live, "examples": 0}
+    for _ in range(count):
+        for line in gradients:
+            steps.add_gradient(line)
+        steps.add_update(Iteration(at=0, iteration=0, seconds=seconds, **sizes))
+    return steps
+
+
+def advice_from(steps, how=None, finding=SLOW_RANK):
+    return steps.advise(TimeBreakdown(findings=(finding,)), how).findings[0].remedy
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "smallest"), [(2, None), (3, 2), (MAX_BATCH_SIZE, 8192), (MAX_BATCH_SIZE + 1, None)]
+)
+def test_the_smallest_and_the_largest_batch_that_a_server_is_told_to_balance(batch_size, smallest):
+    found = option(training={"batchSize": batch_size})
+    assert (found and found.limits.minimum) == smallest
+
+
+@pytest.mark.parametrize(("examples", "is_advised"), [(1, False), (2, True)])
+def test_a_ddp_job_needs_two_examples_in_a_batch(examples, is_advised):
+    step = {"passes": 1, "examples": examples}
+    steps = recent(gradient(0, **step), gradient(1, 4, **step), seconds=4)
+    assert ("max_batch_size=3)" in advice_from(steps)) == is_advised
+    assert bool(advice_from(steps)) == is_advised
+
+
+def test_the_short_last_batch_of_an_epoch_does_not_lower_the_recommended_size():
+    steps = recent(gradient(0, **DDP_STEP), gradient(1, 2, passes=1, examples=10))
+    assert "max_batch_size=48" in advice_from(steps)
+
+
+@pytest.mark.parametrize("backups", [0, 1])
+def test_a_ddp_job_is_told_to_give_up_its_backup_workers_if_it_has_any(backups):
+    steps = recent(gradient(0, **DDP_STEP), gradient(1, 2, **DDP_STEP), backups=backups)
+    assert ("backup workers to 0" in advice_from(steps)) == bool(backups)
+
+
+@pytest.mark.parametrize(("seconds", "is_advised"), [(12, True), (14, False)])
+def test_balancing_must_save_five_percent_of_the_time_with_communication(seconds, is_advised):
+    steps = recent(gradient(0, **DDP_STEP), gradient(1, 2, **DDP_STEP), seconds=seconds)  # it saves 0.625 s
+    assert bool(advice_from(steps)) == is_advised
+
+
+def test_equal_workers_gain_nothing_from_balancing_even_if_one_is_dropped():
+    assert not advice_from(recent(gradient(0), late_gradient(1), seconds=1, backups=1), option())
+
+
+def test_the_gain_of_a_server_allows_for_the_communication_of_more_iterations():
+    estimate = recent(gradient(0), gradient(1, 2), seconds=2.5).estimate(
+        TimeBreakdown(findings=(SLOW_RANK,)), option()
+    )
+    assert estimate.shares == {0: 1, 1: 0.5}
+    assert estimate.gain == pytest.approx(1 - (1.5 / 1.5) / (2.5 / 2))  # seconds per batch
+
+
+def test_the_gain_allows_for_the_time_and_the_examples_of_skipped_passes():
+    step = {"passes": 2, "examples": 64}
+    steps = recent(gradient(0, **step), gradient(1, 2, skipped=1, **step), seconds=1.5, count=2)
+    assert gain(advice_from(steps)) == round(100 * (1 - (1.375 + 0.5) / 2))
+
+
+def test_the_gain_is_halved_if_garbage_collection_takes_half_of_the_time():
+    breakdown = TimeBreakdown(findings=(Finding(cause="gc", ratio=0.5), SLOW_RANK))
+    assert recent(gradient(0), gradient(1, 2)).estimate(breakdown, option()).gain == pytest.approx(1 / 3 / 2)
+
+
+@pytest.mark.parametrize(("fast_iterations", "is_advised"), [(4, True), (5, False)])
+def test_the_advice_ends_five_iterations_after_a_recovery(fast_iterations, is_advised):
+    steps = recent(gradient(0), gradient(1, 2), count=20)
+    recent(gradient(0), gradient(1), seconds=1, count=fast_iterations, steps=steps)
+    assert bool(advice_from(steps, option())) == is_advised
+
+
+@pytest.mark.parametrize(
+    "line", [late_gradient(1, reason="abandoned"), gradient(1, 0), gradient(1, math.inf)]
+)
+def test_a_step_that_was_cut_short_or_has_no_valid_time_is_ignored(line):
+    steps = recent(gradient(0), gradient(1, 2))
+    steps.add_gradient(line)
+    assert steps.estimate(TimeBreakdown(findings=(SLOW_RANK,)), option()).step_seconds == {0: 1, 1: 2}
+
+
+@pytest.mark.parametrize(
+    ("times", "share", "fact"),
+    [
+        ([1.2], 0.5, "now have smaller batches"),
+        ([1.3], 0.5, "still late"),
+        ([2, 1.2, 2], 0.5, "now have smaller batches"),
+        ([1.3], 1.0, "keeps the batches equal"),
+        ([1.2], 1.0, None),
+    ],
+)
+def test_a_balanced_rank_is_still_late_if_all_its_steps_take_a_quarter_longer(times, share, fact):
+    steps = RecentSteps()
+    for seconds in times:
+        recent(gradient(0, share=1.0), gradient(1, seconds, share=share), steps=steps)
+    advice = advice_from(steps, option())
+    assert fact in advice if fact else not advice
+    assert steps.estimate(TimeBreakdown(findings=(SLOW_RANK,)), option()) is None
+
+
+@pytest.mark.parametrize(
+    ("finding", "is_advised"),
+    [
+        pytest.param(Finding(cause="compute", ranks=(1,), ratio=0.019, hidden_ratio=0.2), False, id="hidden"),
+        pytest.param(Finding(cause="compute", ranks=(1,), ratio=0.021, hidden_ratio=0.2), True, id="awaited"),
+        pytest.param(Finding(cause="data", ratio=0.3), False, id="the loaders of all ranks"),
+        pytest.param(Finding(cause="push", ranks=(1,), ratio=0.3), False, id="a slow link"),
+    ],
+)
+def test_balancing_is_advised_only_for_slow_ranks_that_the_job_waits_for(finding, is_advised):
+    assert bool(advice_from(recent(gradient(0), gradient(1, 2)), option(), finding)) == is_advised
+
+
+def test_the_advice_follows_the_remedy_of_the_largest_finding_that_it_helps():
+    findings = [Finding(cause=cause, ranks=(1,), remedy="check it") for cause in ("push", "compute", "data")]
+    advised = recent(gradient(0), gradient(1, 2)).advise(TimeBreakdown(findings=tuple(findings)), option())
+    link, machine, loader = (finding.remedy for finding in advised.findings)
+    assert link == loader == "check it"
+    assert machine.startswith("check it. Smaller batches")

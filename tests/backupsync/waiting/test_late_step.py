@@ -102,3 +102,17 @@ def test_noise_between_passes_is_also_allowed_for_on_a_slow_machine():
 
 def test_extra_work_is_found_if_the_usual_step_has_no_computing():
     assert causes(WITH_OTHER._replace(compute=0), other=2) == {"extra": 1}
+
+
+@pytest.mark.parametrize("part", ["gc", "data"])
+def test_only_the_time_beyond_that_of_a_healthy_rank_is_a_delay(part):
+    assert causes(USUAL._replace(**{part: 1}), **{part: 1.5}) == {part: 0.5}
+
+
+def test_time_saved_in_one_part_takes_nothing_from_the_delay_in_another():
+    assert causes(WITH_OTHER, slowdown=2, compute=0.5, other=2) == {"compute": 1}
+    assert causes(WITH_OTHER, slowdown=2, compute=2, other=0.5) == {"compute": 1}
+
+
+def test_an_input_explains_only_what_a_slow_machine_leaves():
+    assert causes(USUAL, slowdown=2, compute=4, size=200) == {"compute": 2, "batches": 1}

@@ -204,3 +204,140 @@ def test_a_seldom_timed_rank_is_compared_with_the_median_of_its_peers_earlier_st
         meter.add({0: peer}, peer.compute, dropped)
     (loss,) = meter.flush()
     assert (loss.rank, loss.slowdown) == (1, pytest.approx(3.6 / 1.2))
+
+
+# The following tests give exact times on both sides of each correction.
+
+
+def losses_in(iterations, seconds=10.0, meter=None):
+    """Return the losses by rank. Each iteration is a list of steps, and lasts `seconds`."""
+    meter = meter or LossMeter()
+    for steps in iterations:
+        meter.add(dict(enumerate(steps)), seconds)
+    return {loss.rank: loss for loss in meter.flush()}
+
+
+@pytest.mark.parametrize(
+    ("steps", "waited"),
+    [
+        pytest.param([Step(1), Step(2), Step(4)], {1: 0.75, 2: 2.25}, id="in proportion to their lateness"),
+        pytest.param([Step(1, gc=2), Step(2), Step(4)], {1: 0, 2: 1}, id="another rank is late anyway"),
+        pytest.param([Step(1), Step(2, gc=2)], {1: 1}, id="its other delays would remain"),
+        pytest.param([Step(1, data=1), Step(1, data=3, gc=1)], {1: 2}, id="the usual loading would remain"),
+        pytest.param([Step(1, push=1), Step(1, push=3, gc=1)], {1: 2}, id="the usual transfer would remain"),
+        pytest.param([Step(1), Step(4, skipped=2.5)], {1: 0.5}, id="nobody waits for a skipped pass"),
+        pytest.param(
+            [Step(1), Step(2, gc=2, skipped=3), Step(2)], {1: 0, 2: 1}, id="a cure makes no rank later"
+        ),
+        pytest.param([Step(1), Step(2, gc=2, skipped=0.5)], {1: 0.5}, id="a cured rank would skip nothing"),
+        pytest.param([Step(1), Step(30)], {1: 10}, id="at most the whole iteration"),
+    ],
+)
+def test_slow_ranks_cost_the_time_that_curing_them_would_save(steps, waited):
+    losses = losses_in([steps] * BLOCK)
+    assert {rank: loss.seconds / BLOCK for rank, loss in losses.items()} == pytest.approx(waited)
+
+
+def test_a_hidden_loss_covers_only_computing_and_leaves_out_the_waiting():
+    steps = [Step(1, other=1), Step(3, other=1, skipped=1.5)]  # its whole step takes twice as long
+    loss = losses_in([steps] * BLOCK, seconds=2.5)[1]
+    assert (loss.seconds / BLOCK, loss.hidden_seconds / BLOCK) == pytest.approx((0.5, 2.5 / 4 - 0.5))
+
+
+@pytest.mark.parametrize(("data", "cause"), [(0.9, "compute"), (1.1, "data")])
+def test_a_slow_machine_with_a_slow_loader_is_named_for_what_lengthens_its_steps_more(data, cause):
+    assert losses_in([[Step(1, other=1), Step(2, data=data, other=1)]] * BLOCK)[1].cause == cause
+
+
+HEALTHY = [Step(1), Step(1)]
+SLOW = [Step(1), Step(2)]
+STALLING = [Step(1), Step(1, data=1)]
+
+
+def test_a_slowdown_is_found_in_the_latest_block_alone_or_in_four_blocks_together():
+    unsteady = [SLOW, SLOW, SLOW, HEALTHY]
+    assert losses_in([HEALTHY] * 60 + [SLOW] * 20)
+    assert not losses_in(unsteady * 10)
+    assert losses_in(unsteady * 20)
+    assert losses_in([HEALTHY] * 40 + unsteady * 20)
+
+
+@pytest.mark.parametrize(("slow_steps", "is_slow"), [(9, False), (11, True)])
+def test_a_rank_stays_slow_while_most_of_its_steps_are(slow_steps, is_slow):
+    meter = LossMeter()
+    losses_in([HEALTHY] * 60 + [SLOW] * 20, meter=meter)
+    assert bool(losses_in([SLOW] * slow_steps + [HEALTHY] * (20 - slow_steps), meter=meter)) == is_slow
+
+
+@pytest.mark.parametrize("late", [SLOW, STALLING], ids=["machine", "loader"])
+@pytest.mark.parametrize(("fast_steps", "is_slow"), [(4, True), (5, False)])
+def test_a_rank_needs_five_steps_to_show_that_it_is_fast_again(late, fast_steps, is_slow):
+    meter = LossMeter()
+    losses_in([late] * BLOCK, meter=meter)
+    assert bool(losses_in([[Step(1)]] * 80 + [HEALTHY] * fast_steps, meter=meter)) == is_slow
+
+
+@pytest.mark.parametrize("late", [SLOW, STALLING], ids=["machine", "loader"])
+def test_a_rank_whose_process_has_ended_is_not_slow_while_its_successor_starts(late):
+    meter = LossMeter()
+    for _ in range(BLOCK):
+        meter.add({0: late[0]}, 1.0, {1: late[1]})
+    assert meter.flush()
+    meter.forget(1)
+    assert not losses_in([[Step(1)]] * BLOCK, meter=meter)
+
+
+def test_the_dropped_steps_of_an_ended_process_are_not_held_against_its_successor():
+    meter = LossMeter()
+    for _ in range(BLOCK):
+        meter.add({0: Step(1)}, 1.0, {1: Step(2)})
+    meter.forget(1)
+    assert not losses_in([[Step(1)]] * BLOCK, meter=meter)
+
+
+def seldom_timed(times, period=10, peers=(1,), paused_peers=None):
+    """Return the slowdown of rank 9, which is dropped and has a step in every `period`-th iteration."""
+    meter = LossMeter()
+    for seconds in times:
+        for _ in range(period - 1):
+            meter.add(dict(enumerate(map(Step, peers))), 1.0)
+        meter.add(dict(enumerate(map(Step, paused_peers or peers))), 1.0, {9: Step(seconds)})
+    return next((loss.slowdown for loss in meter.flush() if loss.rank == 9), 1)
+
+
+@pytest.mark.parametrize(
+    ("times", "slowdown"),
+    [
+        pytest.param([1] * 20 + [2] * 4, 1, id="four steps"),
+        pytest.param([1] * 20 + [2] * 5, 2, id="five steady steps"),
+        pytest.param([1] * 20 + [2, 2, 2, 4] * 5, 2, id="20 unsteady steps"),
+        pytest.param([2, 2, 2, 1] * 20, 2, id="60 of 80"),
+    ],
+)
+def test_the_evidence_that_a_seldom_timed_rank_needs(times, slowdown):
+    assert seldom_timed(times) == pytest.approx(slowdown)
+
+
+def test_a_seldom_timed_rank_is_compared_with_a_fast_peer():
+    assert seldom_timed([4] * 5, peers=(2, 1, 2), paused_peers=(4, 4, 4)) == pytest.approx(4)
+
+
+@pytest.mark.parametrize(("period", "slowdown"), [(2, 1), (3, 2)])
+def test_a_rank_that_is_timed_in_half_of_the_iterations_is_compared_within_them(period, slowdown):
+    assert seldom_timed([2] * 10, period, paused_peers=(2,)) == pytest.approx(slowdown)
+
+
+@pytest.mark.parametrize(
+    ("absences", "block_seconds", "is_confirmed"),
+    [
+        pytest.param([False] * 3, 20, True, id="three blocks and a minute"),
+        pytest.param([False] * 3, 19, False, id="less than a minute"),
+        pytest.param([False] * 2, 100, False, id="two blocks"),
+        pytest.param([False, True, False], 100, False, id="it was absent in one of three"),
+    ],
+)
+def test_the_evidence_that_confirms_a_slowdown(absences, block_seconds, is_confirmed):
+    slow = SlowWorkers()
+    for is_absent in absences:
+        slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=1, is_absent=is_absent)], block_seconds)
+    assert bool(slow.confirmed()) == is_confirmed

@@ -3,12 +3,14 @@
 import random
 
 import pytest
+from msgspec import UNSET
 
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.status_fields import Hang
 from backupsync.stragglers import samples_of
 from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Membership, Traffic
-from backupsync.waiting.parameter_server import GradientWaits
+from backupsync.waiting.parameter_server import GradientWaits, with_nodes
+from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -221,3 +223,200 @@ def test_a_link_is_blamed_after_eight_transfers_that_take_twice_the_usual_time(p
     job.run(2).run(count, push=push - 0.05).end()
     causes = {delay.cause for delay in job.recorder.counters.waiting.delays.values()}
     assert ("push" in causes) == is_blamed
+
+
+# The following tests give exact times on both sides of each correction.
+
+
+def gradient(rank, compute=1.0, data=0.0, push=0.0, start=0.0, **fields):
+    busy = compute + data + push
+    times = {"compute_seconds": compute, "data_seconds": data, "busy_seconds": busy}
+    defaults = {"attempt": 1, "outcome": "accepted", "arrival_seconds": start + busy, **times}
+    return Gradient(at=0, iteration=0, rank=rank, ticket=0, **(defaults | fields))
+
+
+def late_gradient(rank, **fields):
+    return gradient(rank, **({"outcome": "dropped", "reason": "late", "to_the_end": True} | fields))
+
+
+def membership(event, attempt=1):
+    return Membership(at=0, iteration=0, rank=1, attempt=attempt, event=event)
+
+
+class Updates:
+    """Gives lines to a `GradientWaits`, after a first update that ranks 0 and 1 have taken part in."""
+
+    def __init__(self, **options):
+        self.waits = GradientWaits(**options)
+        self.now = 0.0
+        self.run(1, gradient(0), gradient(1))
+
+    def run(self, count, *lines, seconds=4.0, live=2, **fields):
+        for _ in range(count):
+            self.now += seconds
+            sizes = {"required": 2, "accepted": 2, "live": live, "examples": 0}
+            for line in (*lines, Iteration(at=self.now, iteration=0, seconds=seconds, **sizes, **fields)):
+                self.waits.take(line)
+        return self
+
+    def line(self):
+        """Return the `Waiting` line for the updates since the last one."""
+        return self.waits.take(Ended(at=self.now, iteration=0, outcome="Succeeded", reason=""))
+
+    def delays(self):
+        return {(delay.cause, delay.rank): round(delay.seconds, 6) for delay in self.line().delays}
+
+
+def test_an_asynchronous_job_is_not_analyzed():
+    assert Updates(is_async=True).run(5, gradient(0), gradient(1)).line() is None
+
+
+def test_gradients_without_the_aggregators_time_cause_no_waiting():
+    updates = Updates().run(5, gradient(0, busy_seconds=None), gradient(1, 3, busy_seconds=None))
+    line = updates.line()
+    assert (line.delays, line.losses, line.communication_seconds) == ((), (), line.seconds)
+
+
+@pytest.mark.parametrize(
+    ("fields", "delays"),
+    [
+        pytest.param({"compute": 9, "busy_seconds": 2}, {("compute", 1): 5}, id="more than was measured"),
+        pytest.param({"compute": 2, "data_seconds": -1}, {("compute", 1): 5}, id="a negative time"),
+        pytest.param(
+            {"data": 1, "run_queue_seconds": 0.4},
+            {("contention", 1): 2, ("data", 1): 3},
+            id="a wait for a CPU while loading",
+        ),
+    ],
+)
+def test_how_the_times_that_a_worker_reports_are_corrected(fields, delays):
+    assert Updates().run(5, gradient(0), gradient(1, **fields)).delays() == delays
+
+
+def test_a_peer_that_reports_too_much_time_does_not_make_another_link_seem_slow():
+    updates = Updates().run(10, gradient(0, data=0.5, busy_seconds=1), gradient(1, data=0.5))
+    assert updates.delays() == {}
+
+
+@pytest.mark.parametrize("size", ["examples", "weight"])
+def test_a_larger_input_is_measured_by_its_weight_or_else_its_examples(size):
+    smaller = gradient(0, **{"examples": 8, size: 100})
+    larger = gradient(1, 2, **{"examples": 8, size: 200})
+    assert Updates().run(5, smaller, larger).delays() == {("batches", None): 5}
+
+
+@pytest.mark.parametrize(
+    ("late", "is_compared"),
+    [
+        pytest.param(late_gradient(1), True, id="late and timed"),
+        pytest.param(late_gradient(1, to_the_end=False), False, id="cut short"),
+        pytest.param(late_gradient(1, reason="not-finite"), False, id="dropped for another reason"),
+        pytest.param(late_gradient(1, busy_seconds=None), False, id="without a time"),
+        pytest.param(late_gradient(1, attempt=0), False, id="of an earlier attempt"),
+        pytest.param(late_gradient(2), False, id="a first step"),
+    ],
+)
+def test_which_dropped_gradient_is_compared_with_the_accepted_one(late, is_compared):
+    assert (Updates().run(1, gradient(0), late).line() is not None) == is_compared
+
+
+def test_the_first_step_after_a_restart_is_not_analyzed():
+    updates = Updates().run(1, membership("restart"), gradient(0), gradient(1, data=3))
+    line = updates.run(1, gradient(0), gradient(1)).line()
+    assert (line.seconds, line.delays, line.elapsed_seconds) == (4, (), UNSET)
+
+
+@pytest.mark.parametrize(("live", "elapsed"), [(2, 12), (1, UNSET)])
+def test_an_update_from_one_gradient_counts_as_elapsed_time_unless_its_worker_is_alone(live, elapsed):
+    updates = Updates().run(2, gradient(0), live=live)
+    assert updates.run(1, gradient(0), gradient(1)).line().elapsed_seconds == elapsed
+    assert updates.run(1, gradient(0), gradient(1)).line().elapsed_seconds is UNSET
+
+
+@pytest.mark.parametrize(
+    ("line", "is_slow"),
+    [
+        *[(membership(event), False) for event in ("fenced", "released", "restart", "exhausted")],
+        (gradient(1, 2, attempt=2), False),
+        (membership("lost"), True),
+        (membership("promoted"), True),
+        (membership("fenced", attempt=2), True),
+    ],
+)
+def test_a_slow_worker_is_forgotten_only_when_its_process_has_ended(line, is_slow):
+    updates = Updates().run(10, gradient(0), gradient(1, 2)).run(1, gradient(0), line)
+    assert bool(updates.line().losses) == is_slow
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_absent"),
+    [
+        pytest.param([], True, id="still away"),
+        pytest.param([Evaluation(at=0, iteration=0, rank=1)], False, id="it has evaluated"),
+        pytest.param([late_gradient(1, to_the_end=False)], False, id="it has sent a gradient"),
+    ],
+)
+def test_an_absent_worker_counts_again_once_it_is_heard_from(lines, is_absent):
+    updates = Updates().run(10, gradient(0), gradient(2), gradient(1, 2))
+    updates.waits.evaluates(1)
+    assert not updates.line().losses[0].is_absent
+    updates.run(1, *lines, gradient(0), gradient(2))
+    line = updates.line()
+    assert (line.losses[0].is_absent, not line.delays) == (is_absent, is_absent)
+    assert updates.run(1, gradient(0), gradient(2)).line().losses[0].is_absent == is_absent
+
+
+CUT_SHORT = late_gradient(1, to_the_end=False)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "start", "delayed"),
+    [
+        pytest.param(CUT_SHORT, 2, 2, id="it was busy with a dropped gradient"),
+        pytest.param(CUT_SHORT, -0.5, 0, id="it arrived in time all the same"),
+        pytest.param(late_gradient(0, to_the_end=False), 2, 0, id="another worker was"),
+        pytest.param(Evaluation(at=0, iteration=0, rank=1), 2, 0, id="a chief has evaluated"),
+    ],
+)
+def test_a_late_start_is_waiting_only_if_the_last_worker_had_other_work(earlier, start, delayed):
+    updates = Updates().run(1, earlier, gradient(0), gradient(1, start=start))
+    line = updates.run(1, gradient(0), gradient(1, start=start)).line()
+    assert sum(delay.seconds for delay in line.delays if delay.rank is None) == delayed
+    assert line.communication_seconds == 6 - delayed
+    assert updates.run(1, gradient(0), gradient(1)).delays() == {}
+
+
+def test_late_starts_and_slow_transfers_are_communication_while_the_aggregator_is_slow():
+    updates = Updates()
+    updates.waits.aggregator_is_slow = True
+    line = updates.run(10, CUT_SHORT, gradient(0), gradient(1, push=1, start=1)).line()
+    assert (line.delays, line.communication_seconds) == ((), 30)
+
+
+@pytest.mark.parametrize(("apply_seconds", "communication"), [(1, 2), (3.5, 0)])
+def test_the_optimizers_step_is_not_communication(apply_seconds, communication):
+    updates = Updates()
+    for _ in range(2):
+        updates.run(1, gradient(0), gradient(1), apply_seconds=apply_seconds)
+        assert updates.line().communication_seconds == communication
+
+
+def test_a_link_is_blamed_for_its_time_beyond_the_usual_until_one_transfer_is_fast():
+    usual = gradient(0, push=0.25)
+    slow = gradient(1, push=1)
+    updates = Updates().run(8, usual, slow).run(1, usual, gradient(1, push=0.25)).run(7, usual, slow)
+    assert updates.delays() == {("push", 1): 0.75}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "names", "who"),
+    [
+        ({0: "b", 1: "a", 2: "c"}, ("a", "b"), "ranks 0, 1 on nodes a, b"),
+        ({0: "a", 1: "a"}, ("a",), "ranks 0, 1 on node a"),
+        ({0: "a", 1: ""}, (), "ranks 0, 1"),
+    ],
+)
+def test_a_finding_gets_its_nodes_only_if_all_are_known(nodes, names, who):
+    breakdown = TimeBreakdown(findings=(Finding(ranks=(0, 1), message="waiting for ranks 0, 1: slow"),))
+    (finding,) = with_nodes(breakdown, nodes).findings
+    assert (finding.nodes, finding.message) == (names, f"waiting for {who}: slow")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.waiting.slow_ranks import Slowness, size_exponent, slow_ranks, stalling_ranks
+from backupsync.waiting.slow_ranks import UNEXPLAINED, Slowness, size_exponent, slow_ranks, stalling_ranks
 from backupsync.waiting.steps import Step
 
 PEER = Step(1.0, data=0.0, size=100)
@@ -95,3 +95,39 @@ def test_a_loader_must_stall_four_times_as_often_and_as_long_as_a_typical_one():
     assert stalling([0] * 10 + [2] * 10, peer_stalls=range(2)) == pytest.approx(2)
     assert stalling([0] * 10 + [2] * 10, peer_stalls=range(3)) == 1
     assert stalling([0] * 10 + [0.7] * 10, peer_stalls=range(2)) == 1
+
+
+@pytest.mark.parametrize("wait", ["contention", "throttling"])
+def test_only_the_wait_for_a_cpu_that_exceeds_the_peers_explains_a_delay(wait):
+    peer = PEER._replace(**{wait: 0.4})
+    assert slowness([2] * 20, peer=peer, **{wait: 0.85}).cause == "compute"
+    assert slowness([2] * 20, peer=peer, **{wait: 0.95}).cause == wait
+
+
+@pytest.mark.parametrize(("compiling_steps", "cause"), [(10, "compute"), (11, UNEXPLAINED)])
+def test_compiling_may_explain_a_slowdown_only_if_it_happens_in_most_steps(compiling_steps, cause):
+    own_steps = [PEER._replace(compute=2, compilations=int(index < compiling_steps)) for index in range(20)]
+    assert slow_ranks([{0: PEER, 1: own} for own in own_steps], 1.0)[1].cause == cause
+
+
+def test_hooks_modules_and_compilations_that_the_peer_has_too_explain_nothing():
+    assert slowness([2] * 20, peer=PEER._replace(hooks=2, modules=9, compilations=1)) == ("compute", 2)
+
+
+@pytest.mark.parametrize(
+    ("peer_forward", "own_forward", "cause"),
+    [
+        pytest.param(0.5, 0.59, UNEXPLAINED, id="forward is hardly slower"),
+        pytest.param(0.5, 0.6, "compute", id="it is a fifth slower"),
+        pytest.param(0.19, 0.19, "compute", id="it is too small a part to be compared"),
+        pytest.param(0.21, 0.21, UNEXPLAINED, id="it is large enough"),
+    ],
+)
+def test_a_machine_that_is_twice_as_slow_must_show_it_in_both_phases(peer_forward, own_forward, cause):
+    peer = PEER._replace(forward_share=peer_forward)
+    assert slowness([2] * 20, peer=peer, forward_share=own_forward / 2) == (cause, 2)
+
+
+@pytest.mark.parametrize(("data", "push", "cause"), [(1, 0.5, "data"), (0.5, 1, "push")])
+def test_a_rank_with_a_slow_loader_and_a_slow_link_is_named_for_the_longer_stalls(data, push, cause):
+    assert stalling_ranks([{0: PEER, 1: PEER._replace(data=data, push=push)}] * 20) == {1: (cause, 2)}
