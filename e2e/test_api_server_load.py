@@ -102,7 +102,7 @@ def test_a_running_job_is_written_for_its_progress_only(ns: Namespace, operator:
     job.wait(lambda: job.state == "Running")
     for _ in range(2):  # the latest decisions are written with the next progress update
         job.wait_until_written_again()
-    job.wait(lambda: job.condition("MetricsAvailable")["reason"] in ("NoWindowYet", "NotConfigured"))
+    job.wait(lambda: job.condition("MetricsAvailable")["reason"] in ("MetricsFresh", "NotConfigured"))
     wait_until_alone(job)
     before, first, start = kept(ns), job.get(), write_counts(job, operator)
 
