@@ -113,6 +113,19 @@ def test_one_restart_replaces_all_slow_workers_for_one_price():
     assert {node.node for node in job.history.nodes} == {"node-b", "node-c"}
 
 
+@pytest.mark.parametrize("ranks", [(1,), (1, 2)])
+def test_the_joint_cost_is_given_only_if_one_restart_replaces_several_workers(ranks):
+    job = PricedJob(4).slow_first(*ranks)
+    job.scene["restarts_all"] = True
+    job.run_until_action()
+    (remedy,) = job.steps
+    for text in (remedy.reason, remedy.facts):
+        if len(ranks) > 1:
+            assert mentions(text, "cost the job 63 s", "2 slow workers", "together cost 126 s")
+        else:
+            assert "together" not in text
+
+
 def test_surges_replace_two_slow_workers_one_after_the_other():
     job = PricedJob(4).slow_first(1, 2)
     job.run(1200)
@@ -144,6 +157,22 @@ def test_a_much_slower_replacement_has_a_fault_of_its_own():
     job.run(3600)
     assert job.remediations() == ["Surge 1", "Surge 1"]
     assert "StragglerFollowsRank" not in job.reasons()
+
+
+def test_a_slightly_slower_replacement_shows_that_the_slowness_follows_the_rank():
+    job = PricedJob()
+    job.slow(1, factor=1.4).run_until_action()
+    job.slow(1, factor=1.6).run(LASTING_SECONDS + 2 * BLOCK_SECONDS)
+    assert "StragglerFollowsRank" in job.reasons()
+
+
+def test_a_replacement_whose_slowness_shows_only_after_a_few_blocks_has_not_helped():
+    job = PricedJob().slow_first(1)
+    job.run_until_action()
+    job.run(5 * BLOCK_SECONDS)
+    job.slow(1, factor=1.4).run(LASTING_SECONDS)
+    assert "StragglerRecovered" not in job.reasons()
+    assert "StragglerStillSlow" in job.reasons()
 
 
 def test_a_slow_node_that_another_rank_inherits_raises_the_price():
@@ -213,6 +242,15 @@ def test_observe_says_once_what_enforce_would_do_and_keeps_count_of_the_saving()
     assert mentions(job.message("StragglerNotReplaced"), "worker 1 on node-b", "Enforce", "29%")
     assert job.history.break_even.missed_saving == pytest.approx(400 - 3 * 60)
     assert mentions(job.verdict(1).reason, "cost the job 400 s", "would have saved about 220 s", "Observe")
+
+
+def test_a_worker_that_is_already_costly_at_the_first_assessment_is_reported_in_full():
+    job = PricedJob(mode="Observe").slow_first(1)
+    job.run(800)
+    job.history = StragglerHistory()
+    result = job.assess()
+    assert mentions(job.verdict(1, result).reason, "Enforce would have saved")
+    assert [node.node for node in job.history.nodes] == ["node-b"]
 
 
 def test_a_dry_run_reports_once():
@@ -297,6 +335,15 @@ def test_nothing_is_replaced_while_most_workers_are_slow_nor_while_they_recover(
     assert job.history.nodes == ()
     job.slow(1, factor=1.4)
     assert job.run_until_action() == BREAKER_BLOCKS * BLOCK_SECONDS
+
+
+@pytest.mark.parametrize(
+    ("workers", "slow", "is_job_wide"), [(4, 2, False), (3, 2, True), (8, 3, False), (8, 4, True)]
+)
+def test_two_slow_workers_may_be_bad_luck_but_half_of_a_larger_job_is_not(workers, slow, is_job_wide):
+    job = PricedJob(workers).slow(*range(slow), factor=1.4)
+    job.run(4 * BLOCK_SECONDS)
+    assert ("StragglersJobWide" in job.reasons()) is is_job_wide
 
 
 def test_the_same_block_is_not_acted_on_twice_and_an_old_attempt_is_not_judged():

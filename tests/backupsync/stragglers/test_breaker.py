@@ -68,6 +68,16 @@ def test_it_closes_after_two_calm_windows_and_says_so():
     assert job.remediations() == ["Surge 0"]
 
 
+def test_the_calm_windows_that_close_it_must_come_in_a_row():
+    job = SimulatedJob(7, 0, **QUICK).warm()
+    for _ in range(2):
+        job.slow(0, 1, 2).close()
+        job.slow().close()
+        assert job.history.breaker_open
+    job.close()
+    assert not job.history.breaker_open
+
+
 def test_windows_without_an_assessment_do_not_close_it():
     job = SimulatedJob(7, 0, **QUICK).warm().slow(0, 1, 2)
     job.close()
@@ -116,6 +126,16 @@ def test_the_baseline_follows_slow_drift_without_an_event():
         job.close()
     assert job.reasons() == []
     assert 0.3 < job.history.baseline < job.iteration < 0.5
+
+
+def test_the_baseline_of_a_long_job_forgets_its_early_iterations():
+    job = SimulatedJob(**QUICK).warm()
+    job.close(24)
+    job.iteration /= 2
+    job.close(16)
+    job.iteration *= 1.8  # still faster than at first
+    job.close()
+    assert job.history.breaker_open
 
 
 def test_resizing_resets_the_baseline():

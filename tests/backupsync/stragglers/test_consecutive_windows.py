@@ -160,6 +160,18 @@ def test_a_long_gap_does_not_clear_a_straggler():
     assert job.history.ranks[3].straggler
 
 
+@pytest.mark.parametrize(("missed", "windows_to_recover"), [(3, 1), (4, 2)])
+def test_only_a_long_gap_makes_a_recovery_start_over(missed, windows_to_recover):
+    job = SimulatedJob(mode="Observe").warm().slow(3)
+    job.close(6)
+    job.slow().close()
+    job.window += missed
+    for _ in range(windows_to_recover):
+        assert "StragglerRecovered" not in job.reasons()
+        job.close()
+    assert "StragglerRecovered" in job.reasons()
+
+
 def test_the_same_window_again_changes_nothing():
     job = SimulatedJob(mode="Observe").warm().slow(3)
     result = job.close(4)

@@ -5,7 +5,7 @@ import math
 import pytest
 from msgspec import structs
 
-from backupsync.stragglers import JobView, StragglerHistory
+from backupsync.stragglers import JobView, MemberView, StragglerHistory
 from backupsync.stragglers.remediation_history import (
     HALF_LIFE_SECONDS,
     MAX_NODES,
@@ -13,7 +13,9 @@ from backupsync.stragglers.remediation_history import (
     decayed_at,
     weight_of,
     with_suspicion,
+    with_suspicions,
 )
+from backupsync.stragglers.types import RankRecord
 
 SCENE = JobView(workers=4, backups=2)
 EMPTY = StragglerHistory()
@@ -63,6 +65,18 @@ def test_the_own_node_comes_first_and_then_the_most_suspected():
 def test_a_cleared_node_is_forgotten():
     history = with_suspicion(with_suspicion(EMPTY, "a", 0.0), "a", 3600.0, weight=-1.0)
     assert history.nodes == ()
+
+
+@pytest.mark.parametrize(
+    ("node", "places"), [("b", ("a", "b")), ("a", ())], ids=["it is slow elsewhere too", "it has recovered"]
+)
+def test_a_worker_that_clears_its_node_leaves_the_suspicion_from_another_straggler(node, places):
+    record = RankRecord(rank=0, attempt=1, places=("a",))
+    before = structs.replace(with_suspicion(with_suspicion(EMPTY, "a", 0.0), "a", 0.0), ranks=(record,))
+    after = structs.replace(before, ranks=(structs.replace(record, places=places),))
+    scene = structs.replace(SCENE, members=(MemberView(rank=0, attempt=1, node=node),))
+    history = with_suspicions(scene, before, after, 0.0, verdicts={})
+    assert [(suspicion.node, suspicion.weight) for suspicion in history.nodes] == [("a", 1.0)]
 
 
 def test_only_new_evidence_changes_the_time_of_a_suspicion():

@@ -9,6 +9,7 @@ from message_facts import mentions
 
 from backupsync.stragglers import METRICS, Samples, Series, samples_of
 from backupsync.stragglers.samples import HEARTBEAT
+from backupsync.waiting.slow_workers import SlowWorker
 
 NOW = 5_000.0
 TARGET = {"namespace": "team", "pod": "digits-aggregator-2", "job_uid": "u-1", "node": "node-a"}
@@ -47,6 +48,14 @@ def job(target: dict[str, str] = TARGET, at: float = NOW - 5, **changed: float):
         yield series("window_iteration_seconds", 2 * float(quantile), at, target, quantile=quantile)
 
 
+def losses(rank: str = "3", cause: str = "data", **changed: float | None):
+    """Yield the series of a slow worker, without those whose value is None."""
+    metrics = {"slow": 1, "slowdown_ratio": 1.4, "slow_seconds": 450, "lost_seconds": 130} | changed
+    for name, value in metrics.items():
+        if value is not None:
+            yield series(f"worker_{name}", value, rank=rank, attempt="2", cause=cause)
+
+
 def read(*found: Series, now: float = NOW) -> Samples:
     return samples_of(found, epoch=2, now=now, stale_after=60)
 
@@ -62,6 +71,37 @@ def test_a_complete_window_is_read():
     assert (first.late_ratio, first.accepted_ratio, first.cpu_ratio) == (0.9, 0.1, 1.9)
     assert (first.run_queue_ratio, first.throttled_ratio) == (0.1, 0.4)
     assert (second.rank, second.attempt) == (11, 2)
+
+
+@pytest.mark.parametrize("has_window", [False, True])
+def test_the_losses_are_read_with_or_without_a_window(has_window):
+    window = [*job(), *worker()] if has_window else [series("iteration", 12)]
+    totals = [series("analyzed_blocks_total", 21), series("examples_applied_total", 6400)]
+    samples = read(*window, *totals, *losses())
+    assert (samples.problem, samples.blocks, samples.examples) == ("", 21, 6400)
+    assert samples.slow_workers == (
+        SlowWorker(
+            rank=3, attempt=2, cause="data", slowdown=1.4, seconds=450, lost_seconds=130, is_confirmed=True
+        ),
+    )
+
+
+@pytest.mark.parametrize("slow", [0, None, math.nan])
+def test_a_slowdown_that_has_only_just_begun_is_read_but_not_confirmed(slow):
+    (slow_worker,) = read(*job(), *worker(), *losses(slow=slow, slow_seconds=0, lost_seconds=0)).slow_workers
+    assert not slow_worker.is_confirmed
+
+
+@pytest.mark.parametrize("metric", ["slowdown_ratio", "slow_seconds", "lost_seconds"])
+@pytest.mark.parametrize("value", [None, math.inf, -1.0])
+def test_a_slow_worker_with_a_missing_or_invalid_loss_is_ignored(metric, value):
+    samples = read(*job(), *worker(), *losses(**{metric: value}), *losses("4"))
+    assert [slow_worker.rank for slow_worker in samples.slow_workers] == [4]
+
+
+def test_a_slow_worker_with_an_unknown_cause_is_ignored():
+    samples = read(*job(), *worker(), *losses(cause="weather"), *losses("4"))
+    assert [slow_worker.rank for slow_worker in samples.slow_workers] == [4]
 
 
 def test_the_order_of_series_and_foreign_ones_make_no_difference():
