@@ -21,7 +21,8 @@ from backupsync.stragglers.types import Cause, JobView, RankRecord, WorkerHealth
 from backupsync.waiting.causes import CAUSES
 
 CAUSE_THRESHOLD: Final = 0.1
-"""Throttling or contention is the cause if its share of busy time exceeds the peers' by this much."""
+"""Throttling or contention is the cause if its share of busy time exceeds the peers' by this much.
+A smaller difference explains too little of a slowdown, so the phase that is furthest behind is named."""
 _PHASE_NAMES: Final[dict[Cause, str]] = {
     "data": "loading a mini-batch",
     "compute": "computing",

@@ -29,9 +29,9 @@ from backupsync.stragglers.types import (
 )
 
 MIN_BASELINE_WINDOWS: Final = 3
-"""Windows needed before the baseline iteration time is used."""
+"""Windows needed before the baseline iteration time is used, so that no single window sets it."""
 BASELINE_WINDOWS: Final = 8
-"""The baseline is a moving average over this many windows."""
+"""The baseline is a moving average over this many windows, so it follows a drift but not one odd window."""
 SLOW_WINDOW_WEIGHT: Final = 0.02
 """Baseline weight of a window that is slow for all: a lasting slowdown is normal after about 50 windows."""
 NODES_LISTED: Final = 3

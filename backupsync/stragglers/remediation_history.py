@@ -25,7 +25,8 @@ from backupsync.stragglers.types import (
 from backupsync.waiting.causes import CAUSES
 
 RUNNING_FACTOR: Final = 2.0
-"""A running surge replica has this many times surge.pendingSeconds to deliver its first gradient."""
+"""A running surge replica has this many times surge.pendingSeconds to deliver its first gradient.
+It gets longer than a pending one, because it also has to load its script and data."""
 HALF_LIFE_SECONDS: Final = 3600.0
 """Half-life of a node's suspicion: noisy neighbours leave, so a node is not avoided forever."""
 AVOIDED_ABOVE: Final = 0.25
