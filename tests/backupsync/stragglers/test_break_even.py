@@ -306,7 +306,9 @@ def test_a_replacement_that_pays_is_made_even_in_the_last_metrics_windows(
 
 
 @pytest.mark.parametrize(("seconds_left", "remediations"), [(30, []), (300, ["Surge 1"])])
-def test_near_the_end_a_worker_over_the_thresholds_is_replaced_only_if_that_pays(seconds_left, remediations):
+def test_in_the_last_windows_a_worker_over_the_thresholds_is_replaced_if_that_pays(
+    seconds_left, remediations
+):
     job = PricedJob(8).slow_first(1, factor=4.0)
     job.scene |= {"paused": True, "iterations_left": round(seconds_left / job.iteration)}
     job.run(1800)
