@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from backupsync.trace import Iteration
-from backupsync_aggregator.round import events
+from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 
 from .round_dsl import Job, member, spec_of
@@ -215,3 +215,12 @@ def test_the_deadline_for_a_late_start_among_steps_of_two_seconds(
     announce(job, 7, finish)
     job.after(2.0).push(*range(7))
     assert job.round.deadline == deadline
+
+
+def test_the_expected_length_of_a_resumed_job_counts_the_extra_gradients_since_the_resume():
+    origin = Origin(iteration=10, examples=120, next_ticket=30)
+    job = Job(2, 1, origin=origin, aggregation=ADAPTIVE, training={"examples": 240}).start()
+    for rank in range(3):
+        announce(job, rank, 1.0)
+    job.after(1.0).push(0, 1, 2)
+    assert (job.round.examples, job.round.iterations_total) == (132, 20)

@@ -200,3 +200,13 @@ def test_a_requeued_ticket_waits_for_its_size_then_for_a_faster_worker_then_for_
     tickets.per_epoch = 1000
     tickets.sizes = {0: 16, 1: BATCH, 2: 8}
     assert (tickets.take(rank) == requeued) == is_taken
+
+
+@pytest.mark.parametrize(("iterations_waited", "is_taken"), [(3, False), (4, True)])
+def test_a_requeued_ticket_waits_no_longer_when_only_one_worker_is_left(iterations_waited, is_taken):
+    spec = spec_of(training={"batchSize": BATCH, "minBatchSize": 4})
+    requeued = BatchRange(100 * BATCH, 16).ticket(BATCH)
+    tickets = SizedTickets(spec, 100 + iterations_waited, 0, [requeued], requeues=True)
+    tickets.per_epoch = 1000
+    tickets.sizes = {0: BATCH}
+    assert (tickets.take(0) == requeued) == is_taken

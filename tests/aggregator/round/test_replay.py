@@ -38,12 +38,13 @@ class ReplayDriver:
         self.round = ReplayRound(gradients, iterations, now=0.0)
         self.assigned: dict[int, AssignTicket] = {}
         self.effects: list = []
+        self.now = 1.0
         for rank in range(ranks):
             self.on(events.MemberJoined(MemberId(rank, 1), 0))
             self.on(events.MemberReady(MemberId(rank, 1), -1))
 
     def on(self, event) -> list:
-        effects = self.round.on(event, 1.0)
+        effects = self.round.on(event, self.now)
         self.effects += effects
         for effect in effects:
             if isinstance(effect, AssignTicket):
@@ -206,3 +207,21 @@ def test_a_mini_batch_that_cannot_be_read_any_more_ends_the_replay():
     driver.on(events.BatchAbandoned(MemberId(0, 1), 0, 5, Timing(), "OSError: gone"))
     assert driver.finish.reason == "ReplayDataDiffers"
     assert "OSError: gone" in driver.finish.message
+
+
+def test_a_worker_is_credited_with_each_gradient_that_it_has_recomputed():
+    driver = ReplayDriver([accepted(0, 0, 0), accepted(1, 0, 1)], [update(0, 1), update(1, 1)])
+    driver.commit(0)
+    driver.commit(0)
+    assert [(view.commits, view.accepted) for view in driver.round.members.values()] == [(2, 2), (0, 0)]
+
+
+def test_an_iteration_is_recorded_with_the_times_of_the_replay():
+    driver = ReplayDriver([accepted(0, 0, 0), accepted(1, 0, 1)], [update(0, 1), update(1, 1)])
+    for now in (3.0, 8.0):
+        driver.now = now
+        driver.commit(0)
+    lines = [record.line for record in driver.of(Record)]
+    assert [(line.at, line.seconds) for line in lines if isinstance(line, Iteration)] == [(3, 3), (8, 5)]
+    assert [line.at for line in lines if isinstance(line, Gradient)] == [3, 8]
+    assert driver.round.examples == 8

@@ -75,6 +75,14 @@ def test_an_unknown_metric_fails_at_the_first_evaluation(metrics, remedy):
     assert remedy in job.round.message
 
 
+def test_the_list_of_known_metrics_is_cut_short_to_fit_the_status():
+    job = early_stopping_job(PATIENT)
+    job.push(0)
+    job.evaluated(0, **{f"accuracy_of_class_{number:04}": 1.0 for number in range(1000)})
+    assert mentions(job.round.message, "spec.training.stopWhen.metric", "accuracy_of_class_0000")
+    assert len(job.round.message) < 4096
+
+
 def test_an_unknown_metric_costs_no_finished_model():
     job = early_stopping_job(PATIENT, iterations=1)
     job.push(0)

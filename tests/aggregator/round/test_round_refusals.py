@@ -60,3 +60,10 @@ def test_other_refusals_are_no_divergence():
     for _ in range(5):
         job.commit(0, whole=False)
     assert job.round.phase == "Training"
+
+
+def test_a_gradient_for_another_ticket_counts_as_one_refusal_and_not_as_a_commit():
+    job = Job(workers=2).start()
+    assert job.commit(0, ticket=99).outcomes == [(0, "unasked")]
+    worker = job.round.members[MemberId(0, 1)]
+    assert (worker.refused, worker.commits) == (1, 0)

@@ -78,6 +78,16 @@ def test_an_estimate_knows_that_dropped_batches_are_gone():
     assert job.round.iterations_total in (20, 21), "half of the batches are dropped"
 
 
+def test_an_estimate_after_a_resume_counts_only_the_batches_dropped_since():
+    origin = Origin(iteration=20, examples=80, next_ticket=20)
+    job = Job(1, 1, origin=origin, training={"epochs": 1}, aggregation={"droppedBatches": "Discard"})
+    job.on(events.DataLength(60))
+    job.start()
+    for _ in range(10):
+        job.push(0, 1)
+    assert job.round.iterations_total in (40, 41), "half of the remaining batches are dropped"
+
+
 def test_suspension_lets_the_current_iteration_complete_and_assigns_nothing():
     job = Job(workers=2).start()
     job.push(0)

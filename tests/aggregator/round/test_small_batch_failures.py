@@ -66,9 +66,10 @@ def test_a_broken_example_is_left_out_and_balancing_continues(how):
     assert ("SmallBatchFailed" in job.warnings) == (how == "raises")
 
 
-def test_one_preemption_in_a_small_batch_changes_nothing():
+@pytest.mark.parametrize("how", ["dies", "unreadable"])
+def test_one_preemption_or_read_error_in_a_small_batch_changes_nothing(how):
     once = iter([True])
-    job = Failing(lambda examples: is_small(examples) and next(once, False), "dies").train()
+    job = Failing(lambda examples: is_small(examples) and next(once, False), how).train()
     assert (job.failures, job.warnings, sorted(job.seen)) == (1, {}, list(range(ROWS)))
 
 

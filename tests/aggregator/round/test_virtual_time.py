@@ -6,12 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from backupsync import reasons
 from backupsync.inject import Profile
-from backupsync.trace import Ended, Evaluation, Gradient, Iteration
+from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Noticed
 from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round import MemberId, Origin, VirtualRound, effects, events
 
-from .round_dsl import spec_of
+from .round_dsl import Effects, spec_of
 
 SLOW = {"kind": "Persistent", "factor": 2.5, "ranks": [2]}
 SCATTER = {"kind": "Exponential", "mean": 1.0}
@@ -136,3 +137,22 @@ def test_the_trace_does_not_depend_on_process_timing_or_failures(
 def test_each_process_counts_the_gradients_that_it_has_computed():
     bench = Bench(spec_of(workers=4, training={"iterations": 5}), processes=2)
     assert [process.commits for process in bench.round.processes.members.values()] == [10, 10]
+
+
+def round_of_one_worker_and_two_processes():
+    return VirtualRound(spec_of(workers=1), Origin(), Profile.model_validate({"stepSeconds": 1.0}), 2, 0.0)
+
+
+def test_the_program_of_any_process_can_end_the_job():
+    virtual = round_of_one_worker_and_two_processes()
+    virtual.on(events.MemberJoined(MemberId(1, 2), 0), 0.0)
+    virtual.on(events.ProgramFinished(MemberId(1, 2), "enough"), 0.0)
+    assert virtual.reason == "FinishedByProgram"
+
+
+def test_a_warning_of_any_process_is_recorded():
+    virtual = round_of_one_worker_and_two_processes()
+    virtual.on(events.MemberJoined(MemberId(1, 2), 0), 0.0)
+    warning = events.ProgramWarning(MemberId(1, 2), reasons.DATA_DIFFERS, "a fact", "a remedy")
+    (line,) = Effects(virtual.on(warning, 0.0)).lines(Noticed)
+    assert (line.reason, line.fact, line.remedy) == ("DataDiffers", "a fact", "a remedy")
