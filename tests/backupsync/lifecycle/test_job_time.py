@@ -203,3 +203,16 @@ def test_passing_time_needs_no_write_and_a_clock_that_is_set_back_loses_none():
     wait(world, -500)
     wait(world, 5)
     assert job_time(world.status) == JobTime(training_seconds=115)
+
+
+@pytest.mark.parametrize(
+    ("phase", "expected"),
+    [
+        ("Evaluating", JobTime(training_seconds=130)),
+        ("Joining", JobTime(training_seconds=100, restart_seconds=30)),
+    ],
+)
+def test_with_all_workers_present_the_aggregators_phase_decides_whether_the_job_trains(phase, expected):
+    world = training()
+    observe(world, phase=phase)
+    assert job_time(world.status, world.now + 30) == expected

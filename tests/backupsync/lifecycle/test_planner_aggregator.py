@@ -4,7 +4,8 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.lifecycle.types import AggregatorIntent, ReplicaId, Stop
+from backupsync.lifecycle import plan
+from backupsync.lifecycle.types import AggregatorIntent, JobStatus, ReplicaId, Stop
 
 
 def test_a_crashed_aggregator_restarts_with_the_next_epoch_and_no_worker_is_restarted(make_world, actions_of):
@@ -220,3 +221,31 @@ def test_an_outdated_status_catches_up_with_the_epochs_in_the_directory(make_wor
         world.now += result.requeue_after or 0
         world.reconcile()
     assert (world.status.phase, world.status.aggregator.attempt) == ("Running", 10)
+
+
+LOST_CLAIM = "the PVC job-checkpoints was deleted"
+
+
+def plan_with_lost_checkpoints(world) -> JobStatus:
+    observed = structs.replace(world.observe(), losing=LOST_CLAIM)
+    return plan(world.job, observed, world.status, world.now).status
+
+
+@pytest.mark.parametrize("has_pod", [False, True])
+def test_a_job_fails_if_its_checkpoints_are_lost_before_the_next_aggregator_starts(world, has_pod):
+    world.vanish(world.epoch)
+    world.reconcile(lose=() if has_pod else range(9))
+    assert (world.epoch in world.replicas) == has_pod
+    (failed,) = (c for c in plan_with_lost_checkpoints(world).conditions if c.type == "Failed")
+    assert failed.reason == "NoCheckpoint"
+    assert mentions(failed.message, "iteration 5", LOST_CLAIM)
+
+
+def test_lost_checkpoints_do_not_fail_a_job_whose_aggregator_runs(world):
+    assert plan_with_lost_checkpoints(world).phase == "Running"
+
+
+def test_lost_checkpoints_do_not_fail_a_job_that_has_not_trained(make_world):
+    world = make_world()
+    world.reconcile()
+    assert plan_with_lost_checkpoints(world).phase == "Pending"

@@ -203,3 +203,13 @@ def test_a_crash_looping_aggregator_is_reported():
 def test_disruptions_back_off_equally_on_pods_and_processes():
     assert [restart_delay(0, losses, pods=True) for losses in range(4)] == [0.0, 0.0, 0.5, 1.0]
     assert restart_delay(50, 0, pods=True) == 300.0
+
+
+def test_training_resets_a_workers_crash_count_while_a_lower_rank_is_missing():
+    world = World(workers=2, backups=1)
+    world.pods = True
+    world.stuck["worker", 0] = ("Unschedulable", "no GPU")
+    crash(world.up())
+    assert world.history(1).crashes == 1
+    train(world, 11, 60.0)
+    assert world.history(1).crashes == 0

@@ -466,3 +466,19 @@ def test_a_failed_job_keeps_only_the_pods_of_workers_that_can_be_ended():
     assert world.status.phase == "Failed"
     stops = [action for action in world.log if isinstance(action, Stop) and action.replica.role == "worker"]
     assert {stop.replica.rank: stop.keep_pod for stop in stops} == {0: True, 1: True, 2: False}
+
+
+@pytest.mark.parametrize(
+    ("pods", "policy", "stopped_ranks"),
+    [(True, "None", []), (True, "All", [0, 1, 2]), (False, "None", [0, 1, 2])],
+)
+def test_a_failed_job_lets_its_workers_save_and_exit_unless_their_pods_are_to_stay(
+    pods, policy, stopped_ranks
+):
+    world = new_job(pods=pods, activeDeadlineSeconds=10, cleanPodPolicy=policy, suspendGraceSeconds=200).up()
+    world.now += 10
+    world.reconcile()
+    world.reconcile()
+    assert world.status.phase == "Failed"
+    stops = [action for action in world.log if isinstance(action, Stop) and action.replica.role == "worker"]
+    assert {stop.replica.rank: stop.grace_seconds for stop in stops} == dict.fromkeys(stopped_ranks, 200)

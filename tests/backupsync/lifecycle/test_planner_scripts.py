@@ -1,6 +1,7 @@
 """Completion of a script job: which workers it waits for, and what fails it."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_aggregator import Aggregator
 from simulated_backend import World
@@ -197,3 +198,18 @@ def test_the_job_of_an_older_aggregator_ends_with_its_training(running):
     world.after_loop = None
     world.finish()
     assert world.later(0).outcome == ("Succeeded", "Completed")
+
+
+@pytest.mark.parametrize(("code", "cause"), [(1, "exit code 1"), (139, "SIGSEGV")])
+def test_the_remark_says_how_the_first_worker_that_was_not_awaited_had_exited(running, code, cause):
+    world = running().trained(2).end(0, code=code).end(2).later(10)
+    (remark,) = world.status.remarks
+    assert mentions(remark.fact, "workers 0", "worker 0 had exited", cause)
+
+
+def test_a_backup_worker_has_time_to_finish_a_long_step(running, monkeypatch):
+    status = Aggregator.status
+    monkeypatch.setattr(Aggregator, "status", lambda self: structs.replace(status(self), rate=1 / 100))
+    world = running().trained(1, 2).end(1, 2)
+    assert world.later(150).status.phase == "Running"
+    assert world.later(150).outcome == ("Succeeded", "Completed")

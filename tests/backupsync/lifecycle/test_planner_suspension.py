@@ -1,5 +1,6 @@
 """Suspension by the spec or by Ctrl-C: checkpoint, stop everything, and resume with a new epoch."""
 
+import pytest
 from message_facts import mentions
 
 from backupsync.lifecycle import is_idle
@@ -298,3 +299,17 @@ def test_a_suspended_job_that_is_then_stopped_says_so(make_world):
     world.reconcile()
     assert world.condition("Suspended").reason == "Stopped"
     assert world.condition("Suspended").last_transition_time == since
+
+
+@pytest.mark.parametrize(
+    ("how", "cause"),
+    [("Ctrl-C", "the user stopped"), ("spec", "spec.runPolicy.suspend"), ("queue", "queue a evicted")],
+)
+def test_the_event_says_who_asked_for_the_suspension(make_world, how, cause):
+    world = make_world().up()
+    world.stop_requested = how == "Ctrl-C"
+    suspend(world, how == "spec")
+    world.held = "queue a evicted the job" if how == "queue" else ""
+    world.reconcile()
+    (event,) = world.events("Suspending")
+    assert mentions(event.message, cause)
