@@ -3,6 +3,7 @@
 import pytest
 from msgspec import structs
 from simulated_backend import World
+from simulated_chief import ChiefWorld
 
 from backupsync.lifecycle.aggregator import overdue_seconds
 from backupsync.lifecycle.backoff import backoff, with_history
@@ -83,3 +84,20 @@ def test_the_first_iteration_is_looked_for_less_often_in_a_long_start(world, sta
     draft = draft_of(world)
     time_pod_start(draft)
     assert draft.plan().requeue_after == requeue_after
+
+
+@pytest.mark.parametrize(("pods", "seconds", "attempt"), [(False, 45, 2), (True, 45, 1), (True, 90, 2)])
+def test_a_lost_pod_has_longer_to_reconnect_than_a_local_process(world, pods, seconds, attempt):
+    world.pods = pods
+    world.freeze(world.worker(0))
+    world.reconcile()
+    world.now += seconds
+    world.reconcile()
+    assert world.worker(0).attempt == attempt
+
+
+@pytest.mark.parametrize(("busy_seconds", "is_paused"), [(2.0, False), (30.0, True)])
+def test_only_a_chief_that_is_busy_for_long_pauses_the_workers(busy_seconds, is_paused):
+    world = ChiefWorld(2, 1).up()
+    world.aggregator.change_chief(busy_seconds=busy_seconds)
+    assert draft_of(world).paused_by_chief == is_paused
