@@ -30,9 +30,11 @@ JOB: Final = "standalone"
 LAST_REPORTS_SECONDS: Final = 2.0
 """How long the other ranks may take to report their last pass, once rank 0 has ended."""
 _MAX_MESSAGE_BYTES: Final = 64 * 1024
+"""Bounds what an unauthenticated peer can make this process allocate. A rank sends no tensors."""
 _BACKLOG: Final = 1024
 """The connections that may wait to be accepted. All ranks connect at the same moment."""
 _POLL_SECONDS: Final = 0.2
+"""The longest wait for a message, so that the end of rank 0 is noticed while all ranks are silent."""
 _FIRST_REPORT_ITERATIONS: Final = 60
 """Iterations before which findings wait for the summary, as a single pause would dominate them."""
 
