@@ -237,6 +237,22 @@ def test_a_rank_makes_up_for_late_data_from_its_first_stall_on(passes):
     assert Counter(at for at, _ in job.skipped) == dict.fromkeys(range(4, 40, 4), min(2, passes))
 
 
+def test_late_data_is_judged_by_the_passes_of_the_latest_iteration():
+    job = Job(
+        lambda rank, at, index: Times(other=1 if (rank, at, index) == (2, 10, 2) else 0),
+        workers=8,
+        passes=lambda _, at: 1 if at < 4 else 4,
+        iterations=11,
+    )
+    assert job.skipped == {(10, 3): {2}}
+
+
+@pytest.mark.parametrize(("lost_overlap", "iterations"), [(0, [4, 6, 8, 10]), (1.5, [4, 6])])
+def test_late_data_is_computed_once_skips_have_lost_their_saving_in_the_all_reduce(lost_overlap, iterations):
+    job = Job(stalls(4, every=2), workers=16, all_reduce=7.5 + lost_overlap, exposed=7.5, iterations=11)
+    assert [at for at, _ in job.skipped] == iterations
+
+
 @pytest.mark.parametrize(
     ("script", "reason", "facts"),
     [

@@ -158,6 +158,31 @@ def test_a_skip_is_blamed_for_an_all_reduce_that_is_longer_by_a_fiftieth_of_the_
     assert history.lost_overlap == pytest.approx(lost)
 
 
+def test_with_accumulation_the_all_reduce_is_measured_in_the_last_pass():
+    history = started()
+
+    def accumulate(last_reports, skips):
+        work = [
+            Work([history.add_pass(rank, computed(done.forward, last=False)), history.add_pass(rank, done)])
+            for rank, done in enumerate(last_reports)
+        ]
+        return history.add_iteration(Timeline(work), skips, 10)
+
+    for _ in range(3):
+        accumulate([computed(all_reduce=1), computed(2, all_reduce=1)], {})
+    saved = [accumulate([computed(all_reduce=2), skipped(2, all_reduce=2)], {1: [1]}) for _ in range(2)]
+    assert (saved, history.lost_overlap) == ([4 - 1] * 2, 1)
+
+
+@pytest.mark.parametrize(("seconds", "plain_seconds"), [(7, 10), (1, 6)], ids=["a network", "late reports"])
+def test_the_time_without_skips_includes_the_saving_and_at_least_the_slowest_rank(seconds, plain_seconds):
+    history = started()
+    iterate(history, [computed(), computed(2)])
+    timeline = Timeline([Work([history.add_pass(0, computed())]), Work([history.add_pass(1, skipped(2))])])
+    assert history.add_iteration(timeline, {1: [0]}, seconds) == 3
+    assert history.plain_seconds[-1] == plain_seconds
+
+
 def test_the_cost_of_a_skip_is_forgotten_after_200_iterations_without_one():
     history = started()
     iterate(history, [computed(all_reduce=1), skipped(backward=0.5, all_reduce=1)], times=3)
