@@ -83,8 +83,8 @@ def wait_until_alone(job: Job) -> None:
 
 
 def without_progress(status: Object) -> Object:
-    """Return a status without its progress metrics and the planner's copy of them."""
-    kept = {key: value for key, value in status.items() if key != "progress"}
+    """Return a status without its progress, the time that it has taken, and the planner's copy of both."""
+    kept = {key: value for key, value in status.items() if key not in ("progress", "jobTime")}
     moving = ("progress", "observed_at", "active_seconds", "ranks")
     kept["memory"] = {k: v for k, v in status["memory"].items() if k not in moving}
     return kept
