@@ -198,6 +198,18 @@ def test_an_eviction_for_the_pods_own_usage_counts_although_the_others_exit_firs
     assert (world.status.group.restarts, attempts(world)) == (restarts, [2, 2, 2])
 
 
+@pytest.mark.parametrize(("seconds_later", "reported"), [(9, "KeyError"), (11, "ValueError")])
+def test_the_first_rank_to_fail_has_ten_seconds_to_exit_after_another(seconds_later, reported):
+    world = new_job().up()
+    raises(world, 0, "ValueError", time=2.0)
+    world.reconcile()
+    world.now += seconds_later
+    world.reconcile()
+    raises(world, 1, "KeyError", time=1.0)
+    _, text = outcome(world)
+    assert reported in text
+
+
 def test_a_script_that_fails_before_its_first_iteration_is_not_restarted():
     world = new_job(resumes=True)
     world.reconcile()

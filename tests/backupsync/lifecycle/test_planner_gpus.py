@@ -165,3 +165,11 @@ def test_gpu_workers_of_a_ddp_job_are_warned_once_while_they_share_a_node():
 @pytest.mark.parametrize(("gpus", "ddp", "node"), [(0, True, "a"), (1, False, "a"), (1, True, "")])
 def test_cpu_workers_parameter_server_jobs_and_local_processes_may_share_a_machine(gpus, ddp, node):
     assert place_workers(with_gpus(gpus, ddp=ddp), node, node, node) == []
+
+
+def test_only_the_latest_32_nodes_are_remembered():
+    world = start()
+    known = tuple(f"node-{number}" for number in range(32))
+    world.status = structs.replace(world.status, nodes_without_gpu=known)
+    lack_gpu(world, current(world, 0), node="latest")
+    assert world.status.nodes_without_gpu == (*known[1:], "latest")

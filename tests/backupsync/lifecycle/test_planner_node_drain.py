@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import with_candidate
-from backupsync.lifecycle.node_drain import RETRY_SECONDS
+from backupsync.lifecycle.node_drain import RETRY_SECONDS, retry_delay
 from backupsync.lifecycle.types import ReplicaId
 
 FULL = ("Unschedulable", "0/2 nodes are available")
@@ -81,6 +81,10 @@ def test_a_replacement_that_never_delivers_a_gradient_is_cancelled(moving):
     moving.now += moving.reconcile().requeue_after
     moving.reconcile()
     assert "delivered no gradient" in moving.events("MoveCancelled")[0].message
+
+
+def test_a_node_that_stays_cordoned_for_weeks_gets_one_try_an_hour():
+    assert retry_delay(tries=20) == retry_delay(tries=500) == 3600
 
 
 def test_a_crashed_replacement_is_retried_after_a_backoff_despite_clock_changes(moving):

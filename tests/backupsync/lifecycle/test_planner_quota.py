@@ -9,7 +9,12 @@ from msgspec import structs
 from simulated_namespace import KINDS, Job, Namespace
 
 from backupsync.lifecycle.pending_pods import VOLUME_SECONDS
-from backupsync.lifecycle.quota_order import RESTART_SECONDS, RETRY_SECONDS, TERMINATION_SECONDS
+from backupsync.lifecycle.quota_order import (
+    RESTART_SECONDS,
+    RETRY_SECONDS,
+    TERMINATION_SECONDS,
+    NamespaceJobs,
+)
 from backupsync.lifecycle.quota_wait import QUOTA_LAG_SECONDS
 from backupsync.lifecycle.types import EmitEvent, Stop
 from backupsync_operator.controller.executor import SHORT_BACKOFF_SECONDS
@@ -153,6 +158,33 @@ def test_a_try_outlasts_the_delay_of_the_quotas_count():
     younger = namespace.add("younger", 3)
     namespace.run_until_finished()
     assert older.began < younger.began
+
+
+@pytest.mark.parametrize(
+    ("pod_ended_ago", "seconds", "keeps_pods"),
+    [(60, 0.9, True), (60, 1, False), (0, 9, True), (0, 10, False)],
+)
+def test_a_try_lasts_a_second_or_until_ten_seconds_after_a_pod_has_ended(
+    monkeypatch, pod_ended_ago, seconds, keeps_pods
+):
+    namespace = Namespace(2)
+    job = namespace.add("job", 3)
+    namespace.run(2)
+    began = job.status.quota_wait.since
+    seen = NamespaceJobs(pod_ended_at=began - pod_ended_ago)
+    monkeypatch.setattr(namespace.tracker, "observe", lambda key: seen)
+    namespace.now = began + seconds
+    job.step()
+    assert job.status.quota_wait.trying == keeps_pods
+
+
+def test_a_job_behind_an_older_one_checks_for_its_turn_every_five_seconds():
+    namespace, _ = behind_a_running_job(seconds=300)
+    namespace.add("older", 3)
+    namespace.run(2)
+    younger = namespace.add("younger", 3)
+    namespace.run(20)
+    assert younger.reconcile().requeue_after == 5
 
 
 def test_quota_that_another_workload_frees_is_found():

@@ -8,10 +8,11 @@ from simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorTiming
 from backupsync.lifecycle import slow_aggregator
-from backupsync.lifecycle.slow_aggregator import AGGREGATOR_LASTING_SECONDS
 from backupsync.lifecycle.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import EmitEvent, Start, Stop
+from backupsync.stragglers import StragglerHistory
 from backupsync.stragglers.break_even import FAILURE_FACTOR, MIN_PRICE_SECONDS, PRICE_MULTIPLE
+from backupsync.stragglers.remediation_history import with_suspicion
 
 HEALTHY = AggregatorTiming(iteration_seconds=0.3, exchange_seconds=0.1, usual_exchange_seconds=0.1)
 SLOW = AggregatorTiming(
@@ -131,7 +132,7 @@ def test_a_throttled_aggregator_stays_and_its_limit_is_named(world, in_template,
 @pytest.mark.parametrize(
     ("stragglers", "start_seconds", "field", "limit"),
     [
-        ({}, 0, "slow_seconds", AGGREGATOR_LASTING_SECONDS),
+        ({}, 0, "slow_seconds", 60),
         ({}, 0, "lost_seconds", PRICE_MULTIPLE * MIN_PRICE_SECONDS),
         ({}, 100, "lost_seconds", PRICE_MULTIPLE * 100),
         ({"replacementSeconds": 5}, 100, "lost_seconds", PRICE_MULTIPLE * 5),
@@ -147,6 +148,13 @@ def test_it_moves_once_the_slowdown_has_lasted_and_cost_enough(stragglers, start
     assert mentions(message(world), "a move is due once")
     report(world, SLOW, **{field: limit})
     assert world.placeholders
+
+
+def test_a_move_makes_the_node_as_suspect_as_one_slow_worker_does(world):
+    move(world)
+    (suspicion,) = world.status.stragglers.nodes
+    (for_a_worker,) = with_suspicion(StragglerHistory(), "node-a", world.now).nodes
+    assert suspicion.weight == for_a_worker.weight
 
 
 def test_it_stays_if_training_ends_before_a_move_has_paid(world):

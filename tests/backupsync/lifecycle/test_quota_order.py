@@ -2,7 +2,14 @@
 
 import pytest
 
-from backupsync.lifecycle.quota_order import NamespaceJob, NamespaceJobs, QuotaWait, job_ahead, retry_at
+from backupsync.lifecycle.quota_order import (
+    NamespaceJob,
+    NamespaceJobs,
+    QuotaWait,
+    describe_wait,
+    job_ahead,
+    retry_at,
+)
 
 FREED_AT = 1000.0
 """When quota was last freed. Every job here has made its last try at that time."""
@@ -60,3 +67,10 @@ def test_the_pause_between_failed_tries_grows_up_to_a_limit():
     waits = [waiting("own", 1, failed_tries=tries).wait for tries in (1, 2, 10, 100)]
     first, second, tenth, hundredth = (retry_at(wait, namespace) - FREED_AT for wait in waits)
     assert 0 < first < second < tenth == hundredth
+
+
+@pytest.mark.parametrize(("older", "named"), [("abc", "jobs a, b, c"), ("abcde", "jobs a, b, c and 2 more")])
+def test_the_message_names_three_of_the_older_jobs(older, named):
+    own = waiting("own", 2)
+    namespace = NamespaceJobs(created=own.created, others=tuple(waiting(name, 1) for name in older))
+    assert describe_wait(own.name, own.wait, namespace).endswith(named)

@@ -7,7 +7,6 @@ from simulated_backend import World
 from slow_workers import members, message
 
 from backupsync import reasons
-from backupsync.lifecycle.straggler_remediation import FOLLOW_UP_SECONDS
 from backupsync.lifecycle.types import RuleChoice
 from backupsync.stragglers import Samples, unusable_samples
 from backupsync.waiting.slow_workers import SlowWorker
@@ -165,7 +164,7 @@ def test_a_parameter_server_job_gets_a_surge_replica():
     scrape(world, 30, costly(2))
     assert (2, 2, True) in members(world)
     assert mentions(message(world, "StragglerSurged"), "worker 2", "1.4 times", "130 s", "costs 30 s")
-    assert world.reconcile().requeue_after == FOLLOW_UP_SECONDS
+    assert world.reconcile().requeue_after == 10, "the new pod's speed is checked soon"
 
 
 @pytest.mark.parametrize(("program", "counted"), [(SAVES, 0), (DDP, 1)])
