@@ -1,12 +1,15 @@
 """What the aggregator of a DDP job records and logs, with given messages and times."""
 
+from contextlib import suppress
+
 import pytest
 
 from backupsync.ddp.server import RankServer
 from backupsync.trace import Gradient, Iteration, Membership
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import decode, encode
+from backupsync.wire.frames import Rejected, decode, encode
+from backupsync.wire.messages import RefusalCode
 
 KEY = bytes(range(32))
 
@@ -86,3 +89,28 @@ def test_a_short_standstill_is_logged_at_the_end_unless_all_ranks_finished(
     assert not job.logged
     job.server.flush(seconds)
     assert ["data.py, line 7" in text for text in job.logged] == ([True] if is_logged else [])
+
+
+@pytest.mark.parametrize(("later_hellos", "is_admitted"), [(4095, True), (4096, False)])
+def test_4096_ranks_may_be_in_their_handshake_at_once(later_hellos, is_admitted):
+    job = Served(1)
+    job.server.set_members({0: 1, 1: 1}, 1, 0.0)
+    hello = wire.RankHello("job", 1, 1, wire.DDP_PROTOCOL, bytes(32))
+    job.send(1, hello)
+    proof = wire.RankProof(worker_proof(KEY, hello, job.last_answer))
+    for number in range(later_hellos):
+        job.server.receive(f"route {number}".encode(), encode(hello), 0.0)
+    with suppress(Rejected):
+        job.send(1, proof)
+    assert (1 in job.server.live) == is_admitted
+
+
+def test_a_long_refusal_is_cut_to_what_a_rank_can_decode(monkeypatch):
+    def refuse(hello, uid):
+        raise Rejected(RefusalCode.WRONG_JOB, "x" * 5000)
+
+    job = Served(1)
+    monkeypatch.setattr("backupsync.wire.auth.check_hello", refuse)
+    with pytest.raises(Rejected):
+        job.send(1, wire.RankHello("job", 1, 1, wire.DDP_PROTOCOL, bytes(32)))
+    assert job.last_answer.detail == "x" * 4096

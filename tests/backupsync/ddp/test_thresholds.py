@@ -94,6 +94,12 @@ def test_a_large_input_is_compared_with_those_of_sixteen_iterations(iterations_a
     assert (history.ranks[1].evidence > 0) == is_compared
 
 
+def test_a_rank_is_late_beside_a_peer_that_reports_no_time():
+    history = started()
+    iterate(history, [computed(0.001), computed(0)])
+    assert history.ranks[0].evidence > 0
+
+
 @pytest.mark.parametrize(("fast_peers", "factor"), [(8, 3), (7, 1.5)])
 def test_a_rank_is_compared_with_the_median_of_the_fifteen_nearest_inputs(fast_peers, factor):
     history = started(30)
