@@ -23,10 +23,11 @@ from backupsync.waiting.totals import TimeBreakdown
 from backupsync_client import display
 from backupsync_client.formatting import clock, seconds, slowness
 from backupsync_client.local.events import Event, Snapshot
-from backupsync_client.local.progress.explain import explain_status
+from backupsync_client.local.progress.explain import explain_job, explain_status
 from backupsync_client.local.progress.reporters import PlainProgress, progress_line
 from backupsync_client.local.progress.status import render, render_status
 from backupsync_client.local.progress.summary import RunSummary, render_summary
+from backupsync_client.local.state_directory import JobDirectory
 
 MANIFEST = manifest_text("workers: 2, backupWorkers: 1")
 
@@ -211,6 +212,15 @@ def test_the_summary_shows_warnings():
         console.print(view)
         assert "100 of 400 gradients held NaN. Look for 0/0" in console.export_text()
     assert "GradientsNotFinite: 100 of 400 gradients held NaN. Look for 0/0" in explain_status(ending.status)
+
+
+def test_explain_shows_the_latest_twelve_events_about_stragglers(tmp_path):
+    directory = JobDirectory(tmp_path, "job")
+    directory.create()
+    directory.write_job(snapshot().job)
+    events = [Event(at=number, reason="StragglerDetected", message=str(number)) for number in range(20)]
+    shown = [line for line in explain_job(directory, events) if line.startswith("StragglerDetected")]
+    assert shown == [f"StragglerDetected: {number}" for number in range(8, 20)]
 
 
 def test_the_summary_the_status_and_explain_divide_the_jobs_time_alike():
