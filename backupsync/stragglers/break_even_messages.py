@@ -5,6 +5,7 @@ from backupsync.stragglers import break_even
 from backupsync.stragglers.follow_ups import is_new_process
 from backupsync.stragglers.types import Event, FollowUp, JobView, MemberView, State, WorkerHealth
 from backupsync.waiting.causes import CAUSES
+from backupsync.waiting.losses import BLOCK
 from backupsync.waiting.slow_workers import SlowWorker
 
 
@@ -43,7 +44,7 @@ def describe_not_slow(
     if is_alone:
         return "Uncertain", "there is no other worker to compare it with"
     if not is_compared:
-        return "WarmingUp", "the workers are first compared after 20 iterations"
+        return "WarmingUp", f"the workers are first compared after {BLOCK} iterations"
     if not member.ready:
         return "Uncertain", "it is not connected to the aggregator"
     if follow_up is not None and is_new_process(follow_up, member):
