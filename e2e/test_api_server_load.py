@@ -1,5 +1,6 @@
 """API server load: a running job with an unchanged spec and pods causes only progress writes."""
 
+import copy
 import json
 from collections import Counter
 from typing import NamedTuple
@@ -84,9 +85,13 @@ def wait_until_alone(job: Job) -> None:
 
 def without_progress(status: Object) -> Object:
     """Return a status without its progress, the time that it has taken, and the planner's copy of both."""
-    kept = {key: value for key, value in status.items() if key not in ("progress", "jobTime")}
-    moving = ("progress", "observed_at", "active_seconds", "ranks")
-    kept["memory"] = {k: v for k, v in status["memory"].items() if k not in moving}
+    kept = copy.deepcopy(status)
+    for field in ("progress", "jobTime"):
+        kept.pop(field, None)
+    for field in ("progress", "observed_at", "active_seconds", "ranks", "time"):
+        kept["memory"].pop(field, None)
+    break_even = kept["memory"].get("stragglers", {}).get("break_even", {})
+    break_even.pop("block", None)  # counts the analyzed iterations
     return kept
 
 
