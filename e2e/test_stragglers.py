@@ -190,7 +190,7 @@ def test_a_straggler_is_kept_until_prometheus_is_back(
 
 @pytest.mark.full
 def test_an_edited_window_takes_effect_in_the_running_aggregator(ns: Namespace, tmp_path: Path) -> None:
-    job = ns.start("edited", **endless(), stragglers={"window": {"seconds": 3600}})
+    job = ns.start("edited", **endless(), stragglers={"rule": "Threshold", "window": {"seconds": 3600}})
     job.wait_for_more()
     before = uids(job.pods())
 
