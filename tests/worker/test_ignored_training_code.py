@@ -7,6 +7,7 @@ from torch import nn
 from backupsync.errors import ProgramError
 from backupsync.runtime.exit_codes import Exit
 from backupsync.wire.messages import Noticed, Ready
+from backupsync_worker.tensors.model_checks import name_of
 
 from .line_training import TRAINING, finish, line_data, square
 
@@ -82,6 +83,18 @@ def test_a_tensor_outside_the_model_that_gets_a_gradient_is_reported(gradient_of
             session.push(square(model, session.batch()) + prompt.sum())
 
     assert gradient_of(loop)[1] == ["TensorNotTrained"]
+
+
+class Wrapper(nn.Module):
+    def __getattr__(self, name):
+        return getattr(self.wrapped, name)
+
+
+@pytest.mark.parametrize("kind", [nn.Linear, Wrapper])
+def test_a_tensor_is_named_although_the_process_has_an_uninitialized_module(kind):
+    head = nn.Sequential(nn.Linear(2, 1))
+    _left_by_a_failed_deepcopy = kind.__new__(kind)
+    assert name_of(head[0].bias) == "parameter '0.bias'"
 
 
 def test_an_optimizer_of_another_model_is_not_reported(gradient_of):

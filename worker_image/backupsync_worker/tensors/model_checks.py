@@ -101,7 +101,10 @@ def name_of(tensor: Tensor) -> str:
 def _parent_module(held: Any, modules: list[nn.Module]) -> tuple[nn.Module, str] | None:
     """Return the module that has `held` as a parameter or submodule, and its name there."""
     for module in modules:
-        for name, child in [*module._parameters.items(), *module._modules.items()]:
+        # A module lacks both before its __init__ has run, as after a failed deepcopy or in another thread.
+        parameters = vars(module).get("_parameters", {})
+        submodules = vars(module).get("_modules", {})
+        for name, child in [*parameters.items(), *submodules.items()]:
             if child is held:
                 return module, name
     return None
