@@ -18,7 +18,10 @@ def guard():
     """Guards a tensor that is never used, and finds at its first check that everything has arrived."""
     unused = torch.ones(1)
     guard = FirstUseGuard([storage_of(unused)], lambda _: guard.release(), lambda: guard.release())
+    coverage_tracer = sys.gettrace()
+    sys.settrace(None)  # the guard would take it for a debugger's, and stay
     yield guard
+    sys.settrace(coverage_tracer)
     assert not _get_current_function_mode_stack()
 
 
