@@ -19,6 +19,7 @@ from backupsync.lifecycle.types import JobStatus
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
 from backupsync.spec.job import RANDOM_SEED_LABEL
+from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.chief_output import ChiefOutput
@@ -223,23 +224,15 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
         )
     _check_clock(job, settings, options)
     if has_saved:
-        _check_seed(job, stopped)
-        _check_local_steps(job, stopped)
-        _check_weights(job, stopped, status)
+        best = status.progress.best if status.progress else None
+        check_fixed_settings(name, job.spec, FixedSettings.of(stopped), best)
 
 
 def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, settings: RunSettings) -> None:
     """A script's checkpoints and the aggregator's are not interchangeable, and paths may be relative."""
     name = job.metadata.name
     before = settings.working_directory
-    for field, preposition, what in (("ddp", "in", "DDP mode"), ("chief", "with", "a chief")):
-        is_set = bool(getattr(job.spec.program, field))
-        if is_set != bool(getattr(stopped.program, field)):
-            raise BackupSyncError(
-                f"spec.program.{field} = {str(is_set).lower()}: job {name} was started "
-                f"{'without' if is_set else preposition} {what}; restore that setting to resume, or start "
-                "over with --replace"
-            )
+    check_same_kind(name, job.spec, stopped)
     if status.begun and not kind_of(job.spec).can_resume:
         raise BackupSyncError(
             f"spec.program.resumes: is not set, so job {name} cannot continue its earlier run; start over "
@@ -266,51 +259,6 @@ def _check_clock(job: BackupSyncJob, settings: RunSettings, options: RunOptions)
     if virtual and options.injection is None:
         require_times(
             Profile.model_validate(settings.injection), "the job's original --virtual profile", job.spec
-        )
-
-
-def _check_seed(job: BackupSyncJob, stopped: JobSpec) -> None:
-    """Another seed would reshuffle the data, repeating some examples of this epoch and skipping others."""
-    seed = job.spec.training.seed
-    before = stopped.training.seed
-    if seed != before:
-        raise BackupSyncError(
-            f"spec.training.seed = {seed}: job {job.metadata.name} was stopped with seed {before}, which "
-            f"determines its data order; set the seed back to {before} to resume, or start over with "
-            "--replace"
-        )
-
-
-def _check_local_steps(job: BackupSyncJob, stopped: JobSpec) -> None:
-    """Tickets and the learning rate schedule are counted in local steps."""
-    steps = job.spec.aggregation.steps
-    before = stopped.aggregation.steps
-    if steps != before:
-        raise BackupSyncError(
-            f"spec.aggregation.localSteps = {steps}: job {job.metadata.name} was stopped with localSteps "
-            f"{before}, and the value cannot change; set it back to {before} to resume, or start a new job "
-            "from its weights with training.initFrom"
-        )
-
-
-def _check_weights(job: BackupSyncJob, stopped: JobSpec, status: JobStatus) -> None:
-    """A new metric would overwrite the best model, and new initial weights would be ignored."""
-    name = job.metadata.name
-    wanted = job.spec.checkpoint.best
-    recorded = status.progress.best if status.progress else None
-    if wanted and recorded and (wanted.metric, wanted.direction) != (recorded.metric, recorded.direction):
-        raise BackupSyncError(
-            f"spec.checkpoint.best = {wanted.direction} {wanted.metric}: job {name} chose its best model by "
-            f"{recorded.direction} {recorded.metric}; restore that setting to resume, or start a new job "
-            "with checkpoint.from"
-        )
-    weights = job.spec.training.init_from
-    before = stopped.training.init_from
-    if weights is not None and before not in (weights, str(Path(weights).expanduser().absolute())):
-        raise BackupSyncError(
-            f"spec.training.initFrom = {weights!r}: job {name} started from "
-            f"{before or 'its own initial weights'}; remove the field to resume, or start over with "
-            "--replace"
         )
 
 

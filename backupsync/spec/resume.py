@@ -1,0 +1,91 @@
+"""The changes to a manifest that a resumed job refuses, on this machine and on a cluster alike."""
+
+from pathlib import Path
+from typing import Final, Self
+
+from msgspec import Struct
+
+from backupsync.best_and_mean_metrics import Best
+from backupsync.errors import BackupSyncError
+from backupsync.spec.job import JobSpec
+
+WITH_REPLACE: Final = "start over with --replace"
+"""How the command line starts a job from the beginning."""
+
+
+class FixedSettings(Struct, frozen=True, kw_only=True):
+    """The settings that stay as they were when training began. Checkpoints store them."""
+
+    seed: int
+    local_steps: int
+    init_from: str | None
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> Self:
+        """Return those of a manifest."""
+        training = spec.training
+        return cls(seed=training.seed, local_steps=spec.aggregation.steps, init_from=training.init_from)
+
+
+def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
+    """Raise BackupSyncError for another kind of job, which could not read the checkpoints."""
+    for field, preposition, what in (("ddp", "in", "DDP mode"), ("chief", "with", "a chief")):
+        is_set = bool(getattr(spec.program, field))
+        if is_set != bool(getattr(before.program, field)):
+            raise BackupSyncError(
+                f"spec.program.{field} = {str(is_set).lower()}: job {name} was started "
+                f"{'without' if is_set else preposition} {what}; restore that setting to resume, or "
+                f"{WITH_REPLACE}"
+            )
+
+
+def check_fixed_settings(
+    name: str, spec: JobSpec, before: FixedSettings, best: Best | None, start_over: str = WITH_REPLACE
+) -> None:
+    """Raise BackupSyncError if `spec` cannot continue job `name`, whose best model so far scored `best`."""
+    _check_seed(name, spec, before, start_over)
+    _check_local_steps(name, spec, before)
+    _check_best(name, spec, best)
+    _check_initial_weights(name, spec, before, start_over)
+
+
+def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
+    """Another seed would reshuffle the data, repeating some examples of this epoch and skipping others."""
+    seed = spec.training.seed
+    if seed != before.seed:
+        raise BackupSyncError(
+            f"spec.training.seed = {seed}: job {name} was stopped with seed {before.seed}, which "
+            f"determines its data order; set the seed back to {before.seed} to resume, or {start_over}"
+        )
+
+
+def _check_local_steps(name: str, spec: JobSpec, before: FixedSettings) -> None:
+    """Tickets and the learning rate schedule are counted in local steps."""
+    steps = spec.aggregation.steps
+    if steps != before.local_steps:
+        raise BackupSyncError(
+            f"spec.aggregation.localSteps = {steps}: job {name} was stopped with localSteps "
+            f"{before.local_steps}, and the value cannot change; set it back to {before.local_steps} to "
+            "resume, or start a new job from its weights with training.initFrom"
+        )
+
+
+def _check_best(name: str, spec: JobSpec, best: Best | None) -> None:
+    """A new metric would overwrite the best model."""
+    wanted = spec.checkpoint.best
+    if wanted and best and (wanted.metric, wanted.direction) != (best.metric, best.direction):
+        raise BackupSyncError(
+            f"spec.checkpoint.best = {wanted.direction} {wanted.metric}: job {name} chose its best model by "
+            f"{best.direction} {best.metric}; restore that setting to resume, or start a new job "
+            "with checkpoint.from"
+        )
+
+
+def _check_initial_weights(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
+    """New initial weights would be ignored."""
+    weights = spec.training.init_from
+    if weights is not None and before.init_from not in (weights, str(Path(weights).expanduser().absolute())):
+        raise BackupSyncError(
+            f"spec.training.initFrom = {weights!r}: job {name} started from "
+            f"{before.init_from or 'its own initial weights'}; remove the field to resume, or {start_over}"
+        )
