@@ -18,7 +18,7 @@ def volume(name: str) -> dict[str, Any]:
         "metadata": {"name": name},
         "spec": {
             "storageClassName": CLASS,
-            "capacity": {"storage": "10Gi"},
+            "capacity": {"storage": "100Gi"},
             "accessModes": ["ReadWriteOnce", "ReadWriteMany"],
             "persistentVolumeReclaimPolicy": "Retain",
             "hostPath": {"path": f"{SHARED_DIRECTORY}/{name}", "type": "Directory"},
