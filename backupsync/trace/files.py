@@ -13,6 +13,8 @@ from backupsync.errors import BackupSyncError
 from backupsync.trace.records import Header, Line, Resumed
 
 READABLE: Final = (1, 2, 3)
+MIN_TRACE_BYTES: Final = 1 << 18
+"""Bytes that a trace may use even on a nearly full disk."""
 _BLOCK: Final = 1 << 18
 
 _encoder = msgspec.json.Encoder()

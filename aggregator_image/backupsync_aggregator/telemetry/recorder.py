@@ -106,6 +106,11 @@ class Recorder:
         self._data_length = lambda: length
 
     @property
+    def trace(self) -> TraceFile | None:
+        """The trace file, if the job has one."""
+        return self._trace
+
+    @property
     def problem(self) -> str:
         """Why the trace ended early, or ""."""
         return self._trace.problem if self._trace is not None else ""

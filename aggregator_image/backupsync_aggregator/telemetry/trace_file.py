@@ -21,7 +21,7 @@ import msgspec
 from backupsync.errors import BackupSyncError
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.trace import SUMMED_VERSION, Header, Iteration, Line, Resumed, TraceError, TraceWriter
-from backupsync.trace.files import decode, encode, resumed_in
+from backupsync.trace.files import MIN_TRACE_BYTES, decode, encode, resumed_in
 
 _PRESERVED: Final = "whole-"
 """Prefix for the preserved copy of a trace that was started by a version without a size limit."""
@@ -29,8 +29,6 @@ Work = Generator[bool, None, None]
 """A computation in small steps; each yields whether it is only waiting."""
 _SPACE_DIVISOR: Final = 4
 """The trace may use 1/_SPACE_DIVISOR of the available space; the rest is for checkpoints."""
-_MIN_BYTES: Final = 1 << 18
-"""Bytes that the trace may use even on a nearly full disk."""
 _TRIGGER_PERCENT: Final = 60
 """Compaction starts at this part of the limit and keeps half, because both files exist for a while."""
 _MIN_GROWTH_PERCENT: Final = 25
@@ -167,8 +165,10 @@ class TraceFile:
         """Why the trace ended early, or ""."""
         self.asked = limit
         """The size limit from the manifest, in bytes."""
-        self.allowed = limit if capacity is None else min(limit, max(capacity // _SPACE_DIVISOR, _MIN_BYTES))
+        self.allowed = limit if capacity is None else min(limit, _share_of(capacity))
         """The effective size limit, given the free space."""
+        self.reserved = 0
+        """The free bytes that checkpoints and models are going to take."""
         self._limit = self.allowed
         self._min_size = 0
         """The minimum size at which another compaction is worthwhile."""
@@ -256,7 +256,7 @@ class TraceFile:
         """Update the limit from the free space, and start a compaction if the trace is near it."""
         earlier_size = _size(self._earlier)
         size = writer.tell() + earlier_size
-        self.allowed = min(self._limit, max((_free(self.path) + size) // _SPACE_DIVISOR, _MIN_BYTES))
+        self.allowed = min(self._limit, _share_of(_free(self.path) + size - self.reserved))
         trigger_size = max(self.allowed * _TRIGGER_PERCENT // 100, self._min_size)
         self._trigger_size = trigger_size - earlier_size
         return Compaction([*self._earlier, self.path], trigger_size // 2) if size > trigger_size else None
@@ -317,6 +317,10 @@ def _size(paths: Iterable[Path]) -> int:
         with suppress(OSError):  # deleted meanwhile
             size += path.stat().st_size
     return size
+
+
+def _share_of(space: int) -> int:
+    return max(space // _SPACE_DIVISOR, MIN_TRACE_BYTES)
 
 
 def _free(path: Path) -> int:

@@ -71,6 +71,16 @@ def test_it_takes_a_quarter_of_the_disk(tmp_path, monkeypatch):
     trace.close()
 
 
+def test_it_leaves_the_space_that_checkpoints_are_going_to_take(tmp_path, monkeypatch):
+    monkeypatch.setattr(trace_file, "_free", lambda path: 9_600_000 - path.stat().st_size)
+    trace = TraceFile(tmp_path / "trace.jsonl", 64 << 20)
+    trace.reserved = 8_000_000
+    trace.open(truncate=True)
+    assert record(trace, with_limit(long_trace(2, 1000))) < 400_000
+    assert trace.allowed == 400_000
+    trace.close()
+
+
 def test_earlier_epochs_count_with_it(tmp_path):
     lines = with_limit(long_trace(3, 2000))
     for epoch, part in enumerate((lines[:3000], [lines[0], *lines[3000:]]), 1):
