@@ -87,9 +87,12 @@ BAD_CONFIGURATION = groups.FAILED.declare(
 )
 CANNOT_WRITE = groups.FAILED.declare(
     "CannotWrite",
-    "The checkpoint directory is not writable, or a volume in your template holds the checkpoints of "
-    "another job (or of an earlier job of this name). A job never silently resumes from those.",
-    remedy="Choose another `spec.checkpoint.path`, or move them away. Otherwise check permissions: pods run "
+    "The checkpoint directory is not writable or has no room for the model, or a volume in your template "
+    "holds the checkpoints of another job (or of an earlier job of this name). A job never silently resumes "
+    "from those.",
+    remedy="Give the volume [the size](../advanced/volume-size.md) in the message. For another job's "
+    "checkpoints, choose another `spec.checkpoint.path`, or move them away. Otherwise check permissions: "
+    "pods run "
     "as 65532 with `fsGroup` 65532 unless the template overrides that, and NFS may squash the uid.",
 )
 BAD_INPUT = groups.FAILED.declare(

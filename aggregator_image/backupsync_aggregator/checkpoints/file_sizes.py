@@ -1,0 +1,120 @@
+"""Computes the sizes of a job's checkpoints and models from its schema, before any of them exists."""
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+import torch
+
+from backupsync.optim.optimizer import assign_groups, build, trial_step
+from backupsync.spec import JobSpec
+from backupsync.wire.messages import TensorEntry
+from backupsync.wire.schema import ITEM_BYTES, Schema, elements
+from backupsync_aggregator.checkpoints.serialization import QUANTIZED, state_dtype, state_key
+from backupsync_aggregator.checkpoints.space import FileSizes
+from backupsync_aggregator.checkpoints.tensor_files import Tensors
+from backupsync_aggregator.tensors.learning_rate import LearningRate
+
+_BLOCK_BYTES: Final = 4096
+"""A file system rounds each file up to whole blocks, and a folder takes one."""
+_DESCRIPTION_BYTES: Final = 160
+"""What a tensor's dtype, shape and position take in a header or in the document, beside its name."""
+_PROGRESS_BYTES: Final = 16 * 1024
+"""The rest of the document: the position in the data, the counters and the recent step times."""
+_PROGRESS_BYTES_PER_WORKER: Final = 4 * 1024
+_STAND_IN_LENGTH: Final = 2
+"""Each dimension of a parameter's stand-in. A dimension that an optimizer sums over then differs from it."""
+
+
+class _Tensor(NamedTuple):
+    name: str
+    size: int
+
+
+def file_sizes(spec: JobSpec, schema: Schema) -> FileSizes:
+    """Return upper bounds for the checkpoints and the models of a job whose manifest fits the model."""
+    weights = list(_weights(spec, schema))
+    model = _model_bytes(
+        _Tensor(name, elements(entry) * ITEM_BYTES[entry.dtype])
+        for entry in schema.entries
+        for name in (entry.name, *entry.aliases)
+    )
+    return FileSizes(
+        checkpoint=_checkpoint_bytes(spec, schema, [*weights, *_optimizer_state(spec, schema)]),
+        first_checkpoint=_checkpoint_bytes(
+            spec, schema, [*weights, *_optimizer_state(spec, schema, step=False)]
+        ),
+        model=model if spec.training.ema_decay is None else 2 * model,
+        best=0 if spec.checkpoint.best is None else model,
+    )
+
+
+def weights_file_bytes(tensors: Tensors) -> int:
+    """Return an upper bound for a file with these tensors."""
+    return _model_bytes(
+        _Tensor(name, math.prod(tensor.shape) * tensor.dtype.itemsize) for name, tensor in tensors.items()
+    )
+
+
+def _model_bytes(tensors: Iterable[_Tensor]) -> int:
+    contents = sum(tensor.size + _description_bytes(tensor.name) for tensor in tensors)
+    return contents + 2 * _BLOCK_BYTES  # it is prepared in a folder
+
+
+def _checkpoint_bytes(spec: JobSpec, schema: Schema, tensors: list[_Tensor]) -> int:
+    shards = spec.aggregation.shard_replicas
+    # Shards that write their own files each describe their slice, and the document lists all slices.
+    descriptions = 1 + 2 * shards
+    contents = sum(tensor.size + descriptions * _description_bytes(tensor.name) for tensor in tensors)
+    document = _PROGRESS_BYTES + _PROGRESS_BYTES_PER_WORKER * spec.aggregation.total
+    document += sum(
+        _description_bytes(name) for entry in schema.entries for name in (entry.name, *entry.aliases)
+    )
+    files = 4 + shards  # the folder, the state, the document and the checksums
+    return contents + document + files * _BLOCK_BYTES
+
+
+def _description_bytes(name: str) -> int:
+    return len(name.encode("unicode_escape")) + _DESCRIPTION_BYTES
+
+
+def _weights(spec: JobSpec, schema: Schema) -> Iterator[_Tensor]:
+    """Yield the tensors of a checkpoint, apart from the optimizer's."""
+    for entry in schema.entries:
+        yield _Tensor(state_key(entry), _state_bytes(entry))
+    if spec.training.ema_decay is not None:
+        for entry in schema.trainable:
+            yield _Tensor(f"average.{entry.name}", _state_bytes(entry))
+    if spec.aggregation.wire.compresses:
+        yield _Tensor(QUANTIZED, schema.section_bytes(schema.moving))
+
+
+def _state_bytes(entry: TensorEntry) -> int:
+    return elements(entry) * state_dtype(entry).itemsize
+
+
+def _optimizer_state(spec: JobSpec, schema: Schema, *, step: bool = True) -> Iterator[_Tensor]:
+    """Yield the optimizer's tensors, which it reveals on tiny stand-ins. Most exist only after a step."""
+    stand_ins = [
+        torch.ones([_STAND_IN_LENGTH] * len(entry.shape), dtype=state_dtype(entry))
+        for entry in schema.trainable
+    ]
+    groups = assign_groups(spec.central_optimizer, schema.trainable)
+    optimizer = build(spec.central_optimizer, groups, stand_ins)
+    if spec.aggregation.steps == 1:  # a momentum schedule determines which state exists
+        rates = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps).at(0, 1)
+        for group, values in zip(optimizer.param_groups, rates.groups, strict=True):
+            group.update(values)
+    if step:
+        trial_step(optimizer)
+    for position, (entry, stand_in) in enumerate(zip(schema.trainable, stand_ins, strict=True)):
+        for key, value in optimizer.state.get(stand_in, {}).items():
+            yield _Tensor(f"optimizer.{position}.{key}", _full_size(value, entry))
+
+
+def _full_size(value: object, entry: TensorEntry) -> int:
+    """Return the bytes that a value in a stand-in's state has for the parameter itself."""
+    if not isinstance(value, torch.Tensor):
+        return 0
+    lengths = zip(value.shape, entry.shape, strict=False)  # a step count has no dimensions
+    return value.itemsize * math.prod(full if small == _STAND_IN_LENGTH else small for small, full in lengths)
