@@ -116,6 +116,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     begun: bool | None = None
     """Whether an earlier aggregator has trained, so that this one must resume; None if unknown."""
     checkpoint_directory: str | None = None
+    storage_field: str | UnsetType = UNSET
+    """The manifest's field that sets the size of that directory's volume, if one does."""
     http_host: str = "127.0.0.1"
     """Address of the HTTP server; "*" means all IPv4 and IPv6 addresses."""
     http_port: int = 0

@@ -35,6 +35,7 @@ nav:
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
           - advanced/save-on-sigterm.md
+          - advanced/volume-size.md
           - advanced/object-stores.md
       - Speed:
           - advanced/balance-batches.md

@@ -15,7 +15,7 @@ from backupsync.control_api import TERMINATED
 from backupsync.gradient_noise import NoiseMeter
 from backupsync.runtime.logs import printable
 from backupsync.spec import JobSpec
-from backupsync.trace import Ended, Evaluation, Gradient, Iteration
+from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Unsaved
 from backupsync.wire import messages as wire
 from backupsync.wire.quantization import shared_blocks_warning
 from backupsync_aggregator.checkpoints.saver import Saver
@@ -224,15 +224,29 @@ class Executor:
         succeeded = finish.outcome == "Succeeded"
         if succeeded:
             self._saver.prepare_final_writes()
+        elif finish.outcome == "Failed":
+            self._saver.give_up_model()
         # Each write is tried even if an earlier one has failed.
         saved_checkpoint = self.store.save(iteration)
         saved_best = self._saver.save_best()
         saved_model = not succeeded or self.store.save_model()
         if saved_checkpoint and saved_best and saved_model:
             return finish
-        if succeeded:
+        if not succeeded:
+            return effects.Finish(finish.outcome, finish.reason, f"{finish.message}; {self._saver.problem}")
+        if not saved_best or not saved_model:
             return effects.Finish("Failed", reasons.CHECKPOINT_FAILED, self._saver.problem)
-        return effects.Finish(finish.outcome, finish.reason, f"{finish.message}; {self._saver.problem}")
+        self._retry_last_checkpoint(iteration)
+        return finish
+
+    def _retry_last_checkpoint(self, iteration: int) -> None:
+        """Write it in the room of all others, as the model is now newer than they are; or else warn."""
+        if self._saver.lacked_space and self._require_store().save(iteration):
+            return
+        problem = self._saver.problem
+        if problem != self._recorder.counters.unsaved_last:  # it may have been due before the last evaluation
+            self._recorder.write(Unsaved(at=self._clock.now(), iteration=iteration, error=problem))
+        self._saver.delete_untrained_checkpoint()
 
     def _assign(self, effect: effects.AssignTicket) -> None:
         if (peer := self._peers.of(effect.member)) is None:

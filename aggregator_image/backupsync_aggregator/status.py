@@ -72,6 +72,8 @@ class RunWarnings:
         if self._saver.slow:
             remedy = "raise checkpoint.everyIterations, or use faster storage"
             remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, self._saver.slow, remedy))
+        if self._saver.volume is not None and self._saver.volume.warning is not None:
+            remarks = (*remarks, self._saver.volume.warning)
         for remark in remarks:
             if remark.reason not in self._logged:
                 self._logged.add(remark.reason)

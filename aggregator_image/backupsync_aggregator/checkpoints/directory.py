@@ -13,12 +13,12 @@ import os
 import shutil
 import tempfile
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from safetensors import SafetensorError
@@ -44,6 +44,12 @@ from backupsync_aggregator.checkpoints.serialization import SavedState, State, c
 from backupsync_aggregator.checkpoints.tensor_files import file_digest, write_pieces, write_tensors
 from backupsync_aggregator.tensors.model_state import ModelState
 
+NO_SPACE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+class NoSpace(CheckpointError):  # noqa: N818 -- a state of the volume
+    """The volume or its quota has no room for a file."""
+
 
 class Claims:
     """The claims in one checkpoint directory, and this aggregator's scratch space."""
@@ -53,6 +59,7 @@ class Claims:
         self._folder = path / CLAIMS
         self._epoch: int | None = None
         self._owner = ""
+        self._is_owner_written = False
 
     @property
     def epoch(self) -> int:
@@ -94,7 +101,9 @@ class Claims:
             raise self._fenced(epoch, highest)
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
-            self._create(epoch, owner)
+            (self._folder / claim_file(epoch)).touch(exist_ok=False)
+            self._write_owner(epoch, owner)
+            sync_folder(self._folder)
         except FileExistsError as error:
             raise self._fenced(epoch, epoch) from error
         except OSError as error:
@@ -129,13 +138,19 @@ class Claims:
         folder.mkdir()
         return folder
 
-    def _create(self, epoch: int, owner: str) -> None:
+    def _write_owner(self, epoch: int, owner: str) -> None:
+        """Name the claim's owner. On a full volume that can wait, because an empty claim fences too."""
         text = json.dumps({"epoch": epoch, "owner": owner})
-        with (self._folder / claim_file(epoch)).open("x", encoding="utf-8") as file:
-            file.write(text + "\n")
-            file.flush()
-            os.fsync(file.fileno())
-        sync_folder(self._folder)
+        try:
+            with (self._folder / claim_file(epoch)).open("r+", encoding="utf-8") as file:
+                file.write(text + "\n")
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError as error:
+            if error.errno not in NO_SPACE_ERRORS:
+                raise
+        else:
+            self._is_owner_written = True
 
     def _clear_scratch(self) -> None:
         for folder in self.path.glob(f"{SCRATCH}*"):
@@ -188,6 +203,8 @@ class CheckpointDirectory(Claims):
     def __init__(self, path: Path, keep: int) -> None:
         super().__init__(Path(path))
         self._keep = keep
+        self._intact: Path | None = None
+        """The checkpoint that this aggregator has last loaded or written."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=self.path).close()
@@ -207,6 +224,7 @@ class CheckpointDirectory(Claims):
             self.verify_claim()
             target = self.path / key.with_unused_name(taken for taken, _ in self._checkpoints()).name
             scratch.rename(target)
+            self._intact = target
             sync_folder(self.path)
         self._prune()
         return target
@@ -216,7 +234,27 @@ class CheckpointDirectory(Claims):
 
         Raises CheckpointError if all are damaged, or if it was written with a different optimizer.
         """
-        return load_first_intact(spec, self.path, self._checkpoints())
+        loaded = load_first_intact(spec, self.path, self._checkpoints())
+        self._intact = None if loaded is None else loaded.path
+        return loaded
+
+    def checkpoints_by_usefulness(self) -> list[Path]:
+        """Return the damaged checkpoints, then the others from the oldest to the one to resume from."""
+        folders = [folder for _, folder in reversed(self._checkpoints())]
+        if self._intact not in folders:
+            return folders
+        first_damaged = folders.index(self._intact) + 1
+        return folders[first_damaged:] + folders[:first_damaged]
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete checkpoints or model files, as far as that is possible. Raises like `save`."""
+        self.verify_claim()
+        for name in names:
+            if CheckpointKey.of(name):
+                shutil.rmtree(self.path / name, ignore_errors=True)
+            else:
+                with suppress(OSError):
+                    (self.path / name).unlink()
 
     def head(self, name: str, size: int) -> bytes:
         """Return the first bytes of a file, or b"" if it does not exist."""
@@ -242,10 +280,14 @@ class CheckpointDirectory(Claims):
         self.verify_claim()
         scratch: Path | None = None
         try:
+            if not self._is_owner_written:
+                self._write_owner(self.epoch, self._owner)
             scratch = self.scratch()
             yield scratch
         except OSError as error:
             self.verify_claim()  # a successor may have moved the scratch folder away
+            if error.errno in NO_SPACE_ERRORS:
+                raise NoSpace(f"{self.path}: {error.strerror}") from error
             raise self._unwritable(f"{what}: ", error) from error
         finally:
             if scratch is not None:

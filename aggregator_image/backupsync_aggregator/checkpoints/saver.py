@@ -5,7 +5,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -13,10 +13,11 @@ from typing import Any, Final, NamedTuple
 from backupsync.checkpoints.layout import BEST, PROGRESS
 from backupsync.errors import CheckpointError
 from backupsync.spec.storage import BestSpec
-from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker, write_models
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.serialization import State
+from backupsync_aggregator.checkpoints.volume import Volume, Write
 from backupsync_aggregator.telemetry.metrics import Metrics
 
 PAUSE_SECONDS: Final = 10.0
@@ -102,6 +103,10 @@ class Saver:
         """Iteration of the newest checkpoint."""
         self.problem = ""
         """Why the last checkpoint failed; empty if it succeeded."""
+        self.lacked_space = False
+        """Whether it failed because the volume had no room for it."""
+        self.volume: Volume | None = None
+        """Makes room for each write; None for an object store, and with a chief."""
         self._hooks = hooks
         self._directory = directory
         self._every = every
@@ -176,6 +181,7 @@ class Saver:
             self.save_or_raise(iteration, model)
         except CheckpointError as error:
             self.problem = f"checkpoint at iteration {iteration} could not be written: {error}"
+            self.lacked_space = isinstance(error, NoSpace)
             self._metrics.checkpoint_failures.inc()
             _log.error("%s", self.problem)
             return False
@@ -187,10 +193,15 @@ class Saver:
             return
         begin = time.perf_counter()
         self._hooks.flush_trace()
+        write = partial(self._directory.save, iteration, model, self._hooks.progress())
         with self._hooks.writing():
-            self._directory.save(iteration, model, self._hooks.progress())
+            if self.volume is None:
+                write()
+            else:
+                self._on_volume(partial(self.volume.write_checkpoint, write, model.schema, iteration))
         self.newest = iteration
         self.problem = ""
+        self.lacked_space = False
         self._metrics.checkpoint_seconds.observe(time.perf_counter() - begin)
         self._metrics.checkpoint_success.set_to_current_time()
 
@@ -199,14 +210,25 @@ class Saver:
         if isinstance(self._directory, CheckpointStore):
             self._directory.store.retries.extend(_FINAL_RETRY_SECONDS)
 
+    def give_up_model(self) -> None:
+        """Note that the job has failed, so that its last checkpoint may take the room of the final model."""
+        if self.volume is not None:
+            self.volume.expects_model = False
+
+    def delete_untrained_checkpoint(self) -> None:
+        """Delete checkpoint 0 if no later one was written, as a warm start would prefer it to the model."""
+        if self.volume is not None and self.newest == 0:
+            with suppress(CheckpointError):
+                self._on_volume(self.volume.delete_checkpoints)
+
     def save_model(self, model: State) -> bool:
         """Write the model files. On failure, set `problem` and return False. Raises Fenced."""
-        return self._save_files(partial(write_models, model))
+        return self._save_files(partial(write_models, model), Volume.write_model)
 
     def save_best(self) -> bool:
         """Write the best model if it is new. After a failure, the next call tries again."""
         unwritten = self.best.unwritten
-        if unwritten is not None and self._save_files(unwritten.write):
+        if unwritten is not None and self._save_files(unwritten.write, Volume.write_best):
             self.best.written = unwritten.best
             self.best.unwritten = None
         return self.best.unwritten is None
@@ -221,12 +243,27 @@ class Saver:
             except CheckpointError as error:
                 _log.error("%s", error)
 
-    def _save_files(self, write: Callable[[Path], list[str]]) -> bool:
+    def _on_volume(self, write: Write) -> None:
+        """Write, and keep `newest` true although making room may delete that checkpoint."""
+        assert self.volume is not None
+        try:
+            write()
+        finally:
+            if not self.volume.has_checkpoint:
+                self.newest = None
+
+    def _save_files(
+        self, write_files: Callable[[Path], list[str]], with_room: Callable[[Volume, Write], None]
+    ) -> bool:
         if self._directory is None:
             return True
+        write = partial(self._directory.save_files, write_files)
         try:
             with self._hooks.writing():
-                self._directory.save_files(write)
+                if self.volume is None:
+                    write()
+                else:
+                    self._on_volume(partial(with_room, self.volume, write))
         except CheckpointError as error:
             self.problem = f"the model could not be written: {error}"
             _log.error("%s", self.problem)

@@ -35,6 +35,7 @@ from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
 from backupsync.wire.messages import WeightsHeader
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
+from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.checkpoints.tensor_files import (
@@ -258,6 +259,11 @@ class StartingWeights:
             self._metadata = {"source": _printable(source.path), "metadata": source.metadata}
         elif source_field(spec) is not None:
             self._map_saved()
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the job's copy of the weights; 0 if there are none."""
+        return weights_file_bytes(self._tensors) if self._tensors else 0
 
     def save(self) -> None:
         """Write the job's copy of the weights, if there are any. Raises CheckpointError, Fenced."""

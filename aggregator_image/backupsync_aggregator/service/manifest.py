@@ -16,8 +16,9 @@ from backupsync.report.trace_history import History
 from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed, Resumed, read_trace
-from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.saved_batching import saved_batching
+from backupsync_aggregator.checkpoints.volume import Skipped, Volume
 from backupsync_aggregator.checkpoints.warm_start import (
     choice_warning,
     load_warm_start,
@@ -51,8 +52,15 @@ class ManifestService(Service):
         """A resumed store with first-version tensor names, until a worker supplies the current ones."""
         progress = _with_batching(loaded.progress, launch, spec) if loaded else {}
         super().__init__(launch, spec, claim.directory, progress, self._source, self._begin)
+        if isinstance(claim.directory, CheckpointDirectory):
+            field = launch.storage_field or None
+            self._saver.volume = Volume(claim.directory, spec, field, self._recorder.trace)
         if loaded is not None:
-            self._resume(loaded)
+            try:
+                self._resume(loaded)
+            except BaseException:
+                self.close()
+                raise
 
     def _create_round(self, progress: dict[str, Any]) -> AnyRound:
         now = self._real_clock.now()
@@ -100,17 +108,36 @@ class ManifestService(Service):
             self._source = None
         store.fill()
         self._schedule.configure(store, self._batches_per_epoch)
-        try:
-            with self._mailbox.writing():
-                self._weights.save()
-            store.save_initial()
-        except CheckpointError as error:
-            raise CannotWrite(str(error)) from error
+        self._check_volume(store, self._weights.file_bytes)
+        self._write_first_files(store)
         self._open_trace()
         for notice in filter(None, notices):
             self._recorder.write(notice)
         _log.info("aggregator attempt %d starts at iteration 0", self._launch.epoch)
         return store
+
+    def _check_volume(self, store: Store, starting_weights: int = 0) -> None:
+        """Warn if the volume is too small. Raises CannotWrite if not even the models fit."""
+        if self._saver.volume is not None:
+            try:
+                self._saver.volume.check(store.parameters.schema, starting_weights)
+            except NoSpace as error:
+                raise CannotWrite(str(error)) from error
+
+    def _write_first_files(self, store: Store) -> None:
+        """Write the starting weights and checkpoint 0. Raises CannotWrite."""
+        volume = self._saver.volume
+        try:
+            with self._mailbox.writing():
+                if volume is None:
+                    self._weights.save()
+                else:
+                    volume.write_starting_weights(self._weights.save)
+            store.save_initial()
+        except Skipped as error:  # the model still fits, as it can be smaller than its master weights
+            self._saver.problem = f"checkpoint at iteration 0 could not be written: {error}"
+        except CheckpointError as error:
+            raise CannotWrite(str(error)) from error
 
     def _resume(self, loaded: LoadedCheckpoint) -> None:
         """Resume from a checkpoint."""
@@ -119,6 +146,7 @@ class ManifestService(Service):
             self._executor.linear_levels = loaded.progress.get("linear_levels", True)
         store = self._stores.from_checkpoint(loaded)
         self._schedule.configure(store, self._batches_per_epoch)
+        self._check_volume(store)
         line = Resumed(
             at=self._clock.now(),
             epoch=self._launch.epoch,
@@ -177,7 +205,8 @@ def _load_newest(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Loade
     if loaded is None and must_resume:
         raise BackupSyncError(
             f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
-            "instead of training again from iteration 0. Use the directory that the previous aggregator "
+            "instead of training again from iteration 0. If a VolumeTooSmall warning came before, no "
+            "checkpoint had room there. Otherwise use the directory that the previous aggregator "
             "wrote to, or start a new job; its spec.checkpoint.from can name checkpoints stored elsewhere"
         )
     if loaded is None and launch.epoch > 1:

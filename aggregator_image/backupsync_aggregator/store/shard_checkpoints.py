@@ -5,6 +5,7 @@ ReadWriteOnce volume, they send their state through the aggregator, which writes
 """
 
 import logging
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
@@ -13,13 +14,14 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from backupsync.checkpoints.layout import AGGREGATOR_STATE, shard_state_file
+from backupsync.checkpoints.layout import AGGREGATOR_STATE, SCRATCH, shard_state_file
 from backupsync.checkpoints.shard_files import SHARDED_FORMAT, StoredPiece, StoredTensor
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.partition import Partition
 from backupsync.wire.schema import chunks
+from backupsync_aggregator.checkpoints.directory import NO_SPACE_ERRORS
 from backupsync_aggregator.checkpoints.serialization import (
     QUANTIZED,
     CheckpointContents,
@@ -141,7 +143,7 @@ class ShardCheckpoints:
             self._parts.ask_all(repeat(shard.Ping()))  # the other files can be removed once they are written
             return {}
         for link, reply in zip(live, replies, strict=True):
-            if reply.error:
+            if reply.error and not _is_volume_full(folder, reply.error):
                 link.write_failed = True
                 _log.warning(
                     "%s cannot write checkpoints, so the aggregator now writes them: %s",
@@ -246,3 +248,9 @@ class ShardCheckpoints:
                 shape = entry.shape if sliced else first.shape
                 tensors[f"optimizer.{position}.{name}"] = _RemoteTensor(DTYPES[first.dtype], shape, ranges)
         return tensors, scalars
+
+
+def _is_volume_full(folder: str, error: str) -> bool:
+    """Whether a shard has run out of the space that it shares with the aggregator, which can change."""
+    is_on_volume = folder.startswith(SCRATCH)
+    return is_on_volume and error.endswith(tuple(map(os.strerror, NO_SPACE_ERRORS)))

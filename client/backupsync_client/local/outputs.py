@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec import structs
 
+from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report import Report, from_trace
@@ -121,7 +122,10 @@ class Outputs:
     def _with_final_status(self, report: Report) -> Report:
         """Add the status's warnings and outcome, which an aggregator that was only stopped cannot know."""
         status = self._directory.read_status()
-        report = structs.replace(report, remarks=[*report.remarks, *status.remarks])
+        last_remarks = () if status.progress is None else status.progress.remarks
+        # The trace has no line for this warning, which ends when the volume grows.
+        shortage = [remark for remark in last_remarks if remark.reason == reasons.VOLUME_TOO_SMALL]
+        report = structs.replace(report, remarks=[*report.remarks, *shortage, *status.remarks])
         final_condition = next(
             (c for c in status.conditions if c.type in FINISHED and c.status == "True"), None
         )

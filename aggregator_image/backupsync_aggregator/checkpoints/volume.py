@@ -1,0 +1,205 @@
+"""Measures the checkpoint volume before each write, and makes room on it as `space` decides."""
+
+import logging
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL, CheckpointKey
+from backupsync.reasons import Remark
+from backupsync.spec import JobSpec
+from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints import space
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
+from backupsync_aggregator.checkpoints.file_sizes import file_sizes
+from backupsync_aggregator.checkpoints.space import Deletions, FileSizes, SizeSetting, StoredFiles, Usage
+from backupsync_aggregator.telemetry.trace_file import TraceFile, earlier_epochs
+
+Write = Callable[[], object]
+"""Writes files into the checkpoint directory. Raises CheckpointError, Fenced."""
+_UNLIMITED: Final = 1 << 62
+"""Stands for the size of a file system that reports none, so that only a failed write makes room on it."""
+
+_log = logging.getLogger(__name__)
+
+
+class Volume:
+    """The space in a job's checkpoint directory. Call `check` first. Writes raise CheckpointError, Fenced."""
+
+    def __init__(
+        self, directory: CheckpointDirectory, spec: JobSpec, field: str | None, trace: TraceFile | None
+    ) -> None:
+        """`field` sets the volume's size in the manifest, if any does."""
+        self.warning: Remark | None = None
+        """That the volume is too small, as of the last write."""
+        self.expects_model = True
+        """False once the job has failed, so that its last checkpoint may take the final model's room."""
+        self._directory = directory
+        self._spec = spec
+        self._keep = spec.checkpoint.keep
+        self._setting = SizeSetting(str(directory.path), field)
+        self._trace = trace if trace is not None and _same_volume(trace.path, directory.path) else None
+        self._schema: Schema | None = None
+        self._sizes = FileSizes(checkpoint=0, first_checkpoint=0, model=0)
+        self._has_model = False
+        self._quota_warning: Remark | None = None
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """Whether any checkpoint is left."""
+        return any(CheckpointKey.of(folder.name) for folder in self._directory.path.glob("checkpoint-*"))
+
+    def check(self, schema: Schema, starting_weights: int = 0) -> None:
+        """Compare the volume with the job's need, and set `warning`. Raises NoSpace if no model fits.
+
+        `starting_weights` is the size of a file that the job is about to write.
+        """
+        self._follow(schema)
+        sizes = replace(self._sizes, starting_weights=starting_weights)
+        usage = self._measure()
+        self._assess(sizes, usage)
+        if self.warning is not None and not space.models_fit(sizes, usage):
+            raise NoSpace(f"{self.warning.fact}; {self.warning.remedy}")
+
+    def write_starting_weights(self, write: Write) -> None:
+        """Write the file that `check` has allowed for."""
+        self._write(write, (), lambda _: ())
+
+    def write_checkpoint(self, write: Write, schema: Schema, iteration: int) -> None:
+        """Write a checkpoint, unless it would take the room of the models or of the only trained state."""
+        self._follow(schema)
+        usage = self._measure()
+        if self._has_model:
+            deletions = space.plan_checkpoint_after_model(self._sizes, usage)
+        else:
+            self._assess(self._sizes, usage)
+            sizes = self._sizes if self.expects_model else replace(self._sizes, model=0)
+            deletions = space.plan_checkpoint(sizes, usage, is_first=iteration == 0)
+        if deletions is None:
+            size = self._sizes.checkpoint if iteration else self._sizes.first_checkpoint
+            remedy = space.shortage_remedy(self._sizes, usage, self._keep, self._setting)
+            raise Skipped(f"the volume has no room for its {space.format_bytes(size)}; {remedy}")
+        # Under a quota, checkpoint 0 stays until a newer one fits, as the model may need its room.
+        if self._write(write, deletions, lambda usage: usage.older) and self._quota_warning is not None:
+            self._quota_warning = None
+            self._assess(self._sizes, usage)
+
+    def write_best(self, write: Write) -> None:
+        """Write the best model. It is tried even if it does not seem to fit."""
+        usage = self._measure()
+        self._assess(self._sizes, usage)
+        self._write(write, space.plan_best(self._sizes, usage), lambda usage: usage.expendable)
+
+    def write_model(self, write: Write) -> None:
+        """Write the final model. It is tried even if it does not seem to fit."""
+        usage = self._measure()
+        self._assess(self._sizes, usage)
+        self._write(write, space.plan_model(self._sizes, usage), space.expendable_for_model)
+        self._has_model = True
+
+    def delete_checkpoints(self) -> None:
+        """Delete all checkpoints but the newest trained one."""
+        self._delete(self._measure().expendable)
+
+    def _write(
+        self, write: Write, deletions: Deletions, expendable: Callable[[Usage], tuple[StoredFiles, ...]]
+    ) -> bool:
+        """Delete, write, and return whether that was enough. If not, delete `expendable` files one by one."""
+        self._delete(deletions or ())
+        remaining: list[StoredFiles] | None = None
+        while True:
+            try:
+                write()
+            except NoSpace as error:
+                usage = self._measure()
+                remedy = self._note_refusal(usage, was_expected=deletions is None)
+                remaining = list(expendable(usage)) if remaining is None else remaining
+                if not remaining:
+                    raise NoSpace(f"{error}; {remedy}") from error
+                self._delete((remaining.pop(0),))
+            else:
+                return remaining is None
+
+    def _note_refusal(self, usage: Usage, *, was_expected: bool) -> str:
+        """Warn that a write has found no space, and return the remedy."""
+        quota_warning = space.quota_warning(self._sizes, self._keep, self._setting)
+        if not was_expected:
+            self._quota_warning = quota_warning
+        self._assess(self._sizes, usage)
+        return (self.warning or quota_warning).remedy
+
+    def _delete(self, deletions: tuple[StoredFiles, ...]) -> None:
+        for files in deletions:
+            _log.info("deleting %s to make room on the checkpoint volume", ", ".join(files.names))
+            self._directory.delete(files.names)
+
+    def _follow(self, schema: Schema) -> None:
+        """Compute the sizes, which grow when the program unfreezes parameters."""
+        if schema is not self._schema:
+            self._schema = schema
+            trace = 0 if self._trace is None else self._trace.asked
+            self._sizes = replace(file_sizes(self._spec, schema), trace=trace)
+
+    def _assess(self, sizes: FileSizes, usage: Usage) -> None:
+        self.warning = space.shortage_warning(sizes, usage, self._keep, self._setting) or self._quota_warning
+        if self._trace is not None:
+            self._trace.reserved = space.reserved_bytes(sizes, usage, self._keep)
+
+    def _measure(self) -> Usage:
+        path = self._directory.path
+        total, free = _disk_space(path)
+        folders = self._directory.checkpoints_by_usefulness()
+        checkpoints = [StoredFiles((folder.name,), _bytes_in(folder)) for folder in folders]
+        newest_key = CheckpointKey.of(folders[-1].name) if folders else None
+        models = tuple(name for name in (AVERAGED, MODEL) if (path / name).is_file())
+        traces = [] if self._trace is None else [self._trace.path, *earlier_epochs(self._trace.path)]
+        return Usage(
+            total=total,
+            free=free,
+            older=tuple(checkpoints[:-1]),
+            newest=checkpoints[-1] if checkpoints else None,
+            is_trained=newest_key is not None and newest_key.iteration > 0,
+            model=StoredFiles(models, sum(_bytes_of(path / name) for name in models)) if models else None,
+            best=_bytes_of(path / BEST),
+            trace=sum(map(_bytes_of, traces)),
+        )
+
+
+class Skipped(NoSpace):
+    """A checkpoint was not begun, because it would not fit."""
+
+
+def _disk_space(path: Path) -> tuple[int, int]:
+    """Return the size of the file system at `path`, and its free bytes."""
+    try:
+        usage = shutil.disk_usage(path)
+    except OSError:
+        return _UNLIMITED, _UNLIMITED
+    return (usage.total, usage.free) if usage.total else (_UNLIMITED, _UNLIMITED)
+
+
+def _same_volume(file: Path, directory: Path) -> bool:
+    try:
+        return file.parent.stat().st_dev == directory.stat().st_dev
+    except OSError:
+        return False
+
+
+def _bytes_in(folder: Path) -> int:
+    """Return the space that deleting a folder of files frees."""
+    with suppress(OSError):
+        if not folder.is_symlink():
+            return sum(map(_bytes_of, folder.iterdir()))
+    return 0
+
+
+def _bytes_of(file: Path) -> int:
+    """Return the space that deleting a file frees, which is none if it has another hard link."""
+    try:
+        status = file.lstat()
+    except OSError:
+        return 0
+    return status.st_size if status.st_nlink == 1 else 0
