@@ -7,12 +7,19 @@ from typing import Any
 import pytest
 from fake_api import Object
 from message_facts import mentions
-from operator_cluster import Cluster, forever, job
+from msgspec import UNSET
+from operator_cluster import Cluster, forever, job, settings
+from pod_rendering import environment, resource
 
 from backupsync.kube import names
+from backupsync.launch_config import AggregatorLaunch
+from backupsync.lifecycle.types import JobStatus, ReplicaId
 from backupsync_operator.controller.checkpoint_claims import claim_problem, parse_quantity
 from backupsync_operator.controller.child_objects import ChildObjects
-from backupsync_operator.k8s.kinds import CLAIMS
+from backupsync_operator.controller.job_spec import job_context, job_of
+from backupsync_operator.k8s.kinds import CLAIMS, Key
+from backupsync_operator.render import pod
+from backupsync_operator.status.writer import JobRecord
 
 CLAIM = "digits-checkpoint"
 
@@ -235,3 +242,25 @@ def test_claims_of_earlier_versions_lose_the_label_by_which_argo_cd_prunes(run: 
             assert (instance("adopted"), instance("git")) == ("my-app", "git")
 
     run(body)
+
+
+OWN_VOLUME = {
+    "containers": [{"name": "aggregator", "volumeMounts": [{"name": "own", "mountPath": "/data"}]}],
+    "volumes": [{"name": "own", "hostPath": {"path": "/data"}}],
+}
+
+
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        ({"checkpoint": {"storage": "1Gi"}}, "spec.checkpoint.storage"),
+        ({}, "spec.checkpoint.storage"),
+        (claim_spec(), "spec.checkpoint.volumeClaimTemplate.spec.resources.requests.storage"),
+        ({"checkpoint": {"path": "/data"}, "aggregator": {"template": {"spec": OWN_VOLUME}}}, UNSET),
+    ],
+    ids=["storage", "no volume", "volumeClaimTemplate", "own volume"],
+)
+def test_the_aggregator_learns_which_field_sets_the_size_of_its_volume(spec: Object, field: object) -> None:
+    stored = resource(spec)
+    context = job_context(settings(), JobRecord(Key("lab", "digits"), stored), job_of(stored), JobStatus())
+    assert environment(pod(context, ReplicaId("aggregator", 0, 1)), AggregatorLaunch).storage_field == field

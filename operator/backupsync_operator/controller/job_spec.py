@@ -124,6 +124,7 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
         pull_policy=settings.image_pull_policy,
         openshift=settings.openshift,
         log_format=settings.log_format,
+        sets_storage=record.sets_storage,
         status=memory,
     )
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET, structs
+from msgspec import UNSET, UnsetType, structs
 from pydantic import BaseModel
 
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
@@ -154,6 +154,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         desired=msgspec.to_builtins(context.status.desired or _first_desired(context)),
         begun=context.status.begun,
         checkpoint_directory=place.directory if context.writes_checkpoints("aggregator") else None,
+        storage_field=_storage_field(context),
         http_host="*",
         http_port=names.HTTP_PORT,
         trace_file=trace,
@@ -163,6 +164,14 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         shard_endpoint=f"tcp://*:{names.SHARD_CONTROL_PORT}" if context.shards else None,
         project_archive=project.archive_file(context) or UNSET,
     )
+
+
+def _storage_field(context: JobContext) -> str | UnsetType:
+    """Return the field that the aggregator names if its volume is too small."""
+    kind = context.aggregator_place.kind
+    if kind == "Claim" and not context.sets_storage:
+        return "spec.checkpoint.volumeClaimTemplate.spec.resources.requests.storage"
+    return "spec.checkpoint.storage" if kind in ("Claim", "Scratch") else UNSET
 
 
 def _common(context: JobContext) -> dict[str, Any]:

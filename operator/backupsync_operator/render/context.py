@@ -60,6 +60,8 @@ class JobContext:
     pull_policy: str = "IfNotPresent"
     openshift: bool = False
     log_format: str = "json"
+    sets_storage: bool = False
+    """Whether the job's volumeClaimTemplate stands for the user's `checkpoint.storage`."""
     status: JobStatus = field(default_factory=JobStatus)
     """The planner's stored state, whose desired state the aggregator is launched with."""
     placements: Mapping[str, Placement] = field(default_factory=dict)

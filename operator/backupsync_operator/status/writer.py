@@ -16,6 +16,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle import must_persist
 from backupsync.lifecycle.types import JobStatus, Placeholder, Rejection
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Api, ApiError, Conflict, NotFound
 from backupsync_operator.k8s.event_recorder import LastRefusalEvent
 from backupsync_operator.k8s.informer_cache import Object
@@ -61,6 +62,8 @@ class JobRecord:
         self.key = key
         self.uid: str = resource["metadata"]["uid"]
         self.version: str = resource["metadata"]["resourceVersion"]
+        self.sets_storage = value_at(resource, "spec", "checkpoint", "storage") is not None
+        """Whether the user has written `checkpoint.storage`, which the parsed job has in its long form."""
         self.base: Object = resource.get("status") or {}
         """The status as last written."""
         self.written: JobStatus = memory_of(self.base)
