@@ -297,7 +297,7 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
         if draft.kind.aggregator_origin:
             origin = draft.kind.aggregator_origin
         elif durable(draft):
-            origin = "the latest checkpoint"
+            origin = _describe_latest_checkpoint(draft)
         else:
             origin = "the beginning, as no iteration had completed"
         message = (
@@ -305,3 +305,17 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
             f"cause: {detail}"
         )
         draft.emit_event("Warning", reasons.AGGREGATOR_REPLACED, message)
+
+
+def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
+    """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
+    last = draft.last_aggregator_status or draft.status.progress
+    if last is None or last.checkpoint_iteration is None:
+        return "the latest checkpoint"
+    was_not_saved_at_exit = last.phase == "Suspended" and last.checkpoint_iteration < last.iteration
+    if last.reason != reasons.CHECKPOINT_FAILED and not was_not_saved_at_exit:
+        return "the latest checkpoint"
+    return (
+        f"the checkpoint at iteration {last.checkpoint_iteration} and loses the iterations up to "
+        f"{last.iteration}, because no later checkpoint could be written"
+    )

@@ -8,6 +8,19 @@ from backupsync.lifecycle import plan
 from backupsync.lifecycle.types import AggregatorIntent, JobStatus, ReplicaId, Stop
 
 
+@pytest.mark.parametrize("reason", ["CheckpointFailed", ""])
+def test_a_replacement_says_how_far_the_job_goes_back_if_checkpoints_are_missing(make_world, reason):
+    world = make_world().up()
+    world.aggregator.saved = 4
+    world.aggregator.reason = reason
+    world.train(10)
+    world.reconcile()
+    world.exit(world.epoch, 137)
+    world.reconcile()
+    (event,) = world.events("AggregatorReplaced")
+    assert mentions(event.message, "iteration 4", "loses") == bool(reason)
+
+
 def test_a_crashed_aggregator_restarts_with_the_next_epoch_and_no_worker_is_restarted(make_world, actions_of):
     world = make_world().up()
     world.exit(world.epoch, 137)
