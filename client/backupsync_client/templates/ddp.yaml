@@ -21,5 +21,6 @@ spec:
   checkpoint:
     # On a cluster, this volume is the working directory of all workers. If the default StorageClass has no
     # ReadWriteMany, add a storageClassName, or use ReadWriteOnce and remove program.resumes.
+    # A checkpoint with AdamW has 12 bytes per parameter, so this holds four of 350 M, and the model.
     volumeClaimTemplate:
-      spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}
+      spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 25Gi}}}

@@ -27,4 +27,5 @@ spec:
   checkpoint:
     path: out
     everyIterations: 100
-    storage: 1Gi  # on a cluster, a volume that keeps the checkpoints and the model
+    # On a cluster, the volume for the checkpoints and the model. AdamW needs 75 bytes per parameter.
+    storage: 25Gi  # enough for 350 M parameters

@@ -17,4 +17,5 @@ spec:
   stragglers:
     mode: Observe  # reports a worker that stays slow; Enforce also restarts or replaces it
   checkpoint:
-    storage: 1Gi  # on a cluster, a volume that keeps the files that the script writes
+    # On a cluster, the volume for the script's files. A checkpoint with AdamW has 12 bytes per parameter.
+    storage: 25Gi  # enough for four checkpoints of 350 M parameters, and the model
