@@ -92,7 +92,8 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     chief: bool | UnsetType = UNSET
     """The process is the job's chief. Its `rank` is 0, and its `attempt` is `Desired.chief`."""
     resume: bool | UnsetType = UNSET
-    """An earlier chief has trained, so this one must resume from a checkpoint of the script."""
+    """An earlier chief has trained, so this one must resume from a checkpoint of the script. In a DDP job,
+    the working directory must be the one that an earlier job has left."""
     working_directory: str | UnsetType = UNSET
     """In the pods of a job with DDP, a chief or an upload, the directory in which the script runs."""
     upload: str | UnsetType = UNSET
@@ -140,6 +141,8 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     """ZeroMQ endpoint on which the aggregator listens for its shards; None in a job without shards."""
     project_archive: str | UnsetType = UNSET
     """The archive of an uploaded project, which the aggregator serves to the job's pods."""
+    resumed_by: str | UnsetType = UNSET
+    """With `checkpoint.resumeFrom`, the job's own UID. `uid` is then that of the job that it continues."""
 
 
 class ShardLaunch(_Launch, frozen=True, kw_only=True):

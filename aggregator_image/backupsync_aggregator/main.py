@@ -7,10 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import torch
+from msgspec import structs
 from pydantic import ValidationError
 from setproctitle import setproctitle
 
 from backupsync import __version__
+from backupsync.checkpoints.layout import ClaimOwner, trace_file
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
 from backupsync.launch_config import AggregatorLaunch, Launch
@@ -18,11 +20,11 @@ from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import TooFewFiles, raise_open_file_limit, require_open_files
 from backupsync.runtime.termination_message import write_termination_message
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
-from backupsync_aggregator.checkpoints.saver import Checkpoints
+from backupsync_aggregator.checkpoints.ownership import epoch_to_claim, nothing_to_resume
 from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.network.transport import CannotBind
 from backupsync_aggregator.service.base import CannotWrite, Claim
@@ -70,7 +72,8 @@ def _serve(launch: AggregatorLaunch) -> int:
         require_open_files(job.spec.aggregation.total, per_worker=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
     service_class = ChiefService if job.spec.has_chief else ManifestService
-    service = service_class(launch, job.spec, _claim(launch, job.spec.checkpoint.keep))
+    claim = _claim(launch, job.spec)
+    service = service_class(_with_trace_of(launch, claim), job.spec, claim)
     try:
         return service.run()
     finally:
@@ -88,32 +91,36 @@ def job_of(launch: Launch) -> BackupSyncJob:
         ) from error
 
 
-def _claim(launch: AggregatorLaunch, keep: int) -> Claim:
+def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
     """Claim the checkpoint directory, which fences earlier aggregators."""
     if (path := launch.checkpoint_directory) is None:
         return Claim(None, followed=False)
+    if launch.resumed_by and not (spec.has_chief or is_store_url(path) or Path(path).is_dir()):
+        raise nothing_to_resume(launch.uid, path)  # before a mistyped directory is created
+    keep = spec.checkpoint.keep
+    claimant = ClaimOwner(job=launch.resumed_by or launch.uid, run=launch.uid)
     try:
         directory = (
             CheckpointStore(path, keep) if is_store_url(path) else CheckpointDirectory(Path(path), keep)
         )
         followed = directory.highest_claim()
-        _check_owner(directory, launch)
-        directory.claim(launch.epoch, f"{launch.uid} on {socket.gethostname()}")
+        epoch = epoch_to_claim(directory, claimant, launch.epoch)
+        if launch.resumed_by and not (spec.has_chief or followed):
+            raise nothing_to_resume(launch.uid, path)
+        directory.claim(epoch, claimant.text(socket.gethostname()))
     except StoreError:
         raise
     except CheckpointError as error:
         raise CannotWrite(str(error)) from error
-    return Claim(directory, followed > 0)
+    return Claim(directory, followed > 0, epoch)
 
 
-def _check_owner(directory: Checkpoints, launch: AggregatorLaunch) -> None:
-    """Raise CannotWrite if the directory holds another job's checkpoints."""
-    owner = directory.owner()
-    if owner is not None and owner.split(" ")[0] != launch.uid:
-        raise CannotWrite(
-            f"{directory.path}: holds the checkpoints of another job, or of an earlier job with this name "
-            f"(uid {owner}); set spec.checkpoint.path to another directory, or move the checkpoints away"
-        )
+def _with_trace_of(launch: AggregatorLaunch, claim: Claim) -> AggregatorLaunch:
+    """Name the trace after the claimed epoch, so that it follows the traces of a job that is resumed."""
+    if launch.trace_file is None or not (launch.resumed_by and claim.epoch):
+        return launch
+    trace = Path(launch.trace_file).with_name(trace_file(claim.epoch))
+    return structs.replace(launch, trace_file=str(trace))
 
 
 def exit_with(code: Exit, error: BaseException) -> int:

@@ -25,6 +25,7 @@ PROGRESS: Final = "backupsync-progress.json"
 CLAIMS: Final = "claims"
 SCRATCH: Final = ".writing-"
 """Prefix of files and directories that are still being written."""
+_RESUMING: Final = ", resuming "
 
 
 class CheckpointKey(NamedTuple):
@@ -54,6 +55,27 @@ class CheckpointKey(NamedTuple):
         """Return a key with an unused name, so that no checkpoint is ever overwritten."""
         counters = (key.again for key in taken if (key.epoch, key.iteration) == (self.epoch, self.iteration))
         return self._replace(again=max(counters, default=-1) + 1)
+
+
+class ClaimOwner(NamedTuple):
+    """The job whose aggregator has claimed an epoch."""
+
+    job: str
+    """Its UID."""
+    run: str
+    """The UID of the job that began the training. It differs from `job` after `checkpoint.resumeFrom`."""
+
+    @classmethod
+    def of(cls, text: str) -> Self:
+        """Parse the `owner` in a claim file."""
+        job, _, _ = text.partition(" ")
+        _, _, run = text.partition(_RESUMING)
+        return cls(job, run or job)
+
+    def text(self, host: str) -> str:
+        """Return the `owner` for a claim file. All versions take its first word for the job's UID."""
+        resuming = "" if self.run == self.job else f"{_RESUMING}{self.run}"
+        return f"{self.job} on {host}{resuming}"
 
 
 def shard_state_file(index: int, shards: int) -> str:
@@ -93,10 +115,20 @@ def claim_file(epoch: int) -> str:
     return f"epoch-{epoch:08d}.json"
 
 
+def claimed_epochs(names: Iterable[str]) -> list[int]:
+    """Return the epochs that these files claim, in ascending order."""
+    matches = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
+    return sorted(int(match[1]) for match in matches if match)
+
+
 def highest_claim(names: Iterable[str]) -> int:
     """Return the highest epoch that these files claim, 0 for none."""
-    matches = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
-    return max((int(match[1]) for match in matches if match), default=0)
+    return max(claimed_epochs(names), default=0)
+
+
+def trace_file(epoch: int) -> str:
+    """Return the name of an epoch's trace on a cluster. Sorted by name, the files form one trace."""
+    return f"trace-epoch-{epoch:08d}.jsonl"
 
 
 def state_key_prefix(role: str) -> str:

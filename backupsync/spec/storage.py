@@ -62,7 +62,12 @@ class CheckpointSpec(SpecModel):
     relative to the checkpoint volume, or absolute and on a volume of the aggregator's pod template."""
     from_: WarmStartSpec | None = Field(default=None, alias="from")
     """Warm-starts the job from an earlier job's parameters, and from its optimizer state if that is
-    compatible. The iteration count and the schedule start at 0."""
+    compatible. The iteration count and the schedule start at 0, unlike with `resumeFrom`."""
+    resume_from: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
+    """On a cluster, the UID of an earlier job to continue, which may have been deleted since. This job takes
+    over its checkpoints, with the iteration, the schedule and the position in the data. It needs the same
+    name if they are on the job's claim, and otherwise the same `path`. To continue such a job in turn, keep
+    the value. `submit --resume` sets it, and a local run ignores it."""
     every_iterations: int = Field(default=100, ge=1)
     """Iterations between checkpoints. At most this many are lost if the aggregator fails."""
     keep: int = Field(default=3, ge=1)
@@ -75,7 +80,8 @@ class CheckpointSpec(SpecModel):
     """On a cluster, the size of the volume that keeps the checkpoints and the model, such as `10Gi`. It is
     short for a volumeClaimTemplate in the default StorageClass, which is ReadWriteOnce, or ReadWriteMany with
     program.resumes. Without either field, an object store or a volume at `path`, the model is lost with the
-    job's pods. A local run ignores it."""
+    job's pods. It can be raised at any time, which expands the volume if its StorageClass allows that. A
+    local run ignores it."""
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it
     instead of `storage` to choose a StorageClass or access modes. In a job with a chief, the claim holds the
@@ -83,7 +89,8 @@ class CheckpointSpec(SpecModel):
     """
     run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
     """With a chief or in a DDP job, the name of the working directory on that claim; by default the job's
-    UID. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the others."""
+    UID, or `resumeFrom`. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists
+    the others. It brings only the files: to continue a job, use `resumeFrom`."""
 
     @field_validator("storage", mode="before")
     @classmethod

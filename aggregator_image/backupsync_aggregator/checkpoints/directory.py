@@ -33,6 +33,7 @@ from backupsync.checkpoints.layout import (
     SUMS,
     CheckpointKey,
     claim_file,
+    claimed_epochs,
     highest_claim,
     is_checkpoint_file,
 )
@@ -72,13 +73,19 @@ class Claims:
 
     def highest_claim(self) -> int:
         """Return the highest epoch ever claimed, or 0. Raises CheckpointError."""
+        return highest_claim(self._claim_files())
+
+    def owners(self) -> dict[int, str | None]:
+        """Return the owner of each claimed epoch, or None for an unknown one. Raises CheckpointError."""
+        return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
+
+    def _claim_files(self) -> list[str]:
         try:
-            names = os.listdir(self._folder)  # noqa: PTH208 -- names only, before every update
+            return os.listdir(self._folder)  # noqa: PTH208 -- names only, before every update
         except (FileNotFoundError, NotADirectoryError):
-            return 0
+            return []
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be read: {error.strerror}") from error
-        return highest_claim(names)
 
     def owner(self) -> str | None:
         """Return the owner of the highest claim, or None if it is unknown."""

@@ -20,6 +20,7 @@ from backupsync.checkpoints.layout import (
     CheckpointKey,
     checkpoint_files,
     claim_file,
+    claimed_epochs,
     complete_checkpoints,
     highest_claim,
 )
@@ -43,7 +44,11 @@ class CheckpointStore:
 
     def highest_claim(self) -> int:
         """Return the highest epoch ever claimed, or 0."""
-        return highest_claim(name.rpartition("/")[2] for name in self.store.names(CLAIMS))
+        return highest_claim(self._claim_files())
+
+    def owners(self) -> dict[int, str | None]:
+        """Return the owner of each claimed epoch, or None for an unknown one."""
+        return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
 
     def owner(self) -> str | None:
         """Return the owner of the highest claim, if there is one."""
@@ -119,6 +124,9 @@ class CheckpointStore:
 
         checkpoints = [(key, Path(key.name)) for key in complete_checkpoints(names)]
         return load_first_intact(spec, self.path, checkpoints, download)
+
+    def _claim_files(self) -> list[str]:
+        return [name.rpartition("/")[2] for name in self.store.names(CLAIMS)]
 
     def _owner_of(self, epoch: int) -> str | None:
         with suppress(ValueError, KeyError, TypeError):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from backupsync.checkpoints.layout import BEST
 from backupsync.control_api import LiveSettings
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import AggregatorLaunch, control_token
@@ -20,12 +21,15 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec, Mode
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
+from backupsync.spec.resume import FixedSettings, check_fixed_settings
 from backupsync.trace import Header, Noticed
 from backupsync.trace.files import TraceError, decode
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
+from backupsync_aggregator.checkpoints.ownership import saved_settings
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
 from backupsync_aggregator.checkpoints.warm_start import StartingWeights, WarmStartSource
 from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
@@ -70,6 +74,8 @@ class Claim(NamedTuple):
     directory: Checkpoints | None
     followed: bool
     """Whether an earlier aggregator had claimed it."""
+    epoch: int = 0
+    """The epoch of the claim; 0 without a directory."""
 
 
 class Service(ABC):
@@ -89,6 +95,9 @@ class Service(ABC):
         """`begin` receives the first worker's parameters; without it, no worker is asked for them."""
         self._launch = launch
         self._spec = spec
+        self._settings = saved_settings(directory, progress) or FixedSettings.of(spec)
+        if launch.resumed_by:
+            self._check_resumable(directory)
         self._desired = desired_of(launch)
         self._shares_memory = shares_memory(launch.endpoint, spec)
         self._real_clock = Clock(progress.get("started") or _start_in_trace(launch))
@@ -127,6 +136,13 @@ class Service(ABC):
         except BaseException:
             self._closing.close()
             raise
+
+    def _check_resumable(self, directory: Checkpoints | None) -> None:
+        """Raise BackupSyncError for a manifest that `backupsync run --resume` would refuse too."""
+        head = b"" if directory is None else directory.head(BEST, HEAD_BYTES)
+        best = BestModelTracker(head=head).written
+        start_over = "start over without spec.checkpoint.resumeFrom"
+        check_fixed_settings(self._launch.job, self._spec, self._settings, best, start_over)
 
     @abstractmethod
     def _create_round(self, progress: dict[str, Any]) -> AnyRound:
@@ -312,6 +328,7 @@ class Service(ABC):
             "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
             "epoch": self._launch.epoch,
+            "settings": msgspec.to_builtins(self._settings),
             "started": self._real_clock.started,
             "at": self._clock.now(),
             "membership": sorted(list(member) for member in self._handshake.desired),

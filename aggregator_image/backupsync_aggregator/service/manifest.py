@@ -17,6 +17,7 @@ from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed, Resumed, read_trace
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
+from backupsync_aggregator.checkpoints.ownership import nothing_to_resume
 from backupsync_aggregator.checkpoints.saved_batching import saved_batching
 from backupsync_aggregator.checkpoints.volume import Skipped, Volume
 from backupsync_aggregator.checkpoints.warm_start import (
@@ -202,12 +203,16 @@ def _load_newest(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Loade
     loaded = claim.directory.load_newest(spec)
     for skipped in loaded.skipped if loaded else ():
         _log.warning("skipped a damaged checkpoint: %s", skipped)
+    if loaded is None and launch.resumed_by:
+        raise nothing_to_resume(launch.uid, str(path))
     if loaded is None and must_resume:
         raise BackupSyncError(
             f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
             "instead of training again from iteration 0. If a VolumeTooSmall warning came before, no "
             "checkpoint had room there. Otherwise use the directory that the previous aggregator "
-            "wrote to, or start a new job; its spec.checkpoint.from can name checkpoints stored elsewhere"
+            "wrote to, or start a new job. For checkpoints that are stored elsewhere, "
+            "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from takes "
+            "only the weights"
         )
     if loaded is None and launch.epoch > 1:
         _log.warning(

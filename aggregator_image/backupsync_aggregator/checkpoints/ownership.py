@@ -1,0 +1,98 @@
+"""Decides whether a job may write to a checkpoint directory, and which epoch its aggregator claims there.
+
+A directory belongs to one job at a time. A job with `checkpoint.resumeFrom` takes it over from the job that
+it continues, which can never get it back. Its aggregators count their attempts from 1 again, so their epochs
+in the directory follow those of the earlier jobs.
+"""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from backupsync.checkpoints.layout import CheckpointKey, ClaimOwner, trace_file
+from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.runtime.exit_codes import NO_CHECKPOINT
+from backupsync.spec.resume import FixedSettings
+from backupsync_aggregator.checkpoints.saver import Checkpoints
+
+_HEADER_BYTES: Final = 1 << 20
+"""A trace's header ends within this many bytes, as the largest manifest has about 100 kB."""
+_MAX_LISTED_RUNS: Final = 10
+"""A message must fit into a pod's termination message of 4 kB."""
+
+
+def epoch_to_claim(directory: Checkpoints, claimant: ClaimOwner, attempt: int) -> int:
+    """Return the epoch of this attempt of a job's aggregator. Raises CheckpointError if it may not write."""
+    if claimant.job == claimant.run:
+        if (latest := directory.owner()) is not None:
+            _require_same_job(directory, claimant, ClaimOwner.of(latest))
+        return attempt
+    owners = {epoch: ClaimOwner.of(text) for epoch, text in directory.owners().items() if text is not None}
+    if owners:
+        latest_owner = owners[max(owners)]
+        may_take_over = latest_owner.run == claimant.run and claimant not in owners.values()
+        if not may_take_over:
+            _require_same_job(directory, claimant, latest_owner)
+    earlier_epochs = (epoch for epoch, owner in owners.items() if owner != claimant)
+    return max(earlier_epochs, default=0) + attempt
+
+
+def _require_same_job(directory: Checkpoints, claimant: ClaimOwner, owner: ClaimOwner) -> None:
+    if owner.job == claimant.job:
+        return
+    if owner.run == claimant.run:
+        raise CheckpointError(
+            f"{directory.path}: the job with uid {owner.job} has taken over these checkpoints with "
+            "spec.checkpoint.resumeFrom, and two jobs never write to one directory; delete this job"
+        )
+    raise CheckpointError(
+        f"{directory.path}: holds the checkpoints of another job, or of an earlier job with this name (uid "
+        f"{owner.run}); to continue that job on a cluster, set spec.checkpoint.resumeFrom to {owner.run}, "
+        "and otherwise set spec.checkpoint.path to another directory, or move the checkpoints away"
+    )
+
+
+def nothing_to_resume(run: str, location: str) -> BackupSyncError:
+    """Build the error of a job that finds no checkpoint of the job with the UID `run`."""
+    remedy = "check the UID and spec.checkpoint.path"
+    if Path(location).name == run and (others := _runs_with_checkpoints(Path(location).parent)):
+        remedy = f"use one of the UIDs on this volume: {', '.join(others[:_MAX_LISTED_RUNS])}"
+    return BackupSyncError(
+        f"spec.checkpoint.resumeFrom = {run}: the aggregator {NO_CHECKPOINT} {location}; {remedy}; or remove "
+        "the field to start at iteration 0"
+    )
+
+
+def _runs_with_checkpoints(volume: Path) -> list[str]:
+    """Describe the directories of a claim that have a checkpoint, the most recently written first."""
+    runs = []
+    for directory in volume.glob("*/"):
+        with suppress(OSError):  # lost+found is not readable
+            keys = [key for entry in directory.iterdir() if (key := CheckpointKey.of(entry.name))]
+            if keys:
+                runs.append(
+                    (directory.stat().st_mtime, f"{directory.name} (iteration {max(keys).iteration})")
+                )
+    return [description for _, description in sorted(runs, reverse=True)]
+
+
+def saved_settings(directory: Checkpoints | None, progress: dict[str, Any]) -> FixedSettings | None:
+    """Return the settings with which a checkpoint was trained; None if they are unknown."""
+    if "settings" in progress:
+        return msgspec.convert(progress["settings"], FixedSettings)
+    if directory is None or "epoch" not in progress:
+        return None
+    # Earlier versions recorded them only in the trace.
+    header, _, _ = directory.head(trace_file(progress["epoch"]), _HEADER_BYTES).partition(b"\n")
+    try:
+        spec = json.loads(header)["manifest"]["spec"]
+        return FixedSettings(
+            seed=spec["training"]["seed"],
+            local_steps=spec["aggregation"].get("localSteps") or 1,
+            init_from=spec["training"].get("initFrom"),
+        )
+    except (ValueError, KeyError):
+        return None
