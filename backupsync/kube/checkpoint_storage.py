@@ -12,6 +12,7 @@ from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync.lifecycle.types import Role
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 
 _EPHEMERAL = ("emptyDir", "ephemeral")
@@ -45,7 +46,8 @@ class SharedStorage(NamedTuple):
 def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     """Return where the job's checkpoints are stored.
 
-    A PVC has a directory per UID, so a new job of the same name neither overwrites nor resumes the old one.
+    A PVC has a directory per UID, so a new job of the same name neither overwrites nor resumes the old one,
+    unless it names that one in `checkpoint.resumeFrom`.
     """
     path = job.spec.checkpoint.path
     claim = job.spec.claim_template
@@ -75,7 +77,16 @@ def run_directory(job: BackupSyncJob, uid: str) -> str:
     """Return the name of the job's directory on its claim. A script can take over an earlier job's."""
     if job.spec.script_owns_state and job.spec.checkpoint.run_directory:
         return job.spec.checkpoint.run_directory
-    return uid
+    return job.spec.checkpoint.resume_from or uid
+
+
+def training_uid(job: BackupSyncJob, uid: str) -> str:
+    """Return the UID that the pods of the job with this `uid` are given.
+
+    It marks the checkpoints of an aggregator or a chief, so a job keeps that of the job that it resumes. A
+    DDP job keeps its own, under which its trace and its logs are stored apart from the earlier job's.
+    """
+    return uid if job.spec.is_ddp else job.spec.checkpoint.resume_from or uid
 
 
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
@@ -87,7 +98,9 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     if place.role == "aggregator":
         return place
     if can_share(job, place, "aggregator"):
-        below = uid if job.spec.checkpoint.run_directory else ""  # apart from the earlier job's trace
+        own_uid = training_uid(job, uid)
+        has_earlier_trace = job.spec.checkpoint.run_directory or own_uid != run_directory(job, uid)
+        below = own_uid if has_earlier_trace else ""
         return place._replace(directory=_join(place.directory, OWN_DIRECTORY, below), role="aggregator")
     return CheckpointLocation("Scratch", SCRATCH_DIRECTORY, False, "")
 
@@ -127,11 +140,48 @@ def _writer(job: BackupSyncJob) -> Role:
     return "chief" if job.spec.has_chief else "aggregator"
 
 
+def requested_size(claim: Mapping[str, Any]) -> str:
+    """Return the storage that a claim or its template requests."""
+    resources = (claim.get("spec") or {}).get("resources") or {}
+    return str((resources.get("requests") or {}).get("storage", "0"))
+
+
+def size_of(claim: Mapping[str, Any]) -> str:
+    """Return the size that a claim has, or will have once it is bound or expanded."""
+    capacity = ((claim.get("status") or {}).get("capacity") or {}).get("storage", "0")
+    return max(requested_size(claim), str(capacity), key=parse_quantity)
+
+
 def run_uid(resource: Mapping[str, Any]) -> str:
     """Return the UID under which a job's checkpoints are stored. A restored job keeps its original one."""
     memory = (resource.get("status") or {}).get("memory")
     origin = memory.get("origin") if isinstance(memory, Mapping) else None
     return str(origin or resource["metadata"].get("uid", ""))
+
+
+def resume_uid(resource: Mapping[str, Any]) -> str:
+    """Return the value of `checkpoint.resumeFrom` that continues this job."""
+    checkpoint = (resource.get("spec") or {}).get("checkpoint") or {}
+    return str(checkpoint.get("resumeFrom") or run_uid(resource))
+
+
+def resume_problem(job: BackupSyncJob) -> str | None:
+    """Return an error message if a job with `checkpoint.resumeFrom` could not find or load checkpoints."""
+    earlier_uid = job.spec.checkpoint.resume_from
+    if earlier_uid is None:
+        return None
+    text = f"spec.checkpoint.resumeFrom = {earlier_uid}:"
+    if not checkpoint_location(job, "").durable:
+        return (
+            f"{text} this job has no volume or object store for checkpoints; give it the earlier job's "
+            "spec.checkpoint.storage, volumeClaimTemplate or path"
+        )
+    if job.spec.is_ddp and not job.spec.program.resumes:
+        return (
+            f"{text} a DDP job continues only if its script loads its own checkpoints; if it does, set "
+            "spec.program.resumes (--script-resumes)"
+        )
+    return None
 
 
 class WarmStart(NamedTuple):
@@ -147,7 +197,7 @@ class WarmStart(NamedTuple):
 def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
     """Return the directory of the job's warm start, if any. The latest checkpoint below it is used."""
     source = job.spec.checkpoint.from_
-    if source is None:
+    if source is None or job.spec.checkpoint.resume_from:  # the earlier job has made the warm start
         return None
     claim = source.claim if source.job is None else claim_name(source.job)
     if claim is None:

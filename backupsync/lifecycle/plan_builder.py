@@ -368,6 +368,10 @@ class PlanBuilder:
 
     def fail(self, reason: reasons.Reason, message: str) -> None:
         """Mark the job as Failed. `message` should tell the user what to do."""
+        has_checkpoint = self.status.begun and not self.observed.losing and reason != reasons.NO_CHECKPOINT
+        if has_checkpoint and self.observed.resume_advice:
+            separator = "\n" if "\n" in message else ". "  # not in the last line of a traceback
+            message = f"{message.rstrip().removesuffix('.')}{separator}{self.observed.resume_advice}"
         self._finish("Failed", reason, message)
         self.emit_event("Warning", reason, f"the job has failed: {message}")
 

@@ -26,6 +26,16 @@ MAX_LINKS: Final = 2000
 _log = logging.getLogger(__name__)
 
 
+def _require_earlier_files(directory: Path) -> None:
+    """Raise BackupSyncError if a DDP job that resumes an earlier one would start in an empty directory."""
+    if not directory.is_dir() or all(entry.name == OWN_DIRECTORY for entry in directory.iterdir()):
+        raise BackupSyncError(
+            f"spec.checkpoint.resumeFrom: the working directory {directory} has no files of an earlier job, "
+            "so the script would start over; use a UID that `backupsync checkpoints` lists, or remove the "
+            "field"
+        )
+
+
 def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     """Change to the launch's working directory, if it has one. Raises BackupSyncError."""
     if not launch.working_directory:
@@ -33,6 +43,8 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     program = Path(launch.program_directory).resolve()
     directory = Path(launch.working_directory)
     try:
+        if launch.resume and not launch.chief:
+            _require_earlier_files(directory)
         (directory / OWN_DIRECTORY).mkdir(parents=True, exist_ok=True)
         if launch.upload:
             copy_project(program, directory / OWN_DIRECTORY, launch.upload)

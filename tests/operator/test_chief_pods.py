@@ -89,6 +89,16 @@ def test_the_chief_runs_the_workers_entry_point_in_a_directory_on_the_claim():
     assert environment(again, WorkerLaunch).resume is True
 
 
+def test_the_chief_of_a_resumed_job_must_resume_under_the_earlier_jobs_uid():
+    spec = with_chief("ReadWriteMany")
+    spec["checkpoint"]["resumeFrom"] = "first"
+    chief = environment(render(CHIEF, spec), WorkerLaunch)
+    directory = f"{names.CHECKPOINT_DIRECTORY}/first"
+    assert (chief.resume, chief.uid, chief.working_directory) == (True, "first", directory)
+    aggregator = environment(render(AGGREGATOR, spec), AggregatorLaunch)
+    assert (aggregator.resumed_by, aggregator.checkpoint_directory) == ("u-1", f"{directory}/.backupsync")
+
+
 def test_only_the_workers_of_a_chief_get_a_working_directory():
     assert (
         environment(render(WORKER, with_chief()), WorkerLaunch).working_directory == names.WORKING_DIRECTORY

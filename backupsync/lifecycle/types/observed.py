@@ -121,6 +121,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     """A description of where checkpoints are stored, for the Accepted condition."""
     losing: str = ""
     """Why the existing checkpoints will be lost despite the spec; normally empty."""
+    resume_advice: str = ""
+    """How to continue the job if it fails; empty if that is impossible, and for the local backend."""
     rejections: tuple[Rejection, ...] = ()
     """Objects that could not be created on the last try."""
     namespace: NamespaceJobs = NamespaceJobs()

@@ -398,7 +398,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     origin: str = ""
     """For a job restored from a backup, the UID under which its checkpoints are stored."""
     restored_as: str = ""
-    """The UID of such a job when the operator last adopted it."""
+    """The UID of such a job, or of one that resumes an earlier job, when the operator last adopted it."""
     progress: AggregatorStatus | None = None
     """The aggregator's last status, kept so that a finished job still shows its metrics."""
 

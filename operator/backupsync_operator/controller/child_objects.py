@@ -16,6 +16,7 @@ from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims
 from backupsync_operator.controller.checkpoint_claims import check_warm_start
 from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
+from backupsync_operator.controller.resumed_jobs import check_claim_exists, check_only_writer
 from backupsync_operator.k8s.api import AlreadyExists, Api, Conflict, Invalid, NotFound, Object
 from backupsync_operator.k8s.informer_cache import InformerCache, owned_by
 from backupsync_operator.k8s.kinds import BUDGETS, CLAIMS, SECRETS, SERVICES, Kind, kind_of
@@ -58,6 +59,8 @@ class ChildObjects:
     async def prepare(self, record: JobRecord, context: render.JobContext, memory: JobStatus) -> None:
         """Create or update the Services, claim and budgets of a running job. Raises ApiError."""
         await check_warm_start(self._api, context)
+        await check_claim_exists(self._api, context)
+        check_only_writer(self._store, context)
         budgets = render.budgets(context)
         # Once the job has checkpoints, a new, empty claim could only hide that they were deleted.
         claim = None if memory.begun else render.claim(context)

@@ -5,7 +5,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.checkpoint_storage import path_problem, sharing_problem, warm_start_problem
+from backupsync.kube.checkpoint_storage import (
+    path_problem,
+    resume_problem,
+    sharing_problem,
+    warm_start_problem,
+)
 from backupsync.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
 from backupsync.kube.template_validation import container_of, template_problems
 from backupsync.lifecycle.types import JobStatus
@@ -79,7 +84,7 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
     if template_errors:  # the remaining checks read the templates
         yield from template_errors
         return
-    for problem in (path_problem(job) or sharing_problem(job), warm_start_problem(job)):
+    for problem in (path_problem(job) or sharing_problem(job), warm_start_problem(job), resume_problem(job)):
         if problem:
             yield problem
 

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.kube import names, pod_status
-from backupsync.kube.checkpoint_storage import CheckpointLocation
+from backupsync.kube.checkpoint_storage import CheckpointLocation, training_uid
 from backupsync.launch_config import control_token
 from backupsync.lifecycle.aggregator import overdue_seconds
 from backupsync.lifecycle.types import JobStatus, Observed, ReplicaId
@@ -24,6 +24,7 @@ from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
 from backupsync_operator.controller.job_spec import job_context
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.placeholders import Placeholders
+from backupsync_operator.controller.resumed_jobs import resume_advice
 from backupsync_operator.controller.suspected_nodes import suspects
 from backupsync_operator.controller.suspicion_store import SuspicionStore
 from backupsync_operator.k8s import pod_observer
@@ -107,7 +108,8 @@ class JobObserver:
         pods = self._cache.owned(PODS, record.key, record.uid)
         nodes = self._cache.nodes if self._settings.cluster_wide else None
         grace = job.spec.run_policy.node_lost_grace_seconds
-        place = job_context(self._settings, record, job, record.memory).place
+        context = job_context(self._settings, record, job, record.memory)
+        place = context.place
         replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace)
         return Observed(
             replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
@@ -125,6 +127,7 @@ class JobObserver:
             durable=place.durable,
             place=place.message,
             losing=self._checkpoint_loss(record, place),
+            resume_advice=resume_advice(context),
             rejections=record.rejections + grant.rejections,
             namespace=self._namespaces.observe(record.key),
             untried=record.untried,
@@ -161,8 +164,8 @@ class JobObserver:
         if claim is None and record.memory.restored_as:
             return (
                 f"PVC {name} was deleted, or was not restored with its labels before the job; restore the "
-                "PVC and then the job, or create a new job whose spec.checkpoint.from points to the "
-                "checkpoints"
+                "PVC and then the job, or a new one with spec.checkpoint.resumeFrom. For checkpoints that "
+                "are stored elsewhere, create a new job whose spec.checkpoint.from points to them"
             )
         return f"PVC {name} was deleted" if claim is None else deletion_message(claim, record.uid)
 
@@ -173,7 +176,7 @@ class JobObserver:
         status = {} if pod is None else pod["status"]
         if pod_status.runs(status, "aggregator") and status.get("podIP"):
             token = control_token(job_key(self._operator_key, record.uid))
-            uid = record.memory.origin or record.uid
+            uid = training_uid(job, record.memory.origin or record.uid)
             seconds = overdue_seconds(job.spec.aggregation.wire)
             self._pollers.watch(record.key, PollTarget(uid, epoch, str(status["podIP"]), token, seconds))
         else:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType, structs
 from pydantic import BaseModel
 
+from backupsync.checkpoints.layout import trace_file
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.kube.security_context import container_security
@@ -128,6 +129,8 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
     )
     if project.runs_upload(context, replica.role):
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
+    if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
+        launch = structs.replace(launch, resume=True)
     return context.kind.complete_launch(launch)
 
 
@@ -135,7 +138,7 @@ def _chief(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunc
     return structs.replace(
         _worker(context, replica, threads),
         chief=True,
-        resume=context.status.begun,
+        resume=context.status.begun or bool(context.job.spec.checkpoint.resume_from),
         restart_in_place="exit",
         metrics_port=None,
         working_directory=context.place.directory,
@@ -144,11 +147,14 @@ def _chief(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaunc
 
 def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]) -> AggregatorLaunch:
     place = context.aggregator_place
-    # One file per epoch, because a partitioned predecessor may still write to its own. Sorted by name, the
-    # files form one trace.
-    trace = f"{place.traces}/trace-epoch-{replica.attempt:08d}.jsonl"
+    # One file per epoch, because a partitioned predecessor may still write to its own.
+    trace = f"{place.traces}/{trace_file(replica.attempt)}"
+    manifest = _with_warm_start(context, _manifest(context))
+    takes_over = context.job.spec.checkpoint.resume_from == context.run_uid
+    if takes_over:  # an aggregator that is too old to do so rejects the field by name
+        manifest["spec"]["checkpoint"]["resumeFrom"] = context.run_uid
     return AggregatorLaunch(
-        **_common(context) | {"manifest": _with_warm_start(context, _manifest(context))},
+        **_common(context) | {"manifest": manifest},
         endpoint=f"tcp://*:{wire_port(context)}",
         epoch=replica.attempt,
         desired=msgspec.to_builtins(context.status.desired or _first_desired(context)),
@@ -163,6 +169,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         threads=threads["aggregator"],
         shard_endpoint=f"tcp://*:{names.SHARD_CONTROL_PORT}" if context.shards else None,
         project_archive=project.archive_file(context) or UNSET,
+        resumed_by=context.uid if takes_over else UNSET,
     )
 
 
@@ -208,7 +215,7 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     for name in ("adaptiveWait", "overlapForward"):
         if not spec["aggregation"].get(name):
             spec["aggregation"].pop(name, None)
-    for name in ("volumeClaimTemplate", "from", "runDirectory"):
+    for name in ("volumeClaimTemplate", "from", "resumeFrom", "runDirectory"):
         spec["checkpoint"].pop(name, None)
     for name in ("rule", "replacementSeconds"):  # they may be set while a job with older images runs
         spec["stragglers"].pop(name, None)

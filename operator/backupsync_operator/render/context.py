@@ -13,6 +13,7 @@ from backupsync.kube.checkpoint_storage import (
     aggregator_location,
     checkpoint_location,
     shards_can_write,
+    training_uid,
     warm_start_of,
 )
 from backupsync.kube.template_validation import fields_of
@@ -82,8 +83,13 @@ class JobContext:
 
     @property
     def run_uid(self) -> str:
-        """The uid that the job trains under: its own, unless it was restored from a backup."""
-        return self.status.origin or self.uid
+        """The uid that the job trains under: its own, unless it was restored or resumes an earlier job."""
+        return training_uid(self.job, self.status.origin or self.uid)
+
+    @property
+    def resume_uid(self) -> str:
+        """The value of `checkpoint.resumeFrom` that continues this job."""
+        return self.job.spec.checkpoint.resume_from or self.run_uid
 
     @property
     def secret_name(self) -> str:

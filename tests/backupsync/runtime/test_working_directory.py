@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import WorkerLaunch
@@ -71,3 +72,17 @@ def test_a_working_directory_inside_the_program_does_not_contain_itself(program)
 def test_a_directory_that_cannot_be_created_is_explained(program):
     with pytest.raises(BackupSyncError, match=r"working directory.*writable"):
         enter_working_directory(launch(program / "train.py" / "u"))
+
+
+def test_a_ddp_job_resumes_only_among_an_earlier_jobs_files(program, tmp_path, monkeypatch):
+    monkeypatch.chdir(program)
+    monkeypatch.setenv("PWD", str(program))
+    directory = tmp_path / "volume" / "u"
+    resuming = structs.replace(launch(directory), resume=True)
+    for created_by_the_aggregator in (tmp_path, directory / ".backupsync"):
+        created_by_the_aggregator.mkdir(parents=True, exist_ok=True)
+        with pytest.raises(BackupSyncError, match=r"resumeFrom.*no files of an earlier job"):
+            enter_working_directory(resuming)
+    (directory / "checkpoint.pt").touch()
+    enter_working_directory(resuming)
+    assert Path.cwd() == directory
