@@ -1,6 +1,6 @@
 # The handwritten parts of the CRD: names, printer columns, validation rules and parts of the status.
 # `make docs` merges them with the Python models into charts/backupsync/files/crd.yaml.
-# In a rule, $NAME stands for a clause that crd_rules.py defines.
+# In a rule or its message, $NAME stands for a text that crd_rules.py defines.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -76,125 +76,124 @@ spec:
               message: metadata.name must begin with a letter, because the job's Service is named after it
               fieldPath: .metadata.name
             # crd_rules.py adds the rules for a stragglers.mode that can never act.
-            # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers and runPolicy at any time;
-            # templates, shards, mirrors and a chief's N while suspended; everything in a job that was not accepted and
-            # has never started.
+            # Mutable fields: aggregation.workers, aggregation.backupWorkers, stragglers, runPolicy and a larger
+            # checkpoint.storage at any time; templates, shards, mirrors and a chief's N while suspended; everything in a
+            # job that was not accepted and has never started.
             - rule: >-
                 self.spec.program == oldSelf.spec.program || $NEVER_ACCEPTED
               message: >-
-                program cannot be changed once the job exists: delete the job and create it again
+                program cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.program
             - rule: >-
                 (has(self.spec.training) == has(oldSelf.spec.training) && (!has(self.spec.training) ||
                 self.spec.training == oldSelf.spec.training)) || $NEVER_ACCEPTED
               message: >-
-                training cannot be changed once the job exists: delete the job and create it again
+                training cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.training
             - rule: >-
-                self.spec.checkpoint == oldSelf.spec.checkpoint || $NEVER_ACCEPTED
+                $SAME_CHECKPOINT_EXCEPT_SIZE || $NEVER_ACCEPTED
               message: >-
-                checkpoint cannot be changed once the job exists: delete the job and create it again
+                checkpoint cannot be changed once the job exists, except for a larger checkpoint.storage.
+                $NEW_JOB
               fieldPath: .spec.checkpoint
+            - rule: >-
+                !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) ||
+                !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
+                || $NEVER_ACCEPTED
+              message: >-
+                checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
+              fieldPath: .spec.checkpoint.storage
             - rule: >-
                 self.spec.security == oldSelf.spec.security || $NEVER_ACCEPTED
               message: >-
-                security cannot be changed once the job exists: delete the job and create it again
+                security cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.security
             - rule: >-
                 self.spec.aggregation.mode == oldSelf.spec.aggregation.mode || $NEVER_ACCEPTED
               message: >-
-                aggregation.mode cannot be changed once the job exists: delete the job and create it again
+                aggregation.mode cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.mode
             - rule: >-
                 self.spec.aggregation.belowQuorum == oldSelf.spec.aggregation.belowQuorum || $NEVER_ACCEPTED
               message: >-
-                aggregation.belowQuorum cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.belowQuorum cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.belowQuorum
             - rule: >-
                 (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : 'Discard')
                 == (has(oldSelf.spec.aggregation.droppedBatches) ? oldSelf.spec.aggregation.droppedBatches :
                 'Discard') || $NEVER_ACCEPTED
               message: >-
-                aggregation.droppedBatches cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.droppedBatches cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.droppedBatches
             - rule: >-
                 (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') ==
                 (has(oldSelf.spec.aggregation.choose) ? oldSelf.spec.aggregation.choose : 'Never') ||
                 $NEVER_ACCEPTED
               message: >-
-                aggregation.choose cannot be changed once the job exists: delete the job and create it again
+                aggregation.choose cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.choose
             - rule: >-
                 (has(self.spec.aggregation.skipPolicy) ? self.spec.aggregation.skipPolicy : 'Throughput') ==
                 (has(oldSelf.spec.aggregation.skipPolicy) ? oldSelf.spec.aggregation.skipPolicy : 'Throughput')
                 || $NEVER_ACCEPTED
               message: >-
-                aggregation.skipPolicy cannot be changed once the job exists: delete the job and create it again
+                aggregation.skipPolicy cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.skipPolicy
             - rule: >-
                 self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues || $NEVER_ACCEPTED
               message: >-
-                aggregation.maxRequeues cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.maxRequeues cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.maxRequeues
             - rule: >-
                 self.spec.aggregation.abandonLate == oldSelf.spec.aggregation.abandonLate || $NEVER_ACCEPTED
               message: >-
-                aggregation.abandonLate cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.abandonLate cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.abandonLate
             - rule: >-
                 self.spec.aggregation.nonFiniteLimit == oldSelf.spec.aggregation.nonFiniteLimit ||
                 $NEVER_ACCEPTED
               message: >-
-                aggregation.nonFiniteLimit cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.nonFiniteLimit cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.nonFiniteLimit
             - rule: >-
                 self.spec.aggregation.wire == oldSelf.spec.aggregation.wire || $NEVER_ACCEPTED
               message: >-
-                aggregation.wire cannot be changed once the job exists: delete the job and create it again
+                aggregation.wire cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.wire
             - rule: >-
                 (has(self.spec.aggregation.maxStaleness) == has(oldSelf.spec.aggregation.maxStaleness) &&
                 (!has(self.spec.aggregation.maxStaleness) || self.spec.aggregation.maxStaleness ==
                 oldSelf.spec.aggregation.maxStaleness)) || $NEVER_ACCEPTED
               message: >-
-                aggregation.maxStaleness cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.maxStaleness cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.maxStaleness
             - rule: >-
                 (has(self.spec.aggregation.localSteps) == has(oldSelf.spec.aggregation.localSteps) &&
                 (!has(self.spec.aggregation.localSteps) || self.spec.aggregation.localSteps ==
                 oldSelf.spec.aggregation.localSteps)) || $NEVER_ACCEPTED
               message: >-
-                aggregation.localSteps cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.localSteps cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.localSteps
             - rule: >-
                 (has(self.spec.aggregation.localState) == has(oldSelf.spec.aggregation.localState) &&
                 (!has(self.spec.aggregation.localState) || self.spec.aggregation.localState ==
                 oldSelf.spec.aggregation.localState)) || $NEVER_ACCEPTED
               message: >-
-                aggregation.localState cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.localState cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.localState
             - rule: >-
                 (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer) &&
                 (!has(self.spec.aggregation.outerOptimizer) || self.spec.aggregation.outerOptimizer ==
                 oldSelf.spec.aggregation.outerOptimizer)) || $NEVER_ACCEPTED
               message: >-
-                aggregation.outerOptimizer cannot be changed once the job exists: delete the job and create it
-                again
+                aggregation.outerOptimizer cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.aggregation.outerOptimizer
             - rule: >-
                 (has(self.spec.runPolicy.managedBy) == has(oldSelf.spec.runPolicy.managedBy) &&
                 (!has(self.spec.runPolicy.managedBy) || self.spec.runPolicy.managedBy ==
                 oldSelf.spec.runPolicy.managedBy)) || $NEVER_ACCEPTED
               message: >-
-                runPolicy.managedBy cannot be changed once the job exists: delete the job and create it again
+                runPolicy.managedBy cannot be changed once the job exists. $NEW_JOB
               fieldPath: .spec.runPolicy.managedBy
             - rule: >-
                 self.spec.worker == oldSelf.spec.worker || self.spec.runPolicy.suspend ||

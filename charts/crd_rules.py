@@ -26,13 +26,20 @@ _CLAUSES: Final = {
     "!has(self.status.startTime) || (has(self.status.state) && self.status.state == 'Suspended')))",
 }
 """The clauses that the rules in crd-frame.yaml use as `$NAME`."""
+NEW_JOB: Final = (
+    "To continue with the change, suspend the job and run `backupsync submit --resume`, or delete it and "
+    "create it again with checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0"
+)
+"""The remedy for a field that cannot be changed."""
 
 
 def complete(root: Schema) -> None:
     """Fill in the clauses of a job's handwritten rules, and add the generated rules to its schema."""
-    for handwritten in root[_RULES]:
-        handwritten["rule"] = Template(handwritten["rule"]).safe_substitute(_CLAUSES)
     spec = root["properties"]["spec"]
+    clauses = _CLAUSES | {"SAME_CHECKPOINT_EXCEPT_SIZE": _same_except_size(spec["properties"]["checkpoint"])}
+    for handwritten in root[_RULES]:
+        handwritten["rule"] = Template(handwritten["rule"]).safe_substitute(clauses)
+        handwritten["message"] = Template(handwritten["message"]).safe_substitute(NEW_JOB=NEW_JOB)
     for rule in features.RULES:
         # The API server would check the rules of a deeper section against that section's empty default.
         holder = _Holder(spec, rule.section.partition(".")[0])
@@ -41,6 +48,21 @@ def complete(root: Schema) -> None:
     spec[_RULES] += _script_job_rules(features.CHIEF_JOB, training, _Holder(spec))
     spec[_RULES] += _script_job_rules(features.DDP_JOB, [*ddp.UNUSED_FIELDS, *training], _Holder(spec))
     root[_RULES] += _worker_minimum_rules(spec["properties"]["stragglers"])
+
+
+def _same_except_size(checkpoint: Schema) -> str:
+    """Return an expression for whether an edit keeps `spec.checkpoint`, apart from the value of `storage`."""
+    terms = []
+    for name, field in checkpoint["properties"].items():
+        new = f"self.spec.checkpoint.{name}"
+        old = f"oldSelf.spec.checkpoint.{name}"
+        if "default" in field:
+            terms.append(f"{new} == {old}")
+            continue
+        terms.append(f"has({new}) == has({old})")
+        if name != "storage":
+            terms.append(f"(!has({new}) || {new} == {old})")
+    return f"({' && '.join(terms)})"
 
 
 class _Holder:

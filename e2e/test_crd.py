@@ -132,7 +132,27 @@ def test_every_immutable_field_is_covered(api: Api) -> None:
         f"aggregation.{name}"
         for name in ("shards", "mirrorShards", "adaptiveWait", "overlapForward", "workers")
     }
-    assert paths == FIXED.keys() | while_suspended | {"stragglers"}
+    assert paths == FIXED.keys() | while_suspended | {"stragglers", "checkpoint.storage"}
+
+
+def test_the_checkpoint_volume_can_only_grow(api: Api, namespace: str) -> None:
+    sized = merged(SMALL, {"metadata": {"name": "sized"}, "spec": {"checkpoint": {"storage": "1Gi"}}})
+    api.create("job", namespace, sized)
+    try:
+        for size in ("1024Mi", "1.5Gi", "2G"):
+            patched(api, namespace, "sized", {"checkpoint": {"storage": size}})
+        refusals: list[tuple[Object, str]] = [
+            ({"storage": "1G"}, "checkpoint.storage can only grow"),
+            ({"storage": None}, "checkpoint.resumeFrom"),
+            ({"storage": "2Gi", "keep": 1}, "except for a larger checkpoint.storage"),
+            ({"storage": "2Gi", "resumeFrom": "other"}, "except for a larger checkpoint.storage"),
+        ]
+        for checkpoint, message in refusals:
+            with pytest.raises(ApiError) as caught:
+                patched(api, namespace, "sized", {"checkpoint": checkpoint})
+            assert message in caught.value.message
+    finally:
+        api.delete("job", namespace, "sized")
 
 
 @pytest.mark.parametrize("spec", MUTABLE, ids=str)

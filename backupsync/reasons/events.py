@@ -182,12 +182,26 @@ PEER_REFUSED = groups.EVENTS.declare(
     remedy="To identify the pod, see `status.refusals` on the aggregator's `/status` page, and the counts "
     "in its `/metrics`. A replaced worker that comes back exits by itself.",
 )
+VOLUME_EXPANDING = groups.EVENTS.declare(
+    "VolumeExpanding",
+    "The manifest asks for more storage than the job's PVC has, so the operator has raised the PVC's "
+    "request. The storage driver now expands the volume.",
+    remedy="If the PVC keeps the condition `FileSystemResizePending`, its driver cannot expand a volume that "
+    "is in use. Suspend and resume the job.",
+)
+VOLUME_NOT_EXPANDED = groups.EVENTS.declare(
+    "VolumeNotExpanded",
+    "The API server has refused to expand the job's PVC. A job that has started continues on the volume as "
+    "it is, and the operator tries again every minute.",
+    remedy="Set `allowVolumeExpansion: true` in the StorageClass, or raise the namespace's storage quota. To "
+    "make room instead, remove the files of earlier jobs with `backupsync checkpoints NAME --remove all`.",
+)
 MEMORY_UNREADABLE = groups.EVENTS.declare(
     "MemoryUnreadable",
     "`status.memory`, where the operator stores its internal state, is unreadable: it was edited, or only "
     "partly restored. The operator leaves this job and its pods alone.",
-    remedy="Restore the previous `status.memory`. If you cannot, delete and recreate the job; checkpoints "
-    "on a PVC are kept.",
+    remedy="Restore the previous `status.memory`. If you cannot, delete the job, and create it again with "
+    "`checkpoint.resumeFrom` set to its UID, so that it continues from its latest checkpoint.",
 )
 EVALUATION_FAILED = groups.EVENTS.declare(
     "EvaluationFailed",

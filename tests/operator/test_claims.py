@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from api_errors import status
 from fake_api import Object
 from message_facts import mentions
 from msgspec import UNSET
@@ -195,11 +196,67 @@ def test_a_claim_that_the_cluster_modified_is_not_a_mismatch() -> None:
     )
 
 
-def test_a_claim_that_is_too_small_may_be_enlarged() -> None:
-    found = claim_problem(left_claim(), wanted_claim("2Gi"), "new")
-    assert found is not None
-    patch = """-p '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'"""
-    assert f"`kubectl patch pvc {CLAIM} -n default {patch}`" in found.message
+def requested(cluster: Cluster) -> str:
+    return cluster.api.get("persistentvolumeclaims", CLAIM)["spec"]["resources"]["requests"]["storage"]
+
+
+def refuse_expansion(cluster: Cluster) -> None:
+    """Let the API server refuse the next patch of the claim."""
+    refusal = status(403, "Forbidden", "the storageclass that provisions the pvc must support resize")
+    cluster.api.refusals.append(
+        ("PATCH", f"/api/v1/namespaces/default/persistentvolumeclaims/{CLAIM}", 403, refusal)
+    )
+
+
+def test_a_job_expands_the_smaller_claim_of_an_earlier_job(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        await cluster.api.put("persistentvolumeclaims", left_claim())
+        async with cluster.operator():
+            await cluster.api.put("backupsyncjobs", job(**claim_spec("2Gi")))
+            await cluster.until("training", lambda: cluster.state() == "Running")
+            assert (requested(cluster), warnings(cluster)) == ("2Gi", set())
+
+    run(body)
+
+
+def test_a_job_does_not_start_on_a_smaller_claim_that_cannot_be_expanded(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        await cluster.api.put("persistentvolumeclaims", left_claim())
+        refuse_expansion(cluster)
+        async with cluster.operator():
+            await cluster.api.put("backupsyncjobs", job(**claim_spec("2Gi")))
+            await cluster.until("the refusal", lambda: cluster.condition("Accepted").get("status") == "False")
+            assert mentions(cluster.condition("Accepted")["message"], "1Gi, not 2Gi", "allowVolumeExpansion")
+            assert cluster.pods() == set()
+
+    run(body)
+
+
+def test_a_running_jobs_claim_grows_and_a_refusal_only_warns(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        async def raise_storage(size: str) -> None:
+            await cluster.api.change("backupsyncjobs", "digits", {"spec": {"checkpoint": {"storage": size}}})
+
+        def refusals() -> list[str]:
+            return [e["message"] for e in cluster.api.all("events") if e["reason"] == "VolumeNotExpanded"]
+
+        def annotations() -> Object:
+            return cluster.api.get("persistentvolumeclaims", CLAIM)["metadata"].get("annotations", {})
+
+        await cluster.api.put("persistentvolumeclaims", left_claim())
+        async with cluster.operator():
+            await cluster.api.put("backupsyncjobs", job(**forever(), checkpoint={"storage": "1Gi"}))
+            await cluster.until("training", lambda: names.RESUME_ANNOTATION in annotations())
+            pods = cluster.pods()
+            refuse_expansion(cluster)
+            await raise_storage("2Gi")
+            [refusal] = await cluster.until("the warning", refusals)
+            assert mentions(refusal, CLAIM, "from 1Gi to 2Gi", "must support resize", "allowVolumeExpansion")
+            await raise_storage("3Gi")
+            await cluster.until("the expansion", lambda: requested(cluster) == "3Gi")
+            assert (cluster.state(), cluster.pods()) == ("Running", pods)
+
+    run(body)
 
 
 def test_an_unbound_claim_is_reported_as_safe_to_delete() -> None:

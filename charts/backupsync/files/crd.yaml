@@ -80,7 +80,9 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            program cannot be changed once the job exists: delete the job and create it again
+            program cannot be changed once the job exists. To continue with the change, suspend the job
+            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.program
         - rule: >-
             (has(self.spec.training) == has(oldSelf.spec.training) && (!has(self.spec.training) || self.spec.training
@@ -88,36 +90,66 @@ spec:
             && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason
             != 'ManagedBy'))
           message: >-
-            training cannot be changed once the job exists: delete the job and create it again
+            training cannot be changed once the job exists. To continue with the change, suspend the job
+            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.training
         - rule: >-
-            self.spec.checkpoint == oldSelf.spec.checkpoint || (has(self.status) && !has(self.status.startTime)
-            && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
-            c.status == 'False' && c.reason != 'ManagedBy'))
+            (has(self.spec.checkpoint.path) == has(oldSelf.spec.checkpoint.path) && (!has(self.spec.checkpoint.path)
+            || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path) && has(self.spec.checkpoint.from)
+            == has(oldSelf.spec.checkpoint.from) && (!has(self.spec.checkpoint.from) || self.spec.checkpoint.from
+            == oldSelf.spec.checkpoint.from) && has(self.spec.checkpoint.resumeFrom) == has(oldSelf.spec.checkpoint.resumeFrom)
+            && (!has(self.spec.checkpoint.resumeFrom) || self.spec.checkpoint.resumeFrom == oldSelf.spec.checkpoint.resumeFrom)
+            && self.spec.checkpoint.everyIterations == oldSelf.spec.checkpoint.everyIterations && self.spec.checkpoint.keep
+            == oldSelf.spec.checkpoint.keep && has(self.spec.checkpoint.best) == has(oldSelf.spec.checkpoint.best)
+            && (!has(self.spec.checkpoint.best) || self.spec.checkpoint.best == oldSelf.spec.checkpoint.best)
+            && self.spec.checkpoint.retention == oldSelf.spec.checkpoint.retention && has(self.spec.checkpoint.storage)
+            == has(oldSelf.spec.checkpoint.storage) && has(self.spec.checkpoint.volumeClaimTemplate) ==
+            has(oldSelf.spec.checkpoint.volumeClaimTemplate) && (!has(self.spec.checkpoint.volumeClaimTemplate)
+            || self.spec.checkpoint.volumeClaimTemplate == oldSelf.spec.checkpoint.volumeClaimTemplate)
+            && has(self.spec.checkpoint.runDirectory) == has(oldSelf.spec.checkpoint.runDirectory) &&
+            (!has(self.spec.checkpoint.runDirectory) || self.spec.checkpoint.runDirectory == oldSelf.spec.checkpoint.runDirectory))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            checkpoint cannot be changed once the job exists: delete the job and create it again
+            checkpoint cannot be changed once the job exists, except for a larger checkpoint.storage.
+            To continue with the change, suspend the job and run `backupsync submit --resume`, or delete
+            it and create it again with checkpoint.resumeFrom set to its UID; otherwise a new job starts
+            at iteration 0
           fieldPath: .spec.checkpoint
+        - rule: >-
+            !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) || !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
+            || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
+            c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
+          message: >-
+            checkpoint.storage can only grow, because Kubernetes cannot shrink a volume
+          fieldPath: .spec.checkpoint.storage
         - rule: >-
             self.spec.security == oldSelf.spec.security || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            security cannot be changed once the job exists: delete the job and create it again
+            security cannot be changed once the job exists. To continue with the change, suspend the job
+            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.security
         - rule: >-
             self.spec.aggregation.mode == oldSelf.spec.aggregation.mode || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.mode cannot be changed once the job exists: delete the job and create it again
+            aggregation.mode cannot be changed once the job exists. To continue with the change, suspend
+            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.mode
         - rule: >-
             self.spec.aggregation.belowQuorum == oldSelf.spec.aggregation.belowQuorum || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.belowQuorum cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.belowQuorum cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.belowQuorum
         - rule: >-
             (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : 'Discard')
@@ -126,8 +158,9 @@ spec:
             && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason
             != 'ManagedBy'))
           message: >-
-            aggregation.droppedBatches cannot be changed once the job exists: delete the job and create
-            it again
+            aggregation.droppedBatches cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.droppedBatches
         - rule: >-
             (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') == (has(oldSelf.spec.aggregation.choose)
@@ -135,7 +168,9 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.choose cannot be changed once the job exists: delete the job and create it again
+            aggregation.choose cannot be changed once the job exists. To continue with the change, suspend
+            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.choose
         - rule: >-
             (has(self.spec.aggregation.skipPolicy) ? self.spec.aggregation.skipPolicy : 'Throughput')
@@ -143,39 +178,45 @@ spec:
             || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.skipPolicy cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.skipPolicy cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.skipPolicy
         - rule: >-
             self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.maxRequeues cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.maxRequeues cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.maxRequeues
         - rule: >-
             self.spec.aggregation.abandonLate == oldSelf.spec.aggregation.abandonLate || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.abandonLate cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.abandonLate cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.abandonLate
         - rule: >-
             self.spec.aggregation.nonFiniteLimit == oldSelf.spec.aggregation.nonFiniteLimit || (has(self.status)
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.nonFiniteLimit cannot be changed once the job exists: delete the job and create
-            it again
+            aggregation.nonFiniteLimit cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.nonFiniteLimit
         - rule: >-
             self.spec.aggregation.wire == oldSelf.spec.aggregation.wire || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.wire cannot be changed once the job exists: delete the job and create it again
+            aggregation.wire cannot be changed once the job exists. To continue with the change, suspend
+            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.wire
         - rule: >-
             (has(self.spec.aggregation.maxStaleness) == has(oldSelf.spec.aggregation.maxStaleness) &&
@@ -183,8 +224,9 @@ spec:
             || (has(self.status) && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.maxStaleness cannot be changed once the job exists: delete the job and create
-            it again
+            aggregation.maxStaleness cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.maxStaleness
         - rule: >-
             (has(self.spec.aggregation.localSteps) == has(oldSelf.spec.aggregation.localSteps) && (!has(self.spec.aggregation.localSteps)
@@ -192,8 +234,9 @@ spec:
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.localSteps cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.localSteps cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.localSteps
         - rule: >-
             (has(self.spec.aggregation.localState) == has(oldSelf.spec.aggregation.localState) && (!has(self.spec.aggregation.localState)
@@ -201,8 +244,9 @@ spec:
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.localState cannot be changed once the job exists: delete the job and create it
-            again
+            aggregation.localState cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.localState
         - rule: >-
             (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer)
@@ -211,8 +255,9 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.outerOptimizer cannot be changed once the job exists: delete the job and create
-            it again
+            aggregation.outerOptimizer cannot be changed once the job exists. To continue with the change,
+            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
+            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.outerOptimizer
         - rule: >-
             (has(self.spec.runPolicy.managedBy) == has(oldSelf.spec.runPolicy.managedBy) && (!has(self.spec.runPolicy.managedBy)
@@ -220,7 +265,9 @@ spec:
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            runPolicy.managedBy cannot be changed once the job exists: delete the job and create it again
+            runPolicy.managedBy cannot be changed once the job exists. To continue with the change, suspend
+            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
+            set to its UID; otherwise a new job starts at iteration 0
           fieldPath: .spec.runPolicy.managedBy
         - rule: >-
             self.spec.worker == oldSelf.spec.worker || self.spec.runPolicy.suspend || oldSelf.spec.runPolicy.suspend
@@ -2022,7 +2069,8 @@ spec:
                   from:
                     description: >-
                       Warm-starts the job from an earlier job's parameters, and from its optimizer state
-                      if that is compatible. The iteration count and the schedule start at 0.
+                      if that is compatible. The iteration count and the schedule start at 0, unlike with
+                      `resumeFrom`.
                     type: object
                     x-kubernetes-validations:
                     - rule: has(self.job) != (has(self.claim) || has(self.path))
@@ -2053,6 +2101,16 @@ spec:
                         type: string
                         minLength: 1
                         maxLength: 4096
+                  resumeFrom:
+                    description: >-
+                      On a cluster, the UID of an earlier job to continue, which may have been deleted
+                      since. This job takes over its checkpoints, with the iteration, the schedule and
+                      the position in the data. It needs the same name if they are on the job's claim,
+                      and otherwise the same `path`. To continue such a job in turn, keep the value. `submit
+                      --resume` sets it, and a local run ignores it.
+                    type: string
+                    pattern: ^[a-z0-9][a-z0-9-]*$
+                    maxLength: 63
                   everyIterations:
                     description: >-
                       Iterations between checkpoints. At most this many are lost if the aggregator fails.
@@ -2097,8 +2155,9 @@ spec:
                       On a cluster, the size of the volume that keeps the checkpoints and the model, such
                       as `10Gi`. It is short for a volumeClaimTemplate in the default StorageClass, which
                       is ReadWriteOnce, or ReadWriteMany with program.resumes. Without either field, an
-                      object store or a volume at `path`, the model is lost with the job's pods. A local
-                      run ignores it.
+                      object store or a volume at `path`, the model is lost with the job's pods. It can
+                      be raised at any time, which expands the volume if its StorageClass allows that.
+                      A local run ignores it.
                     type: string
                     maxLength: 32
                     x-kubernetes-validations:
@@ -2125,8 +2184,9 @@ spec:
                   runDirectory:
                     description: >-
                       With a chief or in a DDP job, the name of the working directory on that claim; by
-                      default the job's UID. `submit --replace` sets it to the earlier job's, and `backupsync
-                      checkpoints` lists the others.
+                      default the job's UID, or `resumeFrom`. `submit --replace` sets it to the earlier
+                      job's, and `backupsync checkpoints` lists the others. It brings only the files:
+                      to continue a job, use `resumeFrom`.
                     type: string
                     pattern: ^[a-z0-9][a-z0-9-]*$
                     maxLength: 63

@@ -1,16 +1,15 @@
 """Checks that a job's checkpoint claim, and the source claim of its warm start, are usable.
 
 A claim outlives its job, so the next job of the same name finds it with the old size, class and access modes.
-The operator never deletes a claim; it reports the mismatch and how to fix it.
+The operator expands a claim if it can, and never deletes one; it reports any other mismatch and its remedy.
 """
 
-import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import aggregator_storage
+from backupsync.kube.checkpoint_storage import aggregator_storage, requested_size, size_of
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import KIND
 from backupsync.spec.quantities import parse_quantity
@@ -59,7 +58,14 @@ def claim_problem(existing: Object, wanted: Object, uid: str) -> ClaimProblem | 
     if (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid:
         return None  # created for this job, so any difference was made by the cluster
     differences = dict(_differences(existing, wanted))
-    return ClaimProblem(DIFFERS, _mismatch_message(existing, wanted, differences)) if differences else None
+    return ClaimProblem(DIFFERS, _mismatch_message(existing, differences)) if differences else None
+
+
+def needs_expansion(existing: Object, wanted: Object, uid: str) -> bool:
+    """Whether the claim is too small for the job with this `uid`, which could otherwise use it."""
+    differences = dict(_differences(existing, wanted))
+    is_own = (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid
+    return "storage" in differences and (is_own or len(differences) == 1)
 
 
 def tracking_labels(existing: Object) -> list[str]:
@@ -92,13 +98,11 @@ def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
     modes = actual.get("accessModes") or []
     if missing := [mode for mode in requested.get("accessModes") or () if mode not in modes]:
         yield "accessModes", f"its access modes are {' and '.join(modes)}, not {' and '.join(missing)}"
-    requested_bytes = parse_quantity(_storage(requested))
-    actual_bytes = max(parse_quantity(_storage(actual)), parse_quantity(_capacity(existing)))
-    if requested_bytes > actual_bytes:
-        yield "storage", f"its size is {_storage(actual)}, not {_storage(requested)}"
+    if parse_quantity(requested_size(wanted)) > parse_quantity(size_of(existing)):
+        yield "storage", f"its size is {size_of(existing)}, not {requested_size(wanted)}"
 
 
-def _mismatch_message(existing: Object, wanted: Object, differences: Mapping[str, str]) -> str:
+def _mismatch_message(existing: Object, differences: Mapping[str, str]) -> str:
     name = existing["metadata"]["name"]
     namespace_option = f"-n {existing['metadata']['namespace']}"
     delete = f"`kubectl delete pvc {name} {namespace_option}`"
@@ -109,10 +113,8 @@ def _mismatch_message(existing: Object, wanted: Object, differences: Mapping[str
             f"it with {delete}"
         )
     expand_advice = ""
-    if differences.keys() == {"storage"}:
-        patch = {"spec": {"resources": {"requests": {"storage": str(_storage(wanted["spec"]))}}}}
-        command = f"`kubectl patch pvc {name} {namespace_option} -p '{json.dumps(patch)}'`"
-        expand_advice = f", or expand the PVC if its storage class allows that: {command}"
+    if differences.keys() == {"storage"}:  # the operator keeps trying to expand it
+        expand_advice = ", or let its StorageClass expand volumes (allowVolumeExpansion)"
     return (
         f"PVC {name} of an earlier job already exists, and {text}. Change the manifest to match the "
         f"PVC{expand_advice}, or have it recreated: {delete} deletes it together with the checkpoints of "
@@ -127,14 +129,6 @@ def _is_unbound(existing: Object) -> bool:
 def _requested_class(existing: Object) -> str:
     """Return the storage class from the claim's template; the spec may hold a default of the API server."""
     return str((existing["metadata"].get("annotations") or {}).get(names.CLASS_ANNOTATION) or "")
-
-
-def _storage(spec: Object) -> object:
-    return ((spec.get("resources") or {}).get("requests") or {}).get("storage", "0")
-
-
-def _capacity(existing: Object) -> object:
-    return ((existing.get("status") or {}).get("capacity") or {}).get("storage", "0")
 
 
 async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) -> bool:

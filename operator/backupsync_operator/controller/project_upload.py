@@ -15,7 +15,9 @@ from backupsync.lifecycle.types import ReplicaId
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims, missing_objects
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
+from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.executor import MAX_BACKOFF_SECONDS, SHORT_BACKOFF_SECONDS
+from backupsync_operator.controller.resumed_jobs import check_claim_exists
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
@@ -36,10 +38,11 @@ class IncompleteUpload(NamedTuple):
 class ProjectUploads:
     """Creates, watches and deletes the upload pods of jobs."""
 
-    def __init__(self, api: Api, store: InformerCache, children: ChildObjects) -> None:
+    def __init__(self, api: Api, store: InformerCache, children: ChildObjects, claims: ClaimUpdater) -> None:
         self._api = api
         self._store = store
         self._children = children
+        self._claims = claims
 
     async def reconcile(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
         """Return None if the job may start. Raises a transient ApiError."""
@@ -75,6 +78,8 @@ class ProjectUploads:
         try:
             with suppress(checkpoint_claims.WarmStartSourceRunning):
                 await checkpoint_claims.check_warm_start(self._api, context)
+            await check_claim_exists(self._api, context)
+            await self._claims.update(record, context)
             for claim in claims:
                 await self._children.ensure(record, claim)
                 self._children.check_claim(record, context)

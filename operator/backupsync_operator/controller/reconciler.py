@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from msgspec import ValidationError
+from msgspec import ValidationError, structs
 
 import backupsync
 from backupsync import reasons
@@ -36,6 +36,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller import suspected_nodes
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
+from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.eviction_protection import protect_workers
 from backupsync_operator.controller.executor import Executor
 from backupsync_operator.controller.job_spec import InvalidSpec, job_context, job_of, resolve_shards
@@ -126,7 +127,8 @@ class Reconciler:
         self._writer = StatusWriter(api, clock)
         children = ChildObjects(api, cache, operator_key)
         self._executor = Executor(api, cache, children, pollers, events)
-        self._uploads = ProjectUploads(api, cache, children)
+        self._claims = ClaimUpdater(api, cache, events)
+        self._uploads = ProjectUploads(api, cache, children, self._claims)
         self._placeholders = Placeholders(cache, children, settings.notice_keys, wake)
         self._kueue = WorkloadReconciler(api, cache, clock, events) if settings.kueue else None
         self._records: dict[Key, JobRecord] = {}
@@ -189,6 +191,8 @@ class Reconciler:
             self._note_edit(record, job, generation)
         if earlier_uid := planner_state.earlier_uid(record.memory, record.uid):
             self._adopt_restored(record, job, earlier_uid)
+        elif job.spec.checkpoint.resume_from:  # its aggregator reports the earlier job's uid
+            record.memory = structs.replace(record.memory, restored_as=record.uid)
         if incomplete := await self._uploads.reconcile(record, self._context(record, job)):
             await self._writer.refuse(record, generation, incomplete.reason, incomplete.message)
             return _Blocked(incomplete.requeue_after)
@@ -229,6 +233,7 @@ class Reconciler:
         placeholders_after = await self._placeholders.sync(
             record, context, self._records.values(), self._clock(), may_create=observation.grant.placeable
         )
+        claim_after = await self._claims.update(record, context)
         try:
             retry_after = await self._executor.execute(record, planned, context)
         finally:
@@ -239,6 +244,7 @@ class Reconciler:
             planned.requeue_after,
             retry_after,
             placeholders_after,
+            claim_after,
             observation.grant.again,
             0.0 if must_update_workload else None,
             pod_observer.EVENT_READ_SECONDS if observation.needs_pod_events else None,

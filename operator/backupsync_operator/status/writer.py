@@ -93,6 +93,10 @@ class JobRecord:
         """The numbers of the placeholders that were deleted so as not to take the room of another move."""
         self.shared_claim: tuple[int, bool] | None = None
         """An epoch, and whether the user's PVC to which that aggregator writes is ReadWriteMany."""
+        self.claim_retry_at = 0.0
+        """Loop time before which the checkpoint claim is not patched again, after a failure."""
+        self.claim_refusal = ""
+        """The last reported refusal to expand that claim."""
         self._job: tuple[object, BackupSyncJob] | None = None
 
     @property
@@ -116,6 +120,7 @@ class JobRecord:
         self.untried = self.untried and self.generation == 0
         self.generation = generation
         self.validated = frozenset()
+        self.claim_retry_at = 0.0
         for tries in (self.tries, self.surges):
             tries.rejections = ()
             tries.until = 0.0
