@@ -68,11 +68,22 @@ def newest():
             iteration, epoch, again = (int(part or 0) for part in match.groups())
             found.append(((epoch, iteration, again), os.path.join(root, name)))
     return max(found)[1] if found else None
+def has_final_model():
+    # A job that was resumed after it had succeeded keeps its earlier model until it succeeds again.
+    model = os.path.join(root, MODELS[0])
+    if not os.path.exists(model):
+        return False
+    folder = newest()
+    if kind == "finished" or folder is None:
+        return True
+    epoch = re.fullmatch(PATTERN, os.path.basename(folder))[2]
+    claim = os.path.join(root, "claims", f"epoch-{epoch}.json")
+    return not os.path.exists(claim) or os.path.getmtime(model) >= os.path.getmtime(claim)
 def opened():
     if kind.endswith("best"):
         best = os.path.join(root, BEST)
         return [(BEST, open(best, "rb"))] if os.path.exists(best) else sys.exit(f"{root}: {NO_BEST}")
-    if kind != "newest" and os.path.exists(os.path.join(root, MODELS[0])):
+    if kind != "newest" and has_final_model():
         there = [n for n in MODELS if os.path.exists(os.path.join(root, n))]
         return [(n, open(os.path.join(root, n), "rb")) for n in there]
     folder = newest()

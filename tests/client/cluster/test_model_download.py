@@ -143,6 +143,20 @@ def test_the_latest_run_on_a_shared_claim_is_read(tmp_path, path):
     assert [file.name for file in files] == [MODEL, AVERAGED]
 
 
+def test_a_deleted_job_does_not_return_the_model_of_the_job_that_it_had_resumed(tmp_path):
+    import os
+
+    succeeded = CheckpointDirectory(tmp_path / "claim" / "uid", 3)
+    succeeded.claim(1, "uid")
+    succeeded.save_files(partial(write_models, trained(ema=False)))
+    os.utime(succeeded.path / MODEL, (1000, 1000))
+    resumed = CheckpointDirectory(succeeded.path, 3)
+    resumed.claim(2, "later")
+    resumed.save(8, trained(ema=True), {})
+    files = fetched(tmp_path, tmp_path / "claim", kind="retained", averaged=True)
+    assert [file.name for file in files] == [MODEL, AVERAGED]
+
+
 @pytest.mark.parametrize(("made", "message"), [(True, "no checkpoint in"), (False, "there is no directory")])
 def test_a_missing_checkpoint_is_reported(tmp_path, made, message):
     if made:
