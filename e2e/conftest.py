@@ -20,6 +20,7 @@ from support.diagnostics import collect
 from support.fault_injection import FaultInjector
 from support.namespace import Namespace, NodeLabel, name_for
 from support.operator import NAMESPACE, Operator
+from support.s3 import S3Server, moto_server
 from support.shards import partition, shard_index
 from support.warning_events import unexpected
 
@@ -175,6 +176,15 @@ def cli(ns: Namespace, tmp_path: Path) -> Iterator[Cli]:
     commands = Cli(ns, tmp_path)
     yield commands
     commands.close()
+
+
+@pytest.fixture
+def store(ns: Namespace, faults: FaultInjector) -> Iterator[S3Server]:
+    """An S3 server that pods reach, with its credentials in the Secret `store`."""
+    with moto_server(faults.address) as server:
+        literals = (f"--from-literal={name}={value}" for name, value in server.environment.items())
+        ns.api.kubectl("--namespace", ns.name, "create", "secret", "generic", "store", *literals)
+        yield server
 
 
 @pytest.fixture

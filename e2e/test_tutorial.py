@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,10 +15,9 @@ from torch import nn
 from backupsync.trace import Iteration
 from support.api import name_of
 from support.cli import Cli
-from support.fault_injection import FaultInjector
 from support.manifest import endless, pod_template
 from support.namespace import Namespace
-from support.s3 import S3Server, moto_server
+from support.s3 import S3Server
 from support.stragglers import event_ranks, membership
 from support.trace_invariants import accepted_by, check_rounds
 from support.traces import read_traces
@@ -27,15 +25,6 @@ from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 ROOT = Path(__file__).parents[1]
 TUTORIAL = ROOT / "docs" / "guide" / "first-job-on-a-cluster.md"
-
-
-@pytest.fixture
-def store(ns: Namespace, faults: FaultInjector) -> Iterator[S3Server]:
-    """An S3 server that pods reach, with its credentials in the Secret `store`."""
-    with moto_server(faults.address) as server:
-        literals = (f"--from-literal={name}={value}" for name, value in server.environment.items())
-        ns.api.kubectl("--namespace", ns.name, "create", "secret", "generic", "store", *literals)
-        yield server
 
 
 def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, str]) -> str:

@@ -166,7 +166,10 @@ class ClusterBackend(Struct, frozen=True):
 
 def _changed(job: Job, change: str) -> CommandResult:
     if job.finished:
-        change = f"has already ended ({job.state}), so the change has no effect"
+        change = (
+            f"has already ended ({job.state}), so the change has no effect; `backupsync submit --resume` "
+            "continues it from its latest checkpoint"
+        )
     return CommandResult(text=[f"job {job.name}: {change}"], data=job)
 
 

@@ -153,20 +153,25 @@ class Client:
         check_on_server(self._connection, submission)
         return check_references(self._connection, submission.job, submission.others, required)
 
-    def replace(self, submission: Submission, progress: UploadProgress | None = None) -> tuple[Job, str]:
+    def replace(
+        self, submission: Submission, progress: UploadProgress | None = None, *, resume: bool = False
+    ) -> tuple[Job, str]:
         """Like `send`, but first delete a finished or suspended job with the same name, and keep its files.
 
         Args:
             submission: The result of `read_submission`.
             progress: As for `send`.
+            resume: Continue the earlier job from its latest checkpoint, also if it has been deleted.
 
         Returns:
-            The new job, and a sentence about the earlier job's files, which is empty if there was no job.
+            The new job, and a sentence about the earlier job and its files, which is empty if there was none.
 
         Raises:
             Conflict: The earlier job has not stopped, or its storage does not fit the new job.
+            NotFound: With `resume`, there is neither an earlier job nor a checkpoint of one.
+            BackupSyncError: With `resume`, the manifest changes a setting that must stay the same.
         """
-        return replace_job(self._connection, submission, progress)
+        return replace_job(self._connection, submission, progress, resume=resume)
 
     def get(self, name: str) -> Job:
         """Get a job.

@@ -10,7 +10,7 @@ from msgspec import Struct, structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
+from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, sharing_problem
 from backupsync.kube.template_validation import (
     check_fields,
     container_of,
@@ -45,7 +45,11 @@ _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict")
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
 OPTIONAL_UPLOAD_SECONDS: Final = 120.0
 """How long to wait for the upload pod if the job can also be submitted with fewer files."""
-_NEWER_FIELDS: Final = {"spec.program.archive": "this project", "spec.checkpoint.runDirectory": "--replace"}
+_NEWER_FIELDS: Final = {
+    "spec.program.archive": "this project",
+    "spec.checkpoint.runDirectory": "--replace",
+    "spec.checkpoint.resumeFrom": "--resume",
+}
 
 
 class Submission(Struct, frozen=True, kw_only=True):
@@ -108,7 +112,7 @@ def read_submission(
     warnings += [*gpu_warnings(checked), *(warning.message for warning in template_warnings(checked))]
     if problems := [*template_problems(checked), *invalid]:
         raise ManifestError(str(manifest), problems)
-    if problem := sharing_problem(checked):
+    if problem := sharing_problem(checked) or resume_problem(checked):
         raise BackupSyncError(f"{manifest}: {problem}")
     place = checkpoint_location(checked, "UID")
     if not place.durable:
@@ -226,8 +230,9 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
     what = f"job {submission.name} in namespace {namespace}"
     if not check_on_server(connection, submission):
         raise Conflict(
-            f"{what}: already exists; delete it first (`backupsync delete {submission.name} --cluster -n "
-            f"{namespace}`), choose another metadata.name (--name), or pass --replace to keep its files"
+            f"{what}: already exists; pass --resume to continue it, pass --replace to start over and keep "
+            "its files, choose another metadata.name (--name), or delete it first (`backupsync delete "
+            f"{submission.name} --cluster -n {namespace}`)"
         )
     for document in submission.others:
         with_retries(partial(_apply, connection, document, namespace))

@@ -1,5 +1,6 @@
-"""`submit` against an API server: Secrets and claims, and `--replace`."""
+"""`submit` against an API server: Secrets and claims, `--replace` and `--resume`."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,12 @@ from documents import manifest_text
 from message_facts import mentions
 from typer.testing import CliRunner
 
+from backupsync.checkpoints.layout import ClaimOwner
+from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location
 from backupsync_client.cli.app import app
+from backupsync_client.cluster import resume
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job
 
 from .cluster_objects import JOBS
@@ -126,7 +131,6 @@ def test_an_interrupted_replacement_can_be_repeated(fake):
     [
         ("Running", "", "backupsync suspend"),
         ("Failed", "--secret hub", "Secret hub"),
-        ("Failed", "--storage 20Gi", "--storage 10Gi"),
         ("Failed", "--ddp --script-resumes", "ReadWriteMany"),
     ],
 )
@@ -139,8 +143,11 @@ def test_a_refused_replacement_changes_nothing(fake, state, options, remedy):
 def test_a_replacement_compares_its_storage_with_the_claim(fake):
     earlier_job(fake, "--storage 2Gi")
     Path("job.yaml").write_text(manifest_text("workers: 1"))
+    before = fake.objects
+    fake.refusals.append(("PATCH", CLAIM, 403, status(403, "Forbidden", "must support resize")))
     refused = submit("--replace --name train --set checkpoint.storage=3Gi", "job.yaml")
-    assert mentions(refused.stderr, "has 2Gi", "asks for 3Gi")
+    assert mentions(refused.stderr, "has 2Gi", "asks for 3Gi", "must support resize", "--storage 2Gi")
+    assert fake.objects == before
     assert submit("--replace --name train --set checkpoint.storage=2Gi", "job.yaml").exit_code == 0
     assert fake.objects[JOB]["spec"]["checkpoint"] == {"storage": "2Gi"}
 
@@ -148,3 +155,107 @@ def test_a_replacement_compares_its_storage_with_the_claim(fake):
 def test_replace_also_submits_the_first_job(fake):
     assert submit("--replace").exit_code == 0
     assert "runDirectory" not in fake.objects[JOB]["spec"]["checkpoint"]
+
+
+def test_a_replacement_may_ask_for_more_if_the_claim_can_be_expanded(fake):
+    earlier_job(fake, "--storage 2Gi")
+    assert submit("--replace --storage 3Gi").exit_code == 0
+
+
+TRAINED = {"state": "Failed", "progress": {"iteration": 40}}
+ON_CLAIM = "--name train --set checkpoint.storage=10Gi"
+
+
+def failed_job(fake, options, target="train.py"):
+    """Leave a job that has failed after it trained, and its claim."""
+    Path("job.yaml").write_text(manifest_text("workers: 1"))
+    assert submit(options, target).exit_code == 0
+    job = parse_job(fake.put(JOB, fake.objects[JOB] | {"status": TRAINED}))
+    if job.spec.claim_template:
+        fake.put(CLAIM, job.spec.claim_template | {"metadata": {}})
+    return job
+
+
+@pytest.mark.parametrize(
+    ("options", "target"),
+    [
+        (ON_CLAIM, "job.yaml"),
+        ("--name train --set checkpoint.path=s3://bucket/run", "job.yaml"),
+        ("", "train.py"),
+        ("--ddp --script-resumes", "train.py"),
+    ],
+    ids=["claim", "object store", "chief", "ddp"],
+)
+def test_a_job_is_resumed_again_and_again_in_its_first_directory(fake, options, target):
+    before = failed_job(fake, options, target)
+    for successor in ("second", "third"):
+        result = submit(f"--resume {options}", target)
+        assert result.exit_code == 0 and mentions(result.stderr, "resumes", "uid-train")
+        resumed = fake.objects[JOB]
+        assert resumed["spec"]["checkpoint"]["resumeFrom"] == "uid-train"
+        assert checkpoint_location(parse_job(resumed), successor) == checkpoint_location(before, "uid-train")
+        fake.put(JOB, resumed | {"metadata": resumed["metadata"] | {"uid": successor}, "status": TRAINED})
+
+
+def test_a_resumed_script_keeps_the_directory_that_a_replacement_gave_it(fake):
+    failed_job(fake, "--set checkpoint.runDirectory=oldest")
+    assert submit("--resume").exit_code == 0
+    checkpoint = parse_job(fake.objects[JOB]).spec.checkpoint
+    assert (checkpoint.resume_from, checkpoint.run_directory) == ("uid-train", "oldest")
+
+
+@pytest.mark.parametrize(
+    ("change", "facts"),
+    [
+        ("--set training.seed=7", ("spec.training.seed = 7", "seed 0", "--replace")),
+        ("--set checkpoint.path=elsewhere", ("elsewhere", "keep the earlier spec.checkpoint")),
+        ("--replace", ("--replace", "only one")),
+    ],
+)
+def test_a_refused_resume_changes_nothing(fake, change, facts):
+    failed_job(fake, ON_CLAIM, "job.yaml")
+    before = fake.objects
+    refused = submit(f"--resume {ON_CLAIM} {change}", "job.yaml")
+    assert refused.exit_code == 2 and mentions(refused.stderr, *facts) and fake.objects == before
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "target", "fact"),
+    [
+        ("--name train", ON_CLAIM, "job.yaml", "kept no checkpoints"),
+        ("--ddp", "--ddp", "train.py", "--script-resumes"),
+        ("", "--ddp --script-resumes", "train.py", "without DDP mode"),
+    ],
+)
+def test_a_job_that_could_only_start_over_is_not_resumed(fake, earlier, later, target, fact):
+    failed_job(fake, earlier, target)
+    before = fake.objects
+    assert mentions(submit(f"--resume {later}", target).stderr, fact) and fake.objects == before
+
+
+def test_a_job_that_has_not_trained_starts_over_and_says_so(fake):
+    earlier_job(fake, state="Failed")
+    assert mentions(submit("--resume").stderr, "had not trained")
+    assert "resumeFrom" not in fake.objects[JOB]["spec"]["checkpoint"]
+
+
+def test_a_deleted_job_is_resumed_from_the_annotation_on_its_claim(fake):
+    assert mentions(submit("--resume").stderr, "does not exist", "without --resume")
+    claim = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}}
+    fake.put(CLAIM, claim | {"metadata": {}})
+    assert mentions(submit("--resume").stderr, "backupsync checkpoints train", "checkpoint.resumeFrom=UID")
+    fake.put(CLAIM, claim | {"metadata": {"annotations": {names.RESUME_ANNOTATION: "first"}}})
+    assert submit("--resume").exit_code == 0
+    assert fake.objects[JOB]["spec"]["checkpoint"]["resumeFrom"] == "first"
+
+
+def test_a_deleted_job_is_resumed_from_the_claims_in_its_object_store(fake, tmp_path, monkeypatch):
+    monkeypatch.setattr(resume, "ObjectStore", lambda _: ObjectStore(f"file://{tmp_path}/run"))
+    Path("job.yaml").write_text(manifest_text("workers: 1"))
+    options = "--resume --name train --set checkpoint.path=s3://bucket/run"
+    assert mentions(submit(options, "job.yaml").stderr, "has no checkpoints")
+    Path("run/claims").mkdir(parents=True)
+    owner = ClaimOwner(job="second", run="first").text("a-host")
+    Path("run/claims/epoch-00000002.json").write_text(json.dumps({"epoch": 2, "owner": owner}))
+    assert submit(options, "job.yaml").exit_code == 0
+    assert fake.objects[JOB]["spec"]["checkpoint"]["resumeFrom"] == "first"

@@ -30,6 +30,14 @@ _Replace = Annotated[
         "same working directory, with the new code.",
     ),
 ]
+_Resume = Annotated[
+    bool,
+    typer.Option(
+        "--resume",
+        help="Continue a finished, suspended or deleted job with this name from its latest checkpoint, for "
+        "example with corrected code or more iterations.",
+    ),
+]
 _Follow = Annotated[
     bool,
     typer.Option(
@@ -59,6 +67,7 @@ def submit(
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TEXT,
     standalone: _Standalone = False,
+    resume: _Resume = False,
 ) -> None:
     """Submit a job and its training code to a Kubernetes cluster.
 
@@ -76,6 +85,8 @@ def submit(
             "--standalone: applies only to `backupsync run`, because each worker on a cluster is a node of "
             "its own; omit the option, and let the script take its rank from RANK and its GPU from LOCAL_RANK"
         )
+    if replace and resume:
+        raise BackupSyncError("--replace starts a job over, and --resume continues it; use only one of them")
     source = job_options.source(pods.processes)
     selection = uploads.selection(source, dry_run=dry_run)
     read = partial(submission_of, source, pods, namespace=target.namespace)
@@ -84,8 +95,8 @@ def submit(
         _print_objects(submission, output)
         print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
         _print_notes([*submission.remarks, submission.note])
-        if replace:
-            _print_notes(["this output is for a new job, without --replace"])
+        if replace or resume:
+            _print_notes([f"this output is for a new job, without {'--resume' if resume else '--replace'}"])
         return
     with target.client() as client:
 
@@ -96,7 +107,7 @@ def submit(
             )
 
         job = with_fallback(
-            pack, partial(_send, client, pods, replace), lambda why: _print_notes(why.splitlines())
+            pack, partial(_send, client, pods, replace, resume), lambda why: _print_notes(why.splitlines())
         )
         if follow:
             job = _follow(client.within(job.namespace), job, target)
@@ -140,17 +151,17 @@ def wait(
         typer.echo(f"job {job}: deleted" if state == "deleted" else job_line(reached))
 
 
-def _send(client: Client, pods: PodOptions, replace: bool, submission: Submission) -> Job:
+def _send(client: Client, pods: PodOptions, replace: bool, resume: bool, submission: Submission) -> Job:
     _print_notes([*submission.remarks, *client.check(submission, pods.references)])
     with upload_progress(submission.archive) as progress:
-        if replace:
-            job, files = client.replace(submission, progress)
+        if replace or resume:
+            job, about_earlier_job = client.replace(submission, progress, resume=resume)
         else:
             job = client.send(submission, progress)
-            files = ""
+            about_earlier_job = ""
     place = f"namespace {job.namespace} of context {client.context}"
-    if files:
-        print_message(f"job {job.name}: deleted the earlier job with this name; {files}")
+    if about_earlier_job:
+        print_message(f"job {job.name}: {about_earlier_job}")
     print_message(f"job {job.name}: submitted to {place}; program: {submission.program_source}")
     _print_notes([submission.note])
     return job
