@@ -62,7 +62,8 @@ CHECKPOINTS_DOOMED = groups.ACCEPTED.declare(
     "CheckpointsDoomed",
     "The job is running and stays accepted, but its PVC has been or is being deleted. Training fails as "
     "[NoCheckpoint](#nocheckpoint) when the aggregator's pod ends, and the job cannot be suspended.",
-    remedy="Download the model now with the command in the message, then recreate the job.",
+    remedy="Download the model now with the command in the message, then start a new job from it with "
+    "`training.initFrom`. `checkpoint.resumeFrom` cannot continue this job once its PVC is gone.",
     also=[groups.EVENTS],
 )
 MANAGED_BY = groups.ACCEPTED.declare(

@@ -2,6 +2,11 @@
 
 from backupsync.reasons import groups
 
+_RESUME = (
+    "To continue from the latest checkpoint, use `--resume` or "
+    "[`checkpoint.resumeFrom`](../advanced/start-and-resume.md#resume-a-job-on-a-cluster)."
+)
+
 NOT_FINISHED = groups.SUCCEEDED.declare("NotFinished", "The job has not finished yet.", also=[groups.FAILED])
 COMPLETED = groups.SUCCEEDED.declare(
     "Completed",
@@ -28,7 +33,7 @@ BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "gradients in between. Deletions, evictions and lost nodes never count. The message has the termination "
     "message of the last attempt, usually your program's traceback. In a DDP job, the limit applies to the "
     "total of [the restarts that count](ddp.md#lost-and-slow-workers).",
-    remedy="Read `backupsync logs NAME --rank R`.",
+    remedy=f"Read `backupsync logs NAME --rank R`. {_RESUME}",
 )
 AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "AggregatorBackoffLimitExceeded",
@@ -58,14 +63,14 @@ PROGRAM_BROKEN = groups.FAILED.declare(
     "Your program raised the same error twice (in two workers, or again in a new attempt) before any worker "
     "had computed a gradient, so retrying cannot help.",
     remedy="The message ends with your traceback. Fix the program or its input, then delete and recreate "
-    "the job.",
+    f"the job. {_RESUME}",
 )
 PROGRAM_REFUSED = groups.FAILED.declare(
     "ProgramRefused",
     "Your program is unusable, and retrying cannot help: it cannot be imported, rejects its command line, "
     "never joins, has no trainable parameters, or an optimizer gets an invalid argument.",
     remedy="The message names the problem. Fix the program or the manifest, then delete and recreate the "
-    "job.",
+    f"job. {_RESUME}",
 )
 GPU_UNUSABLE = groups.FAILED.declare(
     "GpuUnusable",
@@ -90,9 +95,9 @@ CANNOT_WRITE = groups.FAILED.declare(
     "The checkpoint directory is not writable or has no room for the model, or a volume in your template "
     "holds the checkpoints of another job (or of an earlier job of this name). A job never silently resumes "
     "from those.",
-    remedy="Give the volume [the size](../advanced/volume-size.md) in the message. For another job's "
-    "checkpoints, choose another `spec.checkpoint.path`, or move them away. Otherwise check permissions: "
-    "pods run "
+    remedy="Give the volume [the size](../advanced/volume-size.md) in the message. To continue the other "
+    "job, set `spec.checkpoint.resumeFrom` to the UID in the message. To start over, choose another "
+    "`spec.checkpoint.path`, or move its checkpoints away. Otherwise check permissions: pods run "
     "as 65532 with `fsGroup` 65532 unless the template overrides that, and NFS may squash the uid.",
 )
 BAD_INPUT = groups.FAILED.declare(
@@ -104,7 +109,8 @@ NO_CHECKPOINT = groups.FAILED.declare(
     "NoCheckpoint",
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
     "pod, deleted, or [not restored](../advanced/restore-a-job.md). With a chief: the chief was "
-    "restarted, and its script did not resume. A job never silently restarts from iteration 0.",
+    "restarted, and its script did not resume. With `checkpoint.resumeFrom`: the job with that UID has left "
+    "no checkpoint here. A job never silently restarts from iteration 0.",
     remedy="With a chief, make the script save checkpoints and load the latest one. Give the next job "
     "a [volume](../guide/operations.md#checkpoints-and-volumes), such as `checkpoint.storage: 10Gi`. If the "
     "checkpoints exist elsewhere, name them in its `checkpoint.from`.",
@@ -136,7 +142,7 @@ BATCH_SIZE_CHANGED = groups.FAILED.declare(
     "BatchSizeChanged",
     "The job resumed with another batch size, and cannot continue at the same example: its data is a stream, "
     "or a worker's version is too old. The checkpoint is unchanged.",
-    remedy="Use `backupsync run --resume` with the `batchSize` that the message names, or start a new job "
+    remedy="Use `--resume` with the `batchSize` that the message names, or start a new job "
     "with `training.initFrom`.",
 )
 DIVERGED = groups.FAILED.declare(
@@ -151,7 +157,7 @@ SCRIPT_FAILED = groups.FAILED.declare(
     "checkpoint are kept. A chief's script fails the job as soon as it raises or exits with a code of its "
     "own. In a DDP job, the message names the rank that failed first.",
     remedy="The message has the traceback. Without a chief or DDP, `backupsync get-model NAME` works. "
-    "Locally, fix the script and run with `--resume`.",
+    f"Otherwise, fix the script. {_RESUME}",
 )
 DDP_WORKER_LOST = groups.FAILED.declare(
     "DdpWorkerLost",
@@ -179,7 +185,7 @@ SCRIPT_INTERRUPTED = groups.FAILED.declare(
 DEADLINE_EXCEEDED = groups.FAILED.declare(
     "DeadlineExceeded",
     "The job was active for longer than `spec.runPolicy.activeDeadlineSeconds`, not counting suspension.",
-    remedy="Set a longer deadline in the next job. The latest checkpoint remains valid.",
+    remedy=f"Set a longer deadline in the next job. {_RESUME}",
 )
 PENDING_DEADLINE_EXCEEDED = groups.FAILED.declare(
     "PendingDeadlineExceeded",

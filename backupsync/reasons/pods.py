@@ -111,16 +111,17 @@ FLAVOR_UNKNOWN = groups.PODS.declare(
 )
 NOTHING_TO_BEGIN_WITH = groups.PODS.declare(
     "NothingToBeginWith",
-    "The PVC that `checkpoint.from` names does not exist, or is being deleted. No pod is started.",
+    "The PVC that `checkpoint.from` names does not exist, or is being deleted. Or the job has "
+    "`checkpoint.resumeFrom`, but no PVC of an earlier job with its name exists. No pod is started.",
     remedy="Name the PVC that holds the checkpoints, or create it; the operator retries with a backoff of "
     "up to a minute. A job that was not accepted can be edited; otherwise delete and recreate it.",
 )
 EARLIER_JOB_TRAINS = groups.PODS.declare(
     "EarlierJobTrains",
-    "The job that `checkpoint.from` names has not ended. This job starts no pod, and waits for that job's "
-    "final checkpoint.",
-    remedy="Wait. To start from its latest checkpoint right away, name its PVC in `checkpoint.from.claim` "
-    "instead.",
+    "The job that `checkpoint.from` or `checkpoint.resumeFrom` names has not ended. This job starts no pod, "
+    "and waits for that job's final checkpoint.",
+    remedy="Wait. To start from its latest weights right away, name its PVC in `checkpoint.from.claim` "
+    "instead. With `resumeFrom`, delete the earlier job if it is suspended, as it could write again.",
 )
 NAME_TAKEN = groups.PODS.declare(
     "NameTaken",

@@ -8,7 +8,7 @@ DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
     "counts `epochs` fails with this reason and keeps its checkpoint, unless it was stopped between two "
     "epochs and an epoch has as many mini-batches as before. Any other job continues after as many examples, "
     "so the rest of its epoch repeats some examples and leaves out others.",
-    remedy="If the job has failed, use `backupsync run --resume` with the original data, which loses "
+    remedy="If the job has failed, continue it with `--resume` and the original data, which loses "
     "nothing, or with `iterations` or `examples`. To use every example of the new data, start a new job with "
     "`training.initFrom`; `--replace` starts over.",
     also=[groups.FAILED],

@@ -22,7 +22,7 @@ ROUTE: Final = "/project"
 IDLE_SECONDS: Final = 600.0
 """An upload that sends nothing for this long has failed."""
 _CHUNK_BYTES: Final = 1 << 20
-_REMEDY: Final = "delete the job and submit it again"
+_REMEDY: Final = "submit the job again, with --resume to continue from its latest checkpoint"
 
 
 def project_token(key: bytes) -> str:
