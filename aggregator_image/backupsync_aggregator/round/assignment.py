@@ -123,6 +123,7 @@ def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") ->
     elif not small_batches.on_worker_lost(state, assignment, why):
         retried = state.tickets.record_loss(assignment.ticket, requeued=assignment.requeued)
         if not retried:
+            state.skipped_tickets.append(assignment.ticket)
             state.record(skipped_batch_line(state, assignment.ticket, why))
     state.needs_assignment = True
     if notify:

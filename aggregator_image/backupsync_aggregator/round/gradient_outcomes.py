@@ -244,6 +244,7 @@ def _count_unreadable(state: State, worker: WorkerState, assignment: Assignment,
     rank = worker.member.rank
     retried = state.tickets.unreadable(ticket, rank, state.roster.live, requeued=assignment.requeued)
     if not retried:
+        state.skipped_tickets.append(ticket)
         state.record(skipped_batch_line(state, ticket, why))
 
 
@@ -262,6 +263,7 @@ def _refuse(
     )
     state.record(gradient_line(state, worker, assignment, Outcome.REFUSED, reason=reason, commit=commit))
     if reason is Reason.NOT_FINITE:
+        state.non_finite_tickets.append(assignment.ticket)
         state.non_finite_streak += 1
         if state.non_finite_streak >= state.spec.aggregation.non_finite_limit:
             end(state, "Failed", reasons.DIVERGED, _describe_divergence(state))

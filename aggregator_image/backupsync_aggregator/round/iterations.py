@@ -38,6 +38,8 @@ def complete(state: State) -> None:
     state.examples += sum(contribution.examples for contribution in contributions)
     state.iteration_began = state.now
     state.contributions.clear()
+    state.skipped_tickets.clear()
+    state.non_finite_tickets.clear()
     state.arrivals.clear()
     state.announcements = 0
     state.losses.clear()

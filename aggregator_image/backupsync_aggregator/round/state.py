@@ -131,6 +131,10 @@ class State:
         self.iteration_began = now
         self.contributions: list[Contribution] = []
         """The accepted gradients, by place."""
+        self.skipped_tickets: list[int] = []
+        """The tickets that were skipped after too many retries."""
+        self.non_finite_tickets: list[int] = []
+        """The tickets whose gradients were not finite."""
         self.arrivals: dict[MemberId, tuple[float, Assignment]] = {}
         """When each of them was accepted, and its assignment."""
         self.accepted_ranks: dict[int, MemberId] = {}

@@ -31,6 +31,7 @@ from backupsync_aggregator.round.data_position import Batching, Remainder
 from backupsync_aggregator.round.effects import Dismiss, Effect
 from backupsync_aggregator.round.job_length import examples_total, iterations_total
 from backupsync_aggregator.round.state import Origin, Plateau, State
+from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.round.trace_lines import warning_line
 from backupsync_aggregator.round.worker_state import MemberView
 
@@ -158,6 +159,18 @@ class Round:
     def returned(self) -> tuple[int, ...]:
         """The unfinished tickets, which a resumed job assigns first."""
         return self._state.unfinished_tickets()
+
+    @property
+    def given_up(self) -> GivenUp:
+        """The tickets that were given up since the last update, and that a resumed job tries again.
+
+        Only an update shows that the fault was in those mini-batches. Without one, it may be in the program,
+        which is then corrected.
+        """
+        state = self._state
+        if state.conclusion is not None and state.conclusion.outcome == "Succeeded":
+            return GivenUp()
+        return GivenUp(tuple(state.skipped_tickets), tuple(state.non_finite_tickets))
 
     @property
     def iterations_total(self) -> int | None:

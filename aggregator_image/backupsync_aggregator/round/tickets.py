@@ -7,6 +7,7 @@ and no ticket can be accepted twice. Requeued tickets are assigned first, so tha
 import bisect
 from collections.abc import Iterable
 from hashlib import blake2b
+from typing import NamedTuple
 
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 
@@ -17,6 +18,14 @@ def runs_to_the_end(seed: int, ticket: int) -> bool:
     The answer depends only on (seed, ticket), so the step times of these tickets are an uncensored sample.
     """
     return blake2b(b"to-the-end:%d:%d" % (seed, ticket), digest_size=1).digest()[0] % FULL_BATCH_SHARE == 0
+
+
+class GivenUp(NamedTuple):
+    """Tickets that are not assigned again, although their gradients were never applied."""
+
+    skipped: tuple[int, ...] = ()
+    """Those that no worker could finish within `maxRequeues` retries."""
+    not_finite: tuple[int, ...] = ()
 
 
 class TicketAllocator:

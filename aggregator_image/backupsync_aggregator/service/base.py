@@ -53,6 +53,7 @@ from backupsync_aggregator.round import AnyRound, Origin, Round, VirtualRound
 from backupsync_aggregator.round.data_position import Batching, Remainder
 from backupsync_aggregator.round.events import Event
 from backupsync_aggregator.round.state import Plateau
+from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import AnyChiefStore, Store, StoreFactory
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
@@ -317,13 +318,16 @@ class Service(ABC):
     def _progress(self) -> dict[str, Any]:
         """Return the part of a checkpoint that is not tensors."""
         unwritten = self._saver.best.unwritten
+        given_up = self._round.given_up if isinstance(self._round, Round) else GivenUp()
+        counters = self._recorder.counters
+        counters = msgspec.structs.replace(counters, left_out=counters.left_out - len(given_up.skipped))
         return {
             "iteration": self._round.iteration,
             "examples": self._round.examples,
             "next_ticket": self._round.next_ticket,
             "next_offset": self._round.next_offset,
             "divided_batch_size": self._spec.training.min_batch_size and self._spec.training.batch_size,
-            "returned": list(self._round.returned),
+            "returned": sorted({*self._round.returned, *given_up.skipped, *given_up.not_finite}),
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
@@ -338,7 +342,7 @@ class Service(ABC):
             "program": self._program.digests,
             "linear_levels": self._executor.linear_levels,
             "schedule": self._schedule.state(),
-            "account": self._recorder.counters.dump(),
+            "account": counters.dump(),
         }
 
     def _current_batches(self) -> int | None:

@@ -5,7 +5,7 @@ import pytest
 from backupsync.trace import LeftOut
 from backupsync_aggregator.round import MemberId, Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
-from backupsync_aggregator.round.tickets import TicketAllocator, runs_to_the_end
+from backupsync_aggregator.round.tickets import GivenUp, TicketAllocator, runs_to_the_end
 
 from .round_dsl import Job
 
@@ -258,3 +258,15 @@ def test_a_batch_that_cannot_be_read_is_tried_by_others_and_left_out_with_the_re
         (broken, "OSError: image 3")
     ]
     assert job.round.examples == 4 * 39
+
+
+def test_a_ticket_is_given_up_for_good_only_once_an_update_follows():
+    job = Job(workers=2, aggregation={"maxRequeues": 1}).start()
+    not_finite, killer = (job.assignments[MemberId(rank, 1)].ticket for rank in (0, 1))
+    job.commit(0, finite=False)
+    for _ in range(2):
+        job.leave(1)
+        job.enter(1)
+    assert job.round.given_up == GivenUp(skipped=(killer,), not_finite=(not_finite,))
+    job.push(0, 1)
+    assert job.round.given_up == GivenUp()
