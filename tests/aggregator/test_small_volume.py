@@ -18,7 +18,7 @@ from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 
-from .running_aggregator import SIZE, desired
+from .running_aggregator import CHUNK, SIZE, desired
 
 pytestmark = pytest.mark.integration
 
@@ -38,6 +38,7 @@ class Job:
         self.out = volume.path / "out"
         self.entries = (wire.TensorEntry("w", "float32", (ELEMENTS,), "trainable"),)
         self.launch = {"trace_limit": 0, "storage_field": FIELD, "checkpoint_directory": str(self.out)}
+        self.aggregation = {"workers": 1, "backupWorkers": 0}
         self._start = start
         self._join = join
         self._epoch = 0
@@ -45,7 +46,7 @@ class Job:
     def start(self, training=None, **checkpoint) -> "Job":
         self._epoch += 1
         changes = {
-            "aggregation": {"workers": 1, "backupWorkers": 0},
+            "aggregation": self.aggregation,
             "training": {"iterations": ITERATIONS, "optimizer": {"name": "Adam", "lr": 0.01}}
             | (training or {}),
             "checkpoint": checkpoint,
@@ -196,6 +197,31 @@ def test_after_skipped_checkpoints_a_stop_says_so_and_the_job_resumes_from_the_o
     assert (status.iteration, list(warnings(status))) == (1, ["VolumeTooSmall"])
     assert job.join().finish(5).phase == "Succeeded"
     assert job.model_iteration() == ITERATIONS
+
+
+def test_checkpoint_0_is_skipped_if_only_a_model_of_half_precision_fits_and_a_restart_says_why(job_on):
+    job = job_on(0.75)
+    job.entries = (wire.TensorEntry("w", "bfloat16", (ELEMENTS,), "trainable"),)
+    status = job.start().join().train(1)
+    assert (status.phase, status.reason, status.checkpoint_iteration) == (
+        "Training",
+        "CheckpointFailed",
+        None,
+    )
+    job.aggregator.stop()
+    job.launch["begun"] = True
+    assert job.start().aggregator.exit_code() == Exit.BAD_INPUT
+    assert mentions(job.error, "no checkpoint", "VolumeTooSmall")
+
+
+@pytest.mark.parametrize("compression", ["None", "Int8"])
+def test_a_resumed_job_does_not_keep_its_checkpoint_mapped_so_deleting_it_frees_space(job_on, compression):
+    job = job_on(20)
+    job.aggregation["wire"] = {"chunkBytes": CHUNK, "compression": compression}
+    job.start().join().aggregator.until_status(lambda s: s.checkpoint_iteration == 0, "checkpoint 0")
+    job.aggregator.stop()
+    job.start().join()
+    assert str(job.out) not in Path("/proc/self/maps").read_text()
 
 
 def test_a_job_that_fails_gives_the_room_of_its_model_to_its_last_checkpoint(job_on):

@@ -6,7 +6,9 @@ import pytest
 from small_volume import bytes_on_disk
 
 from backupsync.optim.optimizer import optimizer_classes
+from backupsync.run_warnings import RunCounters
 from backupsync.spec import JobSpec, OptimizerSpec
+from backupsync.trace import Gradient, Iteration
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes, weights_file_bytes
@@ -21,6 +23,7 @@ JOBS = {name: {"optimizer": {"name": name}} for name in ACCEPTED} | {
     "amsgrad": {"optimizer": {"name": "AdamW", "amsgrad": True}},
     "centered": {"optimizer": {"name": "RMSprop", "momentum": 0.9, "centered": True}},
     "scheduled momentum": {"schedule": {"name": "OneCycleLR", "max_lr": 0.1, "total_steps": 20}},
+    "schedule as long as the job": {"schedule": {"name": "OneCycleLR", "max_lr": 0.1}},
     "groups": {"optimizer": {"groups": [{"match": ["half"], "name": "AdamW"}]}},
     "average": {"emaDecay": 0.9},
 }
@@ -83,6 +86,23 @@ def test_with_many_small_tensors_whose_descriptions_outweigh_them(toys, tmp_path
     schema = Schema(tuple(toys.entry(f"encoder.größe.{index}.weight", 2, 3, 1, 1) for index in range(600)))
     for real, computed in real_and_computed(toys, tmp_path, toys.spec(optimizer={"name": "NAdam"}), schema):
         assert real <= computed < 2.5 * real
+
+
+@pytest.mark.parametrize("workers", [1, 200])
+def test_with_the_counters_of_a_long_run(toys, tmp_path, workers):
+    counters = RunCounters()
+    times = {"busy_seconds": 1 / 3, "compute_seconds": 1 / 7}
+    for iteration in range(10_000, 10_070):
+        common = {"at": 1 / 3, "iteration": iteration, "examples": 4, "loss": 1 / 3}
+        for rank in range(workers):
+            counters.take(Gradient(rank=rank, attempt=1, ticket=0, outcome="accepted", **common, **times))
+        counters.take(Iteration(required=workers, accepted=workers, live=workers, seconds=2 / 3, **common))
+    spec = toys.spec(workers)
+    schema = Schema((toys.entry("w", 1000),))
+    directory = CheckpointDirectory(tmp_path, 3)
+    directory.claim(1, "test")
+    folder = directory.save(1, toys.state(schema, spec), {"account": counters.dump()})
+    assert bytes_on_disk(folder) <= file_sizes(spec, schema).checkpoint
 
 
 def test_the_best_model_is_one_file_even_with_a_moving_average(toys):
