@@ -23,6 +23,7 @@ from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.shard_links import ShardLost
 from backupsync_aggregator.round import effects
 from backupsync_aggregator.round.events import MemberId, Prepared
+from backupsync_aggregator.round.termination import EARLY_ENDS
 from backupsync_aggregator.store.interface import ModelStore, ParameterStore
 from backupsync_aggregator.telemetry.clocks import BusyClock, Clock, UpdateClock, VirtualClock
 from backupsync_aggregator.telemetry.recorder import Recorder
@@ -174,7 +175,7 @@ class Executor:
             message = (
                 f"{self.finished.message} by SIGTERM or for a move; the next aggregator will resume the job"
             )
-            self.finished = effects.Finish("Suspended", TERMINATED, message)
+            self.finished = replace(self.finished, reason=TERMINATED, message=message)
         finish = self._save_final(self.finished, iteration)
         self.finished = finish
         now = self._clock.now()
@@ -224,12 +225,14 @@ class Executor:
         succeeded = finish.outcome == "Succeeded"
         if succeeded:
             self._saver.prepare_final_writes()
-        elif finish.outcome == "Failed":
+        elif finish.outcome == "Failed" and not finish.trained:
             self._saver.give_up_model()
+        if finish.reason in EARLY_ENDS:  # from a checkpoint before that decision, a resume would end again
+            self._saver.mark_outdated()
         # Each write is tried even if an earlier one has failed.
         saved_checkpoint = self.store.save(iteration)
         saved_best = self._saver.save_best()
-        saved_model = not succeeded or self.store.save_model()
+        saved_model = not (succeeded or finish.trained) or self.store.save_model()
         if saved_checkpoint and saved_best and saved_model:
             return finish
         if not succeeded:
@@ -301,7 +304,8 @@ class Executor:
     def _evaluate(self, effect: effects.Evaluate) -> None:
         if peer := self._peers.of(effect.member):
             assert self.model_store is not None
-            self._messenger.send_evaluation(peer, effect.iteration, self.model_store)
+            earlier = self._saver.best.restored if effect.is_earlier else None
+            self._messenger.send_evaluation(peer, effect.iteration, self.model_store, earlier)
             self._recorder.evaluates(effect.member)
 
     def _rounding_protocol(self, gradient: Gradient) -> int | None:

@@ -12,7 +12,7 @@ from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import ModelStore, ParameterStore
+from backupsync_aggregator.store.interface import ModelStore, NamedTensors, ParameterStore
 
 LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
 
@@ -86,13 +86,16 @@ class Messenger:
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive
             self._send_moving(peer, effect.iteration, store)
 
-    def send_evaluation(self, peer: Peer, iteration: int, store: ModelStore) -> None:
-        """Send the parameters to evaluate, and the request to evaluate them."""
+    def send_evaluation(
+        self, peer: Peer, iteration: int, store: ModelStore, earlier: NamedTensors | None = None
+    ) -> None:
+        """Send the current or the `earlier` parameters, and the request to evaluate them."""
         self.send_layout(peer, store)
         self._send_frozen(peer, store)
+        section = store.begin_evaluation(iteration) if earlier is None else store.repeat_evaluation(earlier)
         if store.shards is not None:
-            store.shards.send(peer.member, "ema", iteration)
-        self._sender.send_section(peer, "ema", iteration, store.begin_evaluation())
+            store.shards.send(peer.member, "ema", iteration, written=earlier is not None)
+        self._sender.send_section(peer, "ema", iteration, section)
         self._sender.forget_version("ema")
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged))
 

@@ -13,6 +13,8 @@ MODEL: Final = "model.safetensors"
 AVERAGED: Final = "model-ema.safetensors"
 BEST: Final = "model-best.safetensors"
 INITIAL: Final = "backupsync-initial.safetensors"
+EVALUATING: Final = "backupsync-evaluating.safetensors"
+"""The parameters of an earlier iteration that were still being evaluated at the newest checkpoint."""
 MODELS: Final = (MODEL, AVERAGED, BEST)
 PARTS: Final = (STATE, DOCUMENT, SUMS)
 """The files of a checkpoint that the aggregator has written by itself."""

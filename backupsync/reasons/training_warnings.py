@@ -164,6 +164,12 @@ BEST_MODEL_LOST = groups.TRAINING_WARNINGS.declare(
     "A best model could not be written, and its aggregator has exited.",
     remedy="It cannot be recovered. Check the object store or the volume.",
 )
+EVALUATION_LOST = groups.TRAINING_WARNINGS.declare(
+    "EvaluationLost",
+    "The evaluation of an earlier iteration was running at the checkpoint, and its parameters could not be "
+    "saved or read. They may have been the best model. The checkpoint's parameters are evaluated instead.",
+    remedy="Check the object store, or the [size of the volume](../advanced/volume-size.md).",
+)
 CHIEF_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "ChiefBottleneck",
     "In the median of the last 100 iterations, workers waited for the chief's step for longer than they "

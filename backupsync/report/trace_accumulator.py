@@ -305,6 +305,10 @@ class Accumulator:
         at = point.at if point else sums.start
         examples = point.examples if point else 0
         values = {name: (value, 1) for name, value in line.metrics.items()}
+        points = sums.evaluations.points
+        if points and points[-1].iteration == line.iteration and points[-1].values.keys() == values.keys():
+            points[-1].values = values  # the job has repeated it after a resume
+            return
         sums.evaluations.add(Point(1, at, line.iteration, examples, 0, values), newest)
 
 

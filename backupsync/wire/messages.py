@@ -370,6 +370,10 @@ class Exhausted(Message, tag="exhausted", frozen=True):
     ticket: Index
 
 
+EVALUATION_ABORTED: Final = "aborted"
+"""The `error` of an evaluation that the worker gave up, on request or because it must stop or reconnect."""
+
+
 class Evaluated(Message, tag="evaluated", frozen=True):
     """Result of an evaluation; `error` is set instead when it failed or was aborted."""
 

@@ -142,6 +142,10 @@ class Reply(Message, tag="reply", frozen=True):
 # ---- aggregator to shard: commands, which are sent in batches and have no answer ------------------------
 
 
+EARLIER: Final = "earlier."
+"""The key prefix of the parameters of an earlier iteration, whose evaluation is repeated after a resume."""
+
+
 class SendParameters(Message, tag="send-parameters", frozen=True):
     """Send a section to a worker, or queue it until the worker has attached."""
 
@@ -150,6 +154,8 @@ class SendParameters(Message, tag="send-parameters", frozen=True):
     iteration: Index
     exact: bool = False
     """Send the parameters themselves, even if workers have a compressed copy."""
+    written: bool = False
+    """In place of the section `ema`, send the tensors that were written under the prefix `EARLIER`."""
 
 
 class Disconnect(Message, tag="disconnect", frozen=True):
@@ -246,7 +252,10 @@ class ShardWelcome(Message, tag="shard-welcome", frozen=True):
 
 
 class Write(Message, tag="write", frozen=True):
-    """Part of a tensor for the next `Restore`, `ChangeRoles` or `Step` (payload: bytes from `offset`)."""
+    """Part of a tensor for the next `Restore`, `ChangeRoles`, `Step` or `SendParameters`.
+
+    The payload holds its bytes from `offset`.
+    """
 
     tensor: TensorEntry
     """Named by its key."""

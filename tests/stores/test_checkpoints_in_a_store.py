@@ -22,6 +22,7 @@ from backupsync.wire.messages import TensorEntry
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import saver as saving
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
+from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
 from backupsync_aggregator.checkpoints.model_files import state_dict, write_models
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.warm_start import StartingWeights, load_warm_start
@@ -177,6 +178,18 @@ def test_a_best_model_that_was_refused_is_written_with_the_next_checkpoint(s3, a
     saver.save_when_due(1, model(9))
     assert weight_at(f"{address}/model-best.safetensors") == 1
     assert saver.best.lost(waiting, 0) is None
+
+
+def test_parameters_under_evaluation_are_stored_only_while_the_newest_checkpoint_needs_them(address):
+    place = claimed(address)
+    saver = saver_of(place)
+    evaluated = model(3)
+    saver.best.hold(lambda: state_dict(evaluated, averaged=False), 1)
+    saver.save_when_due(2, model(9))
+    assert EvaluatedModelFile(place).load(1, evaluated.schema)["w"][0] == 3
+    saver.best.record_evaluation(Evaluation(at=0, iteration=1, rank=0, metrics={"wer": 1.0}))
+    saver.save_when_due(3, model(9))
+    assert not EvaluatedModelFile(place).holds(1)
 
 
 def test_a_slow_store_is_named(address, monkeypatch):

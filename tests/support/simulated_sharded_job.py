@@ -25,7 +25,7 @@ from backupsync_aggregator.service.chief import ChiefService
 from backupsync_aggregator.service.manifest import ManifestService
 from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
-from backupsync_worker.connection.membership import ModelInfo
+from backupsync_worker.connection.membership import Membership, ModelInfo
 from backupsync_worker.connection.shards import ShardedMembership, ShardsUnreachable
 from backupsync_worker.runtime.signals_and_restart import StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues
@@ -92,7 +92,7 @@ class ShardedJob:
         (self.folder / "key").write_text(KEY.hex())
         timing = {"heartbeatSeconds": 60, "timeoutSeconds": TIMEOUT, "stallSeconds": 1e6}
         aggregation = {
-            "shards": shards,
+            "shards": shards or None,
             "workers": workers,
             "backupWorkers": backups,
             "mirrorShards": mirrors,
@@ -238,7 +238,7 @@ class ShardedJob:
 
     @property
     def loss(self) -> str:
-        return self.service._shards.loss
+        return self.service._shards.loss if self.attempts else ""
 
     @property
     def live(self) -> list[str]:
@@ -277,7 +277,8 @@ class ShardedJob:
         spec, wire = self.spec, self.spec.aggregation.wire
         metrics = self.metrics[launch.rank] = WorkerMetrics()
         model = self.models[launch.rank] = self.program.model(launch.rank)
-        member = ShardedMembership(launch, spec, metrics, StopRequest())
+        kind = ShardedMembership if self.attempts else Membership
+        member = kind(launch, spec, metrics, StopRequest())
         with ExitStack() as stack:
             stack.callback(member.close, "the program ended")
             flat = FlatModel(model, wire.gradient_dtype, wire.chunk_bytes)

@@ -15,7 +15,8 @@ import torch
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
-from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
+from backupsync.checkpoints.layout import AVERAGED, BEST, EVALUATING, MODEL
+from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
 from backupsync.wire.frames import Buffer
@@ -65,6 +66,13 @@ def _tensors(slots: tuple[Slot, ...], data: Buffer) -> Iterator[tuple[Slot, torc
         yield slot, slot_view(section, slot)
 
 
+class HeldModel(NamedTuple):
+    """Parameters that are being evaluated."""
+
+    iteration: int
+    state_dict: Callable[[], Tensors]
+
+
 class BestModel(NamedTuple):
     """Evaluated parameters and their score."""
 
@@ -86,22 +94,38 @@ class BestModelTracker:
         self.written = _parse_score(head)
         self.unwritten: BestModel | None = None
         self._spec = spec
-        self._held: Callable[[], Tensors] | None = None
+        self.held: HeldModel | None = None
+        self.restored: dict[str, torch.Tensor] | None = None
+        """The held parameters, if an earlier aggregator was evaluating them."""
 
-    def hold(self, state_dict: Callable[[], Tensors]) -> None:
+    def hold(self, state_dict: Callable[[], Tensors], iteration: int = 0) -> None:
         """Keep the parameters that are being evaluated while training continues."""
-        self._held = None if self._spec is None else state_dict
+        self.held = None if self._spec is None else HeldModel(iteration, state_dict)
+        self.restored = None
+
+    def restore(self, tensors: dict[str, torch.Tensor], iteration: int) -> None:
+        """Hold the parameters whose evaluation a stop or a crash has interrupted."""
+        self.hold(lambda: tensors, iteration)
+        self.restored = tensors
 
     def record_evaluation(self, line: Evaluation) -> None:
         """Keep the held parameters if their evaluation is the best so far."""
-        held = self._held
-        self._held = None
-        spec = self._spec
-        if held is None or spec is None or spec.metric not in line.metrics:
+        if line.error in CANCELLED_EVALUATIONS:  # the last checkpoint saves them for the resumed job
             return
-        score = Best(spec.metric, spec.direction, line.metrics[spec.metric], line.iteration)
-        if score.beats(self.unwritten.best if self.unwritten else self.written):
-            self.unwritten = BestModel(score, held)
+        spec = self._spec
+        if spec is not None and spec.metric in line.metrics:
+            self.record_score(Best(spec.metric, spec.direction, line.metrics[spec.metric], line.iteration))
+        self._release()
+
+    def record_score(self, score: Best) -> None:
+        """Release the held parameters, unless this score of theirs is the best so far."""
+        if self.held is not None and score.beats(self.unwritten.best if self.unwritten else self.written):
+            self.unwritten = BestModel(score, self.held.state_dict)
+        self._release()
+
+    def _release(self) -> None:
+        self.held = None
+        self.restored = None
 
     def lost(self, unwritten: object, at: float) -> Noticed | None:
         """Return a warning if the previous aggregator exited without writing a better model."""
@@ -113,6 +137,17 @@ class BestModelTracker:
         return Noticed(
             at=at, iteration=best.iteration, reason=reasons.BEST_MODEL_LOST, fact=fact, remedy=remedy
         )
+
+    def not_evaluated(self, iteration: int, at: float) -> Noticed | None:
+        """Return a warning that an interrupted evaluation cannot be repeated, if it could be the best."""
+        if self._spec is None or (self.written is not None and self.written.iteration >= iteration):
+            return None
+        fact = (
+            f"the evaluation of iteration {iteration} was running at the checkpoint, and cannot be repeated "
+            f"because {EVALUATING} does not hold its parameters; {BEST} may miss that model"
+        )
+        remedy = "the checkpoint's own parameters are evaluated instead; check the checkpoint volume"
+        return Noticed(at=at, iteration=iteration, reason=reasons.EVALUATION_LOST, fact=fact, remedy=remedy)
 
 
 def _parse_score(head: bytes) -> Best | None:

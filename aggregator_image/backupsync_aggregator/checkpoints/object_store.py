@@ -8,7 +8,7 @@ deletes the temporary objects, so that a fenced aggregator's copy fails.
 import json
 import tempfile
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -106,6 +106,11 @@ class CheckpointStore:
                     with suppress(StoreError):
                         self.store.remove(temporary)
             self.store.remove(*stale_files(names))
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete files that `save_files` has published."""
+        self._verify()
+        self.store.remove(*names)
 
     def head(self, name: str, size: int) -> bytes:
         """Return the first bytes of a file, or b"" if it does not exist."""

@@ -10,10 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.checkpoints.layout import BEST, PROGRESS
+from backupsync.checkpoints.layout import BEST, EVALUATING, PROGRESS
 from backupsync.errors import CheckpointError
 from backupsync.spec.storage import BestSpec
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
+from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile, write_evaluated_model
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker, write_models
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.serialization import State
@@ -95,6 +96,7 @@ class Saver:
         best: BestSpec | None = None,
     ) -> None:
         self.best = BestModelTracker(best, directory.head(BEST, HEAD_BYTES) if directory and best else b"")
+        self._evaluated = EvaluatedModelFile(directory) if directory and best else None
         self.slow = ""
         """Describes the time that training loses to checkpoints; empty if it is small."""
         self._since: float | None = None
@@ -112,12 +114,17 @@ class Saver:
         self._every = every
         self._metrics = metrics
         self._saved_at = 0
+        self._is_outdated = False
         self._last_warning = ""
 
     def resumed_from(self, iteration: int) -> None:
         """Record the iteration at which the job resumed."""
         self.newest = iteration
         self._saved_at = iteration
+
+    def mark_outdated(self) -> None:
+        """Make the next checkpoint be written even if its iteration already has one."""
+        self._is_outdated = True
 
     def busy(self) -> AbstractContextManager[None]:
         """Return a context in which the aggregator counts as alive while it copies the job's state."""
@@ -184,12 +191,12 @@ class Saver:
             self.lacked_space = isinstance(error, NoSpace)
             self._metrics.checkpoint_failures.inc()
             _log.error("%s", self.problem)
-            return False
+            return self.newest == iteration
         return True
 
     def save_or_raise(self, iteration: int, model: State) -> None:
         """Write a checkpoint now. Raises CheckpointError, Fenced."""
-        if self._directory is None or self.newest == iteration:
+        if self._directory is None or (self.newest == iteration and not self._is_outdated):
             return
         begin = time.perf_counter()
         self._hooks.flush_trace()
@@ -200,15 +207,33 @@ class Saver:
             else:
                 self._on_volume(partial(self.volume.write_checkpoint, write, model.schema, iteration))
         self.newest = iteration
+        self._is_outdated = False
         self.problem = ""
         self.lacked_space = False
+        self._save_evaluated(iteration)
         self._metrics.checkpoint_seconds.observe(time.perf_counter() - begin)
         self._metrics.checkpoint_success.set_to_current_time()
+
+    def _save_evaluated(self, iteration: int) -> None:
+        """Keep the parameters of a running evaluation, if they are older than this new checkpoint's."""
+        held = self.best.held
+        if self._evaluated is None:
+            return
+        if held is None or held.iteration == iteration:
+            self._evaluated.delete()
+        elif not self._evaluated.holds(held.iteration):
+            self._evaluated.delete()  # first, so that the volume needs no room for both
+            try:
+                self._write_files(partial(write_evaluated_model, held), Volume.write_best)
+            except CheckpointError as error:
+                _log.warning("%s could not be written: %s", EVALUATING, error)
 
     def prepare_final_writes(self) -> None:
         """Retry longer if the store is down: no later checkpoint can replace the final model."""
         if isinstance(self._directory, CheckpointStore):
             self._directory.store.retries.extend(_FINAL_RETRY_SECONDS)
+        if self._evaluated is not None and self._evaluated.delete():
+            self.mark_outdated()  # the newest checkpoint still waits for that evaluation
 
     def give_up_model(self) -> None:
         """Note that the job has failed, so that its last checkpoint may take the room of the final model."""
@@ -255,17 +280,22 @@ class Saver:
     def _save_files(
         self, write_files: Callable[[Path], list[str]], with_room: Callable[[Volume, Write], None]
     ) -> bool:
-        if self._directory is None:
-            return True
-        write = partial(self._directory.save_files, write_files)
         try:
-            with self._hooks.writing():
-                if self.volume is None:
-                    write()
-                else:
-                    self._on_volume(partial(with_room, self.volume, write))
+            self._write_files(write_files, with_room)
         except CheckpointError as error:
             self.problem = f"the model could not be written: {error}"
             _log.error("%s", self.problem)
             return False
         return True
+
+    def _write_files(
+        self, write_files: Callable[[Path], list[str]], with_room: Callable[[Volume, Write], None]
+    ) -> None:
+        if self._directory is None:
+            return
+        write = partial(self._directory.save_files, write_files)
+        with self._hooks.writing():
+            if self.volume is None:
+                write()
+            else:
+                self._on_volume(partial(with_room, self.volume, write))

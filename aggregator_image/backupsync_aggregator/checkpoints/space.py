@@ -48,7 +48,8 @@ class Usage:
     total: int
     free: int
     older: tuple[StoredFiles, ...] = ()
-    """The checkpoints from which the job would not resume, the least useful first."""
+    """The checkpoints from which the job would not resume, the least useful first, and then the saved
+    parameters of a running evaluation."""
     newest: StoredFiles | None = None
     """The checkpoint from which it would."""
     is_trained: bool = False
@@ -138,7 +139,8 @@ def models_fit(sizes: FileSizes, usage: Usage) -> bool:
 def needed_bytes(sizes: FileSizes, keep: int) -> int:
     """Return the space in which a job never has to delete a file early.
 
-    A new checkpoint or best model is complete before an old one is deleted.
+    A new checkpoint or best model is complete before an old one is deleted. The saved parameters of a running
+    evaluation need no more, as those two are never written at once.
     """
     files = (keep + 1) * sizes.checkpoint + sizes.model + 2 * sizes.best + sizes.starting_weights
     # The trace takes at most a quarter of the space.

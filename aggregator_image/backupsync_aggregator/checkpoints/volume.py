@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL, CheckpointKey
+from backupsync.checkpoints.layout import AVERAGED, BEST, EVALUATING, MODEL, CheckpointKey
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
@@ -156,10 +156,11 @@ class Volume:
         newest_key = CheckpointKey.of(folders[-1].name) if folders else None
         models = tuple(name for name in (AVERAGED, MODEL) if (path / name).is_file())
         traces = [] if self._trace is None else [self._trace.path, *earlier_epochs(self._trace.path)]
+        evaluating = [StoredFiles((EVALUATING,), size)] if (size := _bytes_of(path / EVALUATING)) else []
         return Usage(
             total=total,
             free=free,
-            older=tuple(checkpoints[:-1]),
+            older=(*checkpoints[:-1], *evaluating),
             newest=checkpoints[-1] if checkpoints else None,
             is_trained=newest_key is not None and newest_key.iteration > 0,
             model=StoredFiles(models, sum(_bytes_of(path / name) for name in models)) if models else None,

@@ -118,6 +118,8 @@ class Evaluate:
 
     member: MemberId
     iteration: int
+    is_earlier: bool = False
+    """Whether these are not the current parameters, but those that were saved beside the checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +147,8 @@ class Finish:
     outcome: Literal["Succeeded", "Failed", "Suspended"]
     reason: reasons.Reason
     message: str
+    trained: bool = False
+    """Whether training is complete, so that the model is written even if the job has not succeeded."""
 
 
 Effect = (

@@ -1,8 +1,10 @@
 """Schedules evaluations on spare workers, and records their results."""
 
 from backupsync.trace import Evaluation
+from backupsync.wire.messages import EVALUATION_ABORTED
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AbortEvaluation, Evaluate
+from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.worker_state import WorkerState
 
@@ -17,22 +19,49 @@ def request_if_due(state: State) -> None:
     evaluations = state.evaluations
     if evaluations.running is not None:
         return
-    if not (_ends_epoch(state) or evaluations.is_scheduled(state.iteration)):
+    if _ends_epoch(state):
+        state.evaluated_tickets = state.count_finished()
+    elif not (evaluations.postponed or evaluations.is_scheduled(state.iteration)):
         return
-    has_no_backups = state.roster.live < 2 if state.is_async else state.quorum.backups == 0
-    evaluations.request(state.iteration, state.now, pausing=has_no_backups and not has_spare_worker(state))
+    evaluations.request(state.iteration, state.now, pausing=_needs_pause(state))
+
+
+def request_unfinished(state: State) -> None:
+    """Request what the checkpoint left unfinished. Training waits, as the backups may join much later."""
+    evaluations = state.evaluations
+    if evaluations.postponed or evaluations.interrupted is not None:
+        evaluations.request(state.iteration, state.now, pausing=True)
+
+
+def saved(state: State) -> SavedEvaluations:
+    """Return the state for a checkpoint. The final evaluation also serves the last epoch."""
+    has_succeeded = state.conclusion is not None and state.conclusion.outcome == "Succeeded"
+    return state.evaluations.saved(state.iteration, ends_epoch=not has_succeeded and _ends_epoch(state))
+
+
+def _needs_pause(state: State) -> bool:
+    return _has_no_backups(state) and not has_spare_worker(state)
+
+
+def _has_no_backups(state: State) -> bool:
+    return state.roster.live < 2 if state.is_async else state.quorum.backups == 0
+
+
+def _train_if_spare(state: State) -> None:
+    """End the pause after a resume once a backup worker can take the evaluator's place."""
+    evaluations = state.evaluations
+    can_train = evaluations.running is not None and has_spare_worker(state) and not _has_no_backups(state)
+    if evaluations.pausing and can_train:
+        evaluations.pausing = False
+        state.needs_assignment = True
 
 
 def _ends_epoch(state: State) -> bool:
-    """Whether another `everyEpochs` epochs have completed since the last call."""
+    """Whether another `everyEpochs` epochs have completed since the last such evaluation was requested."""
     tickets_between = (state.spec.training.evaluation.every_epochs or 0) * (state.tickets.per_epoch or 0)
     if not tickets_between or state.evaluations.unsupported:
         return False
-    finished_tickets = state.count_finished()
-    if finished_tickets // tickets_between <= state.evaluated_tickets // tickets_between:
-        return False
-    state.evaluated_tickets = finished_tickets
-    return True
+    return state.count_finished() // tickets_between > state.evaluated_tickets // tickets_between
 
 
 def may_start(state: State) -> bool:
@@ -53,8 +82,10 @@ def start(state: State) -> None:
     if worker is None:
         return
     state.roster.waiting.pop(worker.member)
-    evaluations.start(worker, state.iteration, state.now)
-    state.emit(Evaluate(worker.member, state.iteration))
+    iteration = state.iteration if evaluations.interrupted is None else evaluations.interrupted
+    evaluations.start(worker, iteration, state.now)
+    state.emit(Evaluate(worker.member, iteration, is_earlier=iteration < state.iteration))
+    _train_if_spare(state)
 
 
 def record_result(state: State, event: events.EvaluationDone) -> None:
@@ -68,7 +99,7 @@ def record_result(state: State, event: events.EvaluationDone) -> None:
             evaluations.answered()
     else:
         evaluations.unsupported = True
-    evaluations.close()
+    evaluations.close(again=event.error == EVALUATION_ABORTED)  # its worker is about to leave
     state.needs_assignment = True
 
 
@@ -92,13 +123,22 @@ def abort(state: State, why: str) -> None:
     state.needs_assignment = True
 
 
+def interrupt(state: State) -> None:
+    """Abort the running evaluation of a job that stops or fails. It runs again if the job resumes."""
+    if state.evaluations.running is not None:
+        abort(state, "training has ended")
+        state.evaluations.interrupted = state.evaluations.iteration
+
+
 def check(state: State) -> None:
     """Abort an evaluation that takes too long, or whose worker is needed to reach N."""
     evaluations = state.evaluations
     if evaluations.overdue(state.now):
         abort(state, "the evaluation exceeded its time limit, training.evaluation.deadlineSeconds")
-    elif state.conclusion is not None or evaluations.pausing or evaluations.running is None:
+    elif state.conclusion is not None or state.suspending_since is not None or evaluations.running is None:
         return
+    elif evaluations.pausing:
+        _train_if_spare(state)
     elif not has_spare_worker(state):
         abort(state, "the evaluating worker is needed for training, because too few other workers are live")
 

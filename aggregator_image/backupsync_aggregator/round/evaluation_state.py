@@ -1,6 +1,7 @@
 """The state of the current evaluation, and the choice of the worker that runs it."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from backupsync.spec.training import EvaluationSpec
@@ -11,11 +12,25 @@ _MAX_TRIES: Final = 3
 """The workers that may be lost during one evaluation, which may itself be what crashes them."""
 
 
+@dataclass(frozen=True, slots=True)
+class SavedEvaluations:
+    """What a checkpoint records about evaluations. Their results are not in its early-stopping state yet."""
+
+    due: bool = False
+    """Whether the checkpoint's own parameters have yet to be evaluated."""
+    earlier: int | None = None
+    """The iteration before the checkpoint's whose evaluation was still running."""
+
+
 class EvaluationState:
     """Tracks one evaluation at a time: due, then running, then done or aborted."""
 
-    def __init__(self, spec: EvaluationSpec) -> None:
+    def __init__(self, spec: EvaluationSpec, saved: SavedEvaluations) -> None:
         self._spec = spec
+        self.interrupted = saved.earlier
+        """The iteration whose evaluation a stop or a crash has interrupted, until it starts again."""
+        self.postponed = saved.due
+        """Whether an evaluation that was due at the checkpoint has yet to be requested."""
         self.unsupported = False
         """Whether the program has reported that it has nothing to evaluate."""
         self.due = False
@@ -45,12 +60,17 @@ class EvaluationState:
         if not self.due:
             self.requested_in = iteration
         self.due = True
+        self.postponed = self.postponed and self.interrupted is not None
         self.pausing = pausing
         self._since = now
         self._tries = 0
 
     def request_final(self, iteration: int, now: float) -> None:
-        """Request the final evaluation once, after any running one, unless its result already exists."""
+        """Request the final evaluation once, after any earlier one, unless its result already exists."""
+        if self.interrupted is not None:
+            if not self.due:
+                self.request(iteration, now, pausing=False)
+            return
         evaluates_older_parameters = self.running is not None and self.iteration != iteration
         if self._final_requested or self.unsupported or evaluates_older_parameters:
             return
@@ -77,6 +97,7 @@ class EvaluationState:
     def start(self, worker: WorkerState, iteration: int, now: float) -> None:
         """Record that the worker is evaluating the parameters of `iteration`."""
         self.due = False
+        self.interrupted = None
         self.running = worker
         self.iteration = iteration
         self._since = now
@@ -102,8 +123,19 @@ class EvaluationState:
         if self.running is not None:
             self.running.evaluating = False
             self.running = None
+        self.interrupted = None
         self.due = again and self._tries < _MAX_TRIES
         self.pausing = self.pausing and self.due
+
+    def saved(self, iteration: int, *, ends_epoch: bool) -> SavedEvaluations:
+        """Return the state for the checkpoint of `iteration`."""
+        unfinished = self.interrupted if self.running is None else self.iteration
+        is_earlier = unfinished is not None and unfinished < iteration
+        is_waiting = self.due and unfinished is None
+        return SavedEvaluations(
+            due=unfinished == iteration or is_waiting or self.postponed or ends_epoch,
+            earlier=unfinished if is_earlier else None,
+        )
 
 
 def _turn(worker: WorkerState) -> tuple[bool, int]:

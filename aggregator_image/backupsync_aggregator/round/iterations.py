@@ -56,6 +56,7 @@ def start_training(state: State) -> None:
     in_force = (state.quorum.workers, state.quorum.backups)
     if in_force != (aggregation.workers, aggregation.backup_workers) or state.origin.epoch > 1:
         _record_resized(state)
+    evaluation_scheduler.request_unfinished(state)
 
 
 def check(state: State) -> None:
@@ -98,8 +99,6 @@ def check_suspension(state: State) -> None:
         return
     if state.suspending_since is None:
         state.suspending_since = state.now
-        if state.evaluations.running is not None or state.evaluations.due:
-            evaluation_scheduler.abort(state, "the job is being suspended")
     pending_ranks = {
         worker.member.rank for worker in state.computing() if not state.has_contributed(worker.member.rank)
     }
@@ -156,6 +155,7 @@ def _between_iterations(state: State) -> None:
         _end_completed(state)
         return
     if state.suspending_since is not None:
+        evaluation_scheduler.request_if_due(state)  # for the resumed job
         _end_suspended(state)
         return
     if state.quorum.settle(state.roster.live):
@@ -168,12 +168,15 @@ def _between_iterations(state: State) -> None:
 
 
 def _nothing_left(state: State) -> bool:
-    return state.reached_end() or not state.tickets.available
+    return state.early_end is not None or state.reached_end() or not state.tickets.available
 
 
 def _end_completed(state: State) -> None:
     """End as Succeeded, unless mini-batches were assigned and none was ever applied."""
     training = state.spec.training
+    if state.early_end is not None:
+        end(state, "Succeeded", state.early_end.reason, state.early_end.message)
+        return
     if state.tickets.next and not state.iteration:
         remedy = "check that the dataset yields any examples"
         if training.loader.drop_last:

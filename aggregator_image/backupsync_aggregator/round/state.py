@@ -1,7 +1,7 @@
 """The mutable state that the round's handlers share."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 from backupsync import reasons
@@ -12,7 +12,7 @@ from backupsync.trace import Gradient, Line, Membership
 from backupsync.wire.messages import Commit
 from backupsync_aggregator.round.data_position import Batching, Remainder, TicketPosition
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, Record
-from backupsync_aggregator.round.evaluation_state import EvaluationState
+from backupsync_aggregator.round.evaluation_state import EvaluationState, SavedEvaluations
 from backupsync_aggregator.round.events import DesiredState, MemberId
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.sized_tickets import SizedTickets
@@ -27,6 +27,15 @@ class Plateau:
     best: Best | None = None
     evaluations: int = 0
     """Evaluations since the best one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Conclusion:
+    """The job's outcome, fixed before the final evaluation runs."""
+
+    outcome: Literal["Succeeded", "Failed", "Suspended"]
+    reason: reasons.Reason
+    message: str
 
 
 @dataclass(frozen=True)
@@ -48,20 +57,14 @@ class Origin:
     batching: Batching | None = None
     """How the job that wrote the checkpoint cut its data into these tickets."""
     remainder: Remainder | None = None
+    evaluations: SavedEvaluations = field(default_factory=SavedEvaluations)
+    early_end: Conclusion | None = None
+    """Why training had ended early, if the job was still waiting for its final evaluation."""
 
     @property
     def position(self) -> TicketPosition:
         """The position in the data."""
         return TicketPosition(self.next_ticket, self.next_offset, self.returned, self.remainder)
-
-
-@dataclass(frozen=True, slots=True)
-class Conclusion:
-    """The job's outcome, fixed before the final evaluation runs."""
-
-    outcome: Literal["Succeeded", "Failed", "Suspended"]
-    reason: reasons.Reason
-    message: str
 
 
 class Acceptance(NamedTuple):
@@ -153,7 +156,7 @@ class State:
         """How many finishes have been announced in the current iteration."""
 
         # Evaluation and early stopping
-        self.evaluations = EvaluationState(spec.training.evaluation)
+        self.evaluations = EvaluationState(spec.training.evaluation, origin.evaluations)
         self.evaluated_tickets = self.finished_at_start
         """The number of finished tickets at the last per-epoch evaluation."""
         self.plateau = _resumed_plateau(spec, origin)
@@ -176,6 +179,10 @@ class State:
         self.suspending_since: float | None = None
         self.conclusion: Conclusion | None = None
         """Set when training ends; the final evaluation may still be running."""
+        self.early_end = origin.early_end
+        """Why `stopWhen` or the program has ended training, until the job has succeeded."""
+        self.trained = False
+        """Whether training is complete, even if the job then stops or fails in its final evaluation."""
         self.finish: Finish | None = None
 
     @property
@@ -318,6 +325,6 @@ def _resumed_plateau(spec: JobSpec, origin: Origin) -> Plateau:
     """Resuming a job that stopped early is deliberate, so its patience starts over."""
     rule = spec.training.stop_when
     patience = rule.no_better_for if rule else None
-    if patience is not None and origin.plateau.evaluations >= patience:
+    if patience is not None and origin.plateau.evaluations >= patience and origin.early_end is None:
         return Plateau(origin.plateau.best)
     return origin.plateau

@@ -18,6 +18,7 @@ from backupsync_aggregator.round import (
     adaptive_wait,
     assignment,
     chief,
+    evaluation_scheduler,
     events,
     failover,
     gradient_outcomes,
@@ -29,8 +30,9 @@ from backupsync_aggregator.round import (
 )
 from backupsync_aggregator.round.data_position import Batching, Remainder
 from backupsync_aggregator.round.effects import Dismiss, Effect
+from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.job_length import examples_total, iterations_total
-from backupsync_aggregator.round.state import Origin, Plateau, State
+from backupsync_aggregator.round.state import Conclusion, Origin, Plateau, State
 from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.round.trace_lines import warning_line
 from backupsync_aggregator.round.worker_state import MemberView
@@ -114,6 +116,16 @@ class Round:
     def plateau(self) -> Plateau:
         """The early-stopping state for a checkpoint."""
         return self._state.plateau
+
+    @property
+    def evaluations(self) -> SavedEvaluations:
+        """The unfinished evaluations for a checkpoint."""
+        return evaluation_scheduler.saved(self._state)
+
+    @property
+    def early_end(self) -> Conclusion | None:
+        """See `Origin.early_end`."""
+        return self._state.early_end
 
     @property
     def live(self) -> int:

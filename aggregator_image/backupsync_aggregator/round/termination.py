@@ -8,13 +8,15 @@ from backupsync.best_and_mean_metrics import Best
 from backupsync.formatting import format_count
 from backupsync.spec.training import StopSpec
 from backupsync.trace import Ended
-from backupsync.wire.messages import Outcome, Reason
+from backupsync.wire.messages import EVALUATION_ABORTED, Outcome, Reason
 from backupsync_aggregator.round import evaluation_scheduler, events
 from backupsync_aggregator.round.effects import Finish, SendOutcome
 from backupsync_aggregator.round.state import Conclusion, Plateau, State
 from backupsync_aggregator.round.trace_lines import gradient_line, warning_line
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
 
+EARLY_ENDS: Final = (reasons.STOPPED_EARLY, reasons.FINISHED_BY_PROGRAM)
+"""The reasons of a success that the position in a checkpoint does not show."""
 _MAX_REMEDY_LENGTH: Final = 2048
 """A program may return any number of metrics, but the message that lists them goes into the job's status."""
 
@@ -27,9 +29,11 @@ def end(
         return
     state.conclusion = Conclusion(outcome, reason, message)
     state.record_accepted()
-    if outcome != "Succeeded":
-        if state.evaluations.running is not None:
-            evaluation_scheduler.abort(state, "training has ended")
+    if outcome == "Succeeded":
+        state.trained = True
+        state.early_end = state.conclusion if reason in EARLY_ENDS else None
+    else:
+        evaluation_scheduler.interrupt(state)
         finish(state)
 
 
@@ -54,7 +58,9 @@ def conclude(state: State) -> None:
 
 
 def stop(state: State) -> None:
-    """Suspend the job at once, unless its outcome is already fixed."""
+    """Suspend the job at once, unless it has succeeded and needs no evaluation to choose its best model."""
+    if state.trained and state.spec.checkpoint.best is not None:
+        state.conclusion = None
     end(state, "Suspended", reasons.STOPPED, f"stopped at iteration {state.iteration}")
     finish(state)
 
@@ -76,7 +82,9 @@ def finish(state: State) -> None:
             message=conclusion.message,
         )
     )
-    state.finish = Finish(conclusion.outcome, conclusion.reason, conclusion.message)
+    if conclusion.outcome == "Succeeded":
+        state.early_end = None  # resuming a job that has succeeded is deliberate, and continues its training
+    state.finish = Finish(conclusion.outcome, conclusion.reason, conclusion.message, state.trained)
     state.emit(state.finish)
 
 
@@ -99,7 +107,7 @@ def on_evaluated(state: State, event: events.EvaluationDone) -> None:
     awaited = state.evaluations.is_from(event.member, event.iteration)
     evaluation_scheduler.record_result(state, event)
     metrics = dict.fromkeys(event.not_finite, math.nan) | event.metrics
-    if not awaited:
+    if not awaited or event.error == EVALUATION_ABORTED:
         return
     if event.error is not None and not metrics:
         if fields := " and ".join(state.spec.watched):
@@ -111,7 +119,7 @@ def on_evaluated(state: State, event: events.EvaluationDone) -> None:
         return
     _require_metrics(state, metrics)
     rule = state.spec.training.stop_when
-    if rule is None or rule.metric not in metrics:
+    if state.finish is not None or rule is None or rule.metric not in metrics:
         return
     value = metrics[rule.metric]
     why = _check_threshold(rule, value, event.iteration) or _check_plateau(
@@ -119,6 +127,13 @@ def on_evaluated(state: State, event: events.EvaluationDone) -> None:
     )
     if why:
         end(state, "Succeeded", reasons.STOPPED_EARLY, why)
+
+
+def _fail_evaluation(state: State, reason: reasons.Reason, message: str) -> None:
+    """Fail the job, whose corrected successor begins with an evaluation of the checkpoint."""
+    state.evaluations.postponed = True
+    state.conclusion = None
+    end(state, "Failed", reason, message)
 
 
 def _check_threshold(rule: StopSpec, value: float, iteration: int) -> str:
@@ -158,6 +173,6 @@ def _require_metrics(state: State, metrics: dict[str, float]) -> None:
         if metrics:
             remedy = f"use one of {', '.join(sorted(metrics))}"[:_MAX_REMEDY_LENGTH]
         if state.conclusion is None:
-            end(state, "Failed", reasons.UNKNOWN_METRIC, f"{fact}; {remedy}")
+            _fail_evaluation(state, reasons.UNKNOWN_METRIC, f"{fact}; {remedy}")
             return
         state.record(warning_line(state, reasons.UNKNOWN_METRIC, fact, remedy))

@@ -51,8 +51,9 @@ from backupsync_aggregator.network.shard_links import ShardLinks
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, Origin, Round, VirtualRound
 from backupsync_aggregator.round.data_position import Batching, Remainder
+from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.events import Event
-from backupsync_aggregator.round.state import Plateau
+from backupsync_aggregator.round.state import Conclusion, Plateau
 from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import AnyChiefStore, Store, StoreFactory
@@ -338,6 +339,7 @@ class Service(ABC):
             "membership": sorted(list(member) for member in self._handshake.desired),
             "batches_per_epoch": self._current_batches(),
             **self._saved_batching(),
+            **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
             "program": self._program.digests,
             "linear_levels": self._executor.linear_levels,
@@ -358,6 +360,15 @@ class Service(ABC):
         return {
             "batching": msgspec.to_builtins(self._round.batching),
             "remainder": msgspec.to_builtins(self._round.remainder),
+        }
+
+    def _saved_evaluations(self) -> dict[str, Any]:
+        """Return what a resumed job needs to finish its evaluations. A chief's script has its own."""
+        if not isinstance(self._round, Round) or self._spec.has_chief:
+            return {}
+        return {
+            "evaluations": msgspec.to_builtins(self._round.evaluations),
+            "early_end": msgspec.to_builtins(self._round.early_end),
         }
 
     def _header(self) -> Header:
@@ -387,6 +398,8 @@ def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
         plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
         batching=msgspec.convert(progress.get("batching"), Batching | None),
         remainder=msgspec.convert(progress.get("remainder"), Remainder | None),
+        evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
+        early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
     )
 
 

@@ -1,13 +1,16 @@
 """The aggregator of a job without a chief: it runs the manifest's optimizer and writes the checkpoints."""
 
 import logging
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 
 from backupsync import reasons
+from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.state_dict_keys import has_legacy_names
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
@@ -17,8 +20,10 @@ from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed, Resumed, read_trace
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
+from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
 from backupsync_aggregator.checkpoints.ownership import nothing_to_resume
 from backupsync_aggregator.checkpoints.saved_batching import saved_batching
+from backupsync_aggregator.checkpoints.saved_evaluations import saved_evaluations
 from backupsync_aggregator.checkpoints.volume import Skipped, Volume
 from backupsync_aggregator.checkpoints.warm_start import (
     choice_warning,
@@ -52,10 +57,20 @@ class ManifestService(Service):
         self._unmigrated: InProcessStore | None = None
         """A resumed store with first-version tensor names, until a worker supplies the current ones."""
         progress = _with_batching(loaded.progress, launch, spec) if loaded else {}
+        evaluations = saved_evaluations(progress, spec)
+        earlier = evaluations.earlier
+        earlier_model = _load_earlier_model(earlier, loaded, spec, claim)
+        if earlier is not None and earlier_model is None:
+            evaluations = replace(evaluations, due=True, earlier=None)
+        progress["evaluations"] = msgspec.to_builtins(evaluations)
+        self._unwritten_best: Best | None = None
+        """The score of the checkpoint's own parameters, if they are a best model that was not written."""
         super().__init__(launch, spec, claim.directory, progress, self._source, self._begin)
         if isinstance(claim.directory, CheckpointDirectory):
             field = launch.storage_field or None
             self._saver.volume = Volume(claim.directory, spec, field, self._recorder.trace)
+        if earlier is not None:
+            self._restore_evaluation(earlier, earlier_model)
         if loaded is not None:
             try:
                 self._resume(loaded)
@@ -156,8 +171,12 @@ class ManifestService(Service):
             pace=self._schedule.pace,
         )
         self._recorder.open(None if self._recorder.exists else self._header(), line)
-        if lost := self._saver.best.lost(loaded.progress.get("unwritten_best"), line.at):
-            self._recorder.write(lost)
+        unwritten = loaded.progress.get("unwritten_best")
+        if lost := self._saver.best.lost(unwritten, line.at):
+            if lost.iteration == loaded.iteration:
+                self._unwritten_best = msgspec.convert(unwritten, Best)
+            else:
+                self._recorder.write(lost)
         if loaded.skipped:
             self._recorder.write(_skipped(loaded, line.at))
         _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
@@ -168,8 +187,18 @@ class ManifestService(Service):
         else:
             self._train(store)
 
+    def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
+        if state_dict is not None:
+            self._saver.best.restore(state_dict, iteration)
+        elif warning := self._saver.best.not_evaluated(iteration, self._clock.now()):
+            self._recorder.write(warning)
+
     def _train(self, store: Store) -> None:
         store.fill()
+        if self._unwritten_best is not None:
+            store.begin_evaluation(self._unwritten_best.iteration)
+            self._saver.best.record_score(self._unwritten_best)
+            self._saver.save_best()
         if isinstance(store, InProcessStore) and self._shares_memory:
             store.share()
         self._executor.model_store = store
@@ -186,6 +215,15 @@ def _with_batching(progress: dict[str, Any], launch: AggregatorLaunch, spec: Job
         None if header is None else header.manifest.get("spec", {}).get("training", {}).get("batchSize")
     )
     return progress | {"batching": msgspec.to_builtins(saved_batching(progress, spec, first_batch_size))}
+
+
+def _load_earlier_model(
+    iteration: int | None, loaded: LoadedCheckpoint | None, spec: JobSpec, claim: Claim
+) -> dict[str, torch.Tensor] | None:
+    """Load the parameters that were being evaluated at the checkpoint, if they may be the best model."""
+    if iteration is None or loaded is None or claim.directory is None or spec.checkpoint.best is None:
+        return None
+    return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 
 
 def _load_newest(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> LoadedCheckpoint | None:

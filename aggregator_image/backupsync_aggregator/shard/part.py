@@ -314,7 +314,9 @@ class PartServer:
                 self._shard.epoch, iteration, len(model.published()), quantized.versions(behind), order
             )
         elif key not in self._encoded:
-            if section == "ema":
+            if command.written:
+                data = self._state.take_earlier()
+            elif section == "ema":
                 data = self._state.model.evaluation_section()
             elif section == "moving":
                 data = model.published()

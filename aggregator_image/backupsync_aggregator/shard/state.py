@@ -20,7 +20,7 @@ from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.serialization import restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
-from backupsync_aggregator.tensors.flat_storage import DTYPES
+from backupsync_aggregator.tensors.flat_storage import DTYPES, section_of
 from backupsync_aggregator.tensors.gradient_mean import (
     GradientMean,
     LayoutConverter,
@@ -138,6 +138,12 @@ class ShardState:
         """Free a snapshot."""
         self._snapshots.pop(shard.snapshot_key(message.snapshot, "moving"), None)
         self._snapshots.pop(shard.snapshot_key(message.snapshot, "frozen"), None)
+
+    def take_earlier(self) -> memoryview:
+        """Return the `moving` section of the earlier parameters that the aggregator has written."""
+        schema = self.model.schema
+        tensors = {key.removeprefix(shard.EARLIER): value for key, value in self._take_written().items()}
+        return section_of(schema, schema.moving, tensors)
 
     def average(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[Sequence[torch.Tensor]]) -> None:
         """Set the mean from each term's chunks. It is computed piece by piece when it is used."""

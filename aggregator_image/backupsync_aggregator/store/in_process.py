@@ -24,7 +24,9 @@ from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.store.base import OptimizerStore
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
+from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.telemetry.clocks import UpdateStats
+from backupsync_aggregator.tensors.flat_storage import section_of
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
 
 _log = logging.getLogger(__name__)
@@ -109,8 +111,13 @@ class InProcessStore(OptimizerStore):
             model.share()
         self.parameters = model
 
-    def begin_evaluation(self) -> memoryview:
+    def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the parameters to evaluate, and keep them in case they are the best model."""
         section = self.parameters.evaluation_section()
-        self._saver.best.hold(partial(named_tensors, self.parameters, section))
+        self._saver.best.hold(partial(named_tensors, self.parameters, section), iteration)
         return section
+
+    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+        """Return the section to evaluate for these earlier parameters."""
+        schema = self.parameters.schema
+        return section_of(schema, schema.moving, state_dict)

@@ -4,7 +4,10 @@ The store's own methods take decisions and return scalars. Tensor bytes pass onl
 `gradients` on the way in, and `parameters` on the way out.
 """
 
+from collections.abc import Mapping
 from typing import Protocol
+
+import torch
 
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
@@ -17,6 +20,8 @@ from backupsync_aggregator.store.shard_traffic import WorkerConnections
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.compression import QuantizedParameters
 from backupsync_aggregator.tensors.learning_rate import LearningRate
+
+NamedTensors = Mapping[str, torch.Tensor]
 
 
 class GradientReceiver(Protocol):
@@ -135,5 +140,8 @@ class ParameterStore(Protocol):
 class ModelStore(ParameterStore, Protocol):
     """A store that owns the model, so that workers can evaluate it and receive its final parameters."""
 
-    def begin_evaluation(self) -> memoryview:
+    def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the parameters to evaluate, and keep them in case they are the best model."""
+
+    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+        """Return the section to evaluate for these earlier parameters. Shards get their parts of it."""

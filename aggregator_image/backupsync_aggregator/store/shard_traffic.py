@@ -119,9 +119,12 @@ class WorkerConnections:
         iteration: int,
         *,
         exact: bool = False,
+        written: bool = False,
     ) -> None:
         """Make every shard send its part of a section to a worker."""
-        self._links.command(shard.SendParameters(self._connections[member], section, iteration, exact))
+        self._links.command(
+            shard.SendParameters(self._connections[member], section, iteration, exact, written)
+        )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:
         """End a worker's connection. With `confirm`, the shards tell it that they have sent everything."""

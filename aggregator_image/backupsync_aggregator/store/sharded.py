@@ -26,12 +26,13 @@ from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
 from backupsync_aggregator.store.base import OptimizerStore
+from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
 from backupsync_aggregator.store.shard_transfer import Writer
 from backupsync_aggregator.store.sharded_model import ShardedModel
 from backupsync_aggregator.telemetry.clocks import UpdateStats
-from backupsync_aggregator.tensors.flat_storage import slot_view
+from backupsync_aggregator.tensors.flat_storage import section_of, slot_view
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 from backupsync_aggregator.tensors.training_spec_checks import refuse_infinite
@@ -175,11 +176,22 @@ class ShardedStore(OptimizerStore):
         self.parameters.change_roles(schema)
         self.shards.renew_all()
 
-    def begin_evaluation(self) -> memoryview:
+    def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the buffers to evaluate, and keep the parameters in case they are the best model."""
         if self.spec.checkpoint.best is not None:
-            self._saver.best.hold(self.parameters.snapshot(averaged=True).state_dict)
+            self._saver.best.hold(self.parameters.snapshot(averaged=True).state_dict, iteration)
         return self.parameters.published()
+
+    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+        """Send the shards their slices of these earlier parameters, and return the buffers to evaluate."""
+        schema = self.parameters.schema
+        writer = Writer(self._parts)
+        with self._saver.busy():
+            for entry in schema.trainable:
+                self.parameters.state.scatter(
+                    writer, shard.EARLIER + entry.name, entry, state_dict[entry.name]
+                )
+        return section_of(schema, schema.buffer_slots, state_dict)
 
 
 def _views(section: Buffer, slots: tuple[Slot, ...]) -> dict[str, torch.Tensor]:

@@ -7,7 +7,7 @@ publishing, averaging and casting are one operation each.
 import logging
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import ITEM_BYTES, Slot, elements
+from backupsync.wire.schema import ITEM_BYTES, Schema, Slot, elements
 from backupsync.wire.shared_memory import SharedMemory
 
 DTYPES: Final = {name: getattr(torch, name) for name in ITEM_BYTES}  # the wire uses torch's own dtype names
@@ -97,6 +97,14 @@ def slot_view(section: torch.Tensor, slot: Slot) -> torch.Tensor:
     """Return one tensor of a section (1-D bytes)."""
     flat = section[slot.offset : slot.offset + slot.size].view(DTYPES[slot.entry.dtype])
     return flat.view(slot.entry.shape)
+
+
+def section_of(schema: Schema, slots: tuple[Slot, ...], tensors: Mapping[str, torch.Tensor]) -> memoryview:
+    """Return a new section in which each slot has the value of the tensor with its name."""
+    section = torch.zeros(schema.section_bytes(slots), dtype=torch.uint8)
+    for slot in slots:
+        slot_view(section, slot).copy_(tensors[slot.entry.name].reshape(slot.entry.shape))
+    return read_only(section)
 
 
 def read_only(section: torch.Tensor) -> memoryview:

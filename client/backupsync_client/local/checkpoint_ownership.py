@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import CLAIMS, INITIAL, MODELS, PATTERN, PROGRESS
+from backupsync.checkpoints.layout import CLAIMS, EVALUATING, INITIAL, MODELS, PATTERN, PROGRESS
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
 from backupsync_client.local.files import write_atomically
@@ -26,7 +26,7 @@ with suppress(ImportError):  # the command line also imports this module on Wind
 
 MARKER: Final = ".backupsync-job.json"
 LOCK: Final = ".backupsync-lock"
-_FILES: Final = (*MODELS, INITIAL, PROGRESS)
+_FILES: Final = (*MODELS, EVALUATING, INITIAL, PROGRESS)
 WRITTEN_NAMES: Final = re.compile(
     "|".join([PATTERN, r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", *map(re.escape, _FILES)])
 )

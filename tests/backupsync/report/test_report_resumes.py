@@ -51,6 +51,13 @@ def test_rolled_back_losses_and_evaluations_are_replaced():
     assert report.final == {"loss": 1.0}
 
 
+def test_an_evaluation_that_is_repeated_after_the_resume_is_reported_once():
+    resumed = Resumed(at=20, epoch=3, iteration=4, next_ticket=4)
+    report = from_trace([*lines(), resumed, Evaluation(at=21, iteration=4, rank=0, metrics={"loss": 0.5})])
+    assert [e.iteration for e in report.evaluations] == [1, 2, 3, 4]
+    assert report.evaluations[-1].metrics == {"loss": 0.5}
+
+
 def test_an_end_before_the_resume_is_not_the_end():
     assert from_trace(lines()).outcome is None
 

@@ -13,7 +13,7 @@ from torch import nn
 from backupsync.errors import ProgramError
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Evaluated
+from backupsync.wire.messages import EVALUATION_ABORTED, Evaluated
 from backupsync.wire.schema import Schema
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.tensors.eval_model_copy import copy_model, object_attributes, sync_copy
@@ -149,7 +149,7 @@ class Evaluator:
                 self._copy.eval()
                 metrics = validate_metrics("evaluate()", self._evaluate(self._copy))
         except Interrupted:
-            return Evaluated(iteration, seconds=time.monotonic() - began, error="aborted")
+            return Evaluated(iteration, seconds=time.monotonic() - began, error=EVALUATION_ABORTED)
         except MemoryError:
             raise
         except ProgramError as error:

@@ -1,0 +1,80 @@
+"""Keeps the parameters of a running evaluation beside the checkpoints, since they may be the best model.
+
+With backup workers, training continues during an evaluation, so a checkpoint has newer parameters.
+"""
+
+import logging
+import re
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+from backupsync.checkpoints.layout import EVALUATING
+from backupsync.errors import CheckpointError
+from backupsync.wire.schema import Schema
+from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, HeldModel
+from backupsync_aggregator.checkpoints.object_store import CheckpointStore
+from backupsync_aggregator.checkpoints.tensor_files import write_tensors
+
+_KEY: Final = "backupsync.iteration"
+"""The metadata key of the iteration. It is stored in the file, so it must not change."""
+
+_log = logging.getLogger(__name__)
+
+
+def write_evaluated_model(held: HeldModel, folder: Path) -> list[str]:
+    """Write the file into `folder` and return its name. Raises OSError."""
+    write_tensors(folder / EVALUATING, held.state_dict(), {"format": "pt", _KEY: str(held.iteration)})
+    return [EVALUATING]
+
+
+class EvaluatedModelFile:
+    """The file exists only while the newest checkpoint needs it. A failure is logged, and ends no job."""
+
+    def __init__(self, directory: CheckpointDirectory | CheckpointStore) -> None:
+        self._directory = directory
+
+    def holds(self, iteration: int) -> bool:
+        """Whether the file exists, with the parameters of this iteration."""
+        return re.search(rf'"{_KEY}": ?"{iteration}"'.encode(), self._head()) is not None
+
+    def delete(self) -> bool:
+        """Delete the file; return whether there was one. Raises Fenced."""
+        if not self._head():
+            return False
+        try:
+            self._directory.delete((EVALUATING,))
+        except CheckpointError as error:
+            _log.warning("%s could not be deleted: %s", EVALUATING, error)
+        return True
+
+    def load(self, iteration: int, schema: Schema) -> dict[str, torch.Tensor] | None:
+        """Map the `state_dict` of this iteration and model; return None if it is missing or damaged."""
+        if not self.holds(iteration):
+            return None
+        try:
+            tensors = self._map()
+        except (CheckpointError, OSError, SafetensorError) as error:
+            _log.warning("%s cannot be read: %s", EVALUATING, error)
+            return None
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        return tensors if all(shapes.get(entry.name) == entry.shape for entry in schema.entries) else None
+
+    def _map(self) -> dict[str, torch.Tensor]:
+        if isinstance(self._directory, CheckpointDirectory):
+            return load_file(self._directory.path / EVALUATING)
+        with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
+            self._directory.store.download(EVALUATING, Path(folder, EVALUATING))
+            return load_file(Path(folder, EVALUATING))
+
+    def _head(self) -> bytes:
+        try:
+            return self._directory.head(EVALUATING, HEAD_BYTES)
+        except CheckpointError as error:
+            _log.warning("%s cannot be read: %s", EVALUATING, error)
+            return b""

@@ -1,0 +1,157 @@
+"""The best model is the same after a stop or a crash, with and without shards."""
+
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from message_facts import mentions
+from safetensors.torch import load_file
+from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+
+from backupsync.checkpoints.layout import BEST, EVALUATING, MODEL
+from backupsync.control_api import DesiredShard
+from backupsync.errors import CheckpointError
+from backupsync.trace import Ended, Evaluation, Noticed
+from backupsync_aggregator.checkpoints.model_files import BestModel
+
+pytestmark = pytest.mark.integration
+
+LAYOUTS = {"no shards": (0, None), "shards": (2, False), "mirrors": (2, True)}
+each_layout = pytest.mark.parametrize("layout", LAYOUTS)
+
+
+class BestAtFour(Program):
+    """Its evaluation of iteration 4 is the best one, and lasts until the test ends it."""
+
+    def __init__(self):
+        self.job = None
+        self.blocks = True
+        self.evaluated = []
+        """The model that each evaluation of iteration 4 was given."""
+
+    def evaluate(self, model, iteration):
+        if iteration == 4:
+            self.evaluated.append({name: tensor.clone() for name, tensor in model.state_dict().items()})
+            self.job.network.current.pause(lambda: not self.blocks)
+        return abs(iteration - 4)
+
+
+def job_of(layout="no shards", backups=0, every=1000, **training):
+    shards, mirrors = LAYOUTS[layout]
+    program = BestAtFour()
+    job = ShardedJob(
+        program,
+        shards=shards,
+        mirrors=mirrors,
+        workers=1,
+        backups=backups,
+        training={"iterations": 12, "evaluation": {"everyIterations": 4, "deadlineSeconds": 1e6}} | training,
+        checkpoint={"best": {"metric": "loss", "direction": "Minimize"}, "everyIterations": every},
+    )
+    job.checkpoints = str(job.folder / "checkpoints")
+    program.job = job
+    return job
+
+
+def train_until_evaluating(job, iteration):
+    job.start()
+    job.network.run_until(lambda: job.program.evaluated and job.iteration >= iteration)
+
+
+def stop(job):
+    job.terminate_aggregator()
+    job.exit_code(AGGREGATOR)
+
+
+def resume(job):
+    """Kill what still runs, and start the job again. Its evaluations no longer block."""
+    for name in list(job.network.processes):
+        job.network.kill(name)
+    job.program.blocks = False
+    job.attempts = {index: attempt + 1 for index, attempt in job.attempts.items()}
+    job.desire(shards=tuple(DesiredShard(*pair) for pair in job.attempts.items()))
+    job.start().finish()
+
+
+def assert_best_is_what_was_first_evaluated(job):
+    assert str(job.lines(Ended)[-1].best) == "loss 0 at iteration 4"
+    first, *repeated = job.program.evaluated
+    for tensors in (*repeated, load_file(Path(job.checkpoints, BEST))):
+        torch.testing.assert_close(tensors, first, rtol=0, atol=0)
+    assert job.lines(Noticed) == []
+
+
+@each_layout
+@pytest.mark.parametrize("crashes", [False, True], ids=["stop", "crash"])
+def test_the_evaluation_of_the_checkpoint_is_repeated(layout, crashes):
+    with job_of(layout, every=4 if crashes else 1000) as job:
+        train_until_evaluating(job, 4)
+        if not crashes:
+            stop(job)
+        resume(job)
+        assert len(job.program.evaluated) == 2
+        assert_best_is_what_was_first_evaluated(job)
+
+
+@each_layout
+@pytest.mark.parametrize(("crashes", "decay"), [(False, None), (True, 0.9)], ids=["stop", "crash-average"])
+def test_the_evaluation_of_an_earlier_iteration_is_repeated_on_its_own_parameters(layout, crashes, decay):
+    with job_of(layout, backups=1, every=6 if crashes else 1000, emaDecay=decay) as job:
+        train_until_evaluating(job, 7)
+        if not crashes:
+            stop(job)
+        resume(job)
+        assert len(job.program.evaluated) == 2
+        assert_best_is_what_was_first_evaluated(job)
+        assert not Path(job.checkpoints, EVALUATING).exists()
+
+
+@pytest.mark.parametrize("size", [0, 600], ids=["empty", "truncated"])
+def test_an_evaluation_whose_parameters_are_lost_is_named(size):
+    with job_of(backups=1) as job:
+        train_until_evaluating(job, 6)
+        stop(job)
+        stopped_at = job.iteration
+        os.truncate(Path(job.checkpoints, EVALUATING), size)
+        resume(job)
+        [warning] = job.lines(Noticed)
+        assert mentions(warning.fact, "iteration 4", EVALUATING)
+        assert job.lines(Ended)[-1].best.iteration == stopped_at
+
+
+def test_a_stop_during_the_final_evaluation_writes_the_model_and_leaves_the_best_one_to_the_resume():
+    with job_of(iterations=4) as job:
+        train_until_evaluating(job, 4)
+        stop(job)
+        assert Path(job.checkpoints, MODEL).exists()
+        resume(job)
+        assert_best_is_what_was_first_evaluated(job)
+
+
+@each_layout
+def test_a_best_model_that_could_not_be_written_is_taken_from_its_checkpoint(layout, monkeypatch):
+    def refuse(*_):
+        raise CheckpointError("the volume is full")
+
+    with job_of(layout) as job:
+        train_until_evaluating(job, 4)
+        with monkeypatch.context() as patches:
+            patches.setattr(BestModel, "write", refuse)
+            job.program.blocks = False
+            job.network.run_until(lambda: job.lines(Evaluation))
+            stop(job)
+        resume(job)
+        assert len(job.program.evaluated) == 1
+        assert_best_is_what_was_first_evaluated(job)
+
+
+def test_a_job_that_stopped_early_at_a_periodic_checkpoint_trains_further_when_it_is_resumed():
+    with job_of(every=4, stopWhen={"metric": "loss", "below": 1.0}) as job:
+        job.program.blocks = False
+        job.start().finish()
+        resume(job)
+        assert [(line.reason, line.iteration) for line in job.lines(Ended)] == [
+            ("StoppedEarly", 4),
+            ("Completed", 12),
+        ]
