@@ -179,6 +179,8 @@ class Executor:
         finish = self._save_final(self.finished, iteration)
         self.finished = finish
         now = self._clock.now()
+        if finish.outcome == "Succeeded" and (warning := self._saver.best.missing()):
+            self._recorder.warn_once(warning, iteration, now)
         self._recorder.write(
             msgspec.structs.replace(
                 self._ended or Ended(at=now, iteration=iteration, outcome="", reason=""),

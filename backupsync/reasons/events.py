@@ -205,8 +205,9 @@ MEMORY_UNREADABLE = groups.EVENTS.declare(
 )
 EVALUATION_FAILED = groups.EVENTS.declare(
     "EvaluationFailed",
-    "The latest evaluation raised an exception; training continues. This is reported once per problem.",
-    remedy="Read the traceback in the log of the worker that ran the evaluation.",
+    "The latest evaluation raised an exception or was aborted. This is reported once per problem.",
+    remedy="Read the traceback in the log of the worker that ran the evaluation, or raise "
+    "`evaluation.deadlineSeconds` if the message names it.",
 )
 
 STARTED = groups.LOCAL_EVENTS.declare(

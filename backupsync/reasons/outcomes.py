@@ -128,6 +128,13 @@ UNKNOWN_METRIC = groups.FAILED.declare(
     remedy="Use one of the metrics in the message, and resume from the checkpoint.",
     also=[groups.TRAINING_WARNINGS],
 )
+NO_VALID_EVALUATION = groups.FAILED.declare(
+    "NoValidEvaluation",
+    "`training.stopWhen` or `checkpoint.best` is set, and the job's first three evaluations raised an "
+    "exception, or returned something other than a number for that metric. Evaluations that passed their "
+    "deadline or lost their worker do not count.",
+    remedy="Correct the error in the message, and resume from the checkpoint.",
+)
 EPOCHS_UNKNOWN = groups.FAILED.declare(
     "EpochsUnknown",
     "`evaluation.everyEpochs` is set, and the data has no length.",

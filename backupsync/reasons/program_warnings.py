@@ -76,6 +76,12 @@ SCRIPT_THREAD_FAILED = groups.PROGRAM_WARNINGS.declare(
     "the exit code.",
     remedy="See the traceback in the worker's log.",
 )
+INVALID_METRIC = groups.PROGRAM_WARNINGS.declare(
+    "InvalidMetric",
+    "`evaluate` returned a value that is not a single number, a name that is not a string, or more than 64 "
+    "metrics. Those are left out, and the other metrics are recorded.",
+    remedy="Return each number under a name of its own, and save other results from `evaluate` itself.",
+)
 LOGGED_AFTER_TRAINING = groups.PROGRAM_WARNINGS.declare(
     "LoggedAfterTraining",
     "The script called `log()` after training had ended. Values are sent with gradients, so these are lost.",

@@ -157,7 +157,13 @@ STEPS_BEYOND_DATA = groups.TRAINING_WARNINGS.declare(
 NOTHING_TO_GO_BY = groups.TRAINING_WARNINGS.declare(
     "NothingToGoBy",
     "An evaluation failed, so `stopWhen` and `checkpoint.best` could not use it.",
-    remedy="Read the log of the worker that ran the evaluation.",
+    remedy="Correct `evaluate`, or raise `evaluation.deadlineSeconds` if the message names it.",
+)
+NO_BEST_MODEL = groups.TRAINING_WARNINGS.declare(
+    "NoBestModel",
+    "The job has succeeded without `model-best.safetensors`, because no evaluation gave a finite value for "
+    "the metric of `checkpoint.best`.",
+    remedy="See the job's other warnings. After a correction, resuming the job evaluates the final model.",
 )
 BEST_MODEL_LOST = groups.TRAINING_WARNINGS.declare(
     "BestModelLost",
@@ -219,7 +225,7 @@ VOLUME_TOO_SMALL = groups.TRAINING_WARNINGS.declare(
 EVALUATIONS_MISSING = groups.TRAINING_WARNINGS.declare(
     "EvaluationsMissing",
     "Some evaluations returned no result, or none ran although `evaluation.everyIterations` is set.",
-    remedy="Read the log of the worker that ran the evaluation, and check that the program has `evaluate`.",
+    remedy="The message gives the latest error and its remedy. Check that the program has `evaluate`.",
 )
 OPTIMIZER_BEGUN_ANEW = groups.TRAINING_WARNINGS.declare(
     "OptimizerBegunAnew",

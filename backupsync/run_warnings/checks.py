@@ -10,6 +10,7 @@ from backupsync.formatting import format_count, was_or_were
 from backupsync.reasons import Remark
 from backupsync.run_warnings.bottleneck import find_bottleneck, find_slow_chief, recent_overlap_gain
 from backupsync.run_warnings.counters import RunCounters
+from backupsync.run_warnings.evaluation_errors import remedy_for
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import AggregationSpec, DroppedBatches, Mode
 
@@ -126,7 +127,7 @@ def missing_evaluations(counters: RunCounters, context: RunContext) -> Iterator[
             reasons.EVALUATIONS_MISSING,
             f"{counters.unevaluated:,} of {format_count(tried, 'evaluation')} had no result "
             f"(latest error: {counters.unevaluated_last})",
-            "see the log of the worker that ran the evaluation",
+            remedy_for(counters.unevaluated_last),
         )
     elif not tried and 0 < interval <= counters.updates:
         yield Remark(

@@ -12,6 +12,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.batch_ranges import batch_index
 from backupsync.run_warnings.bottleneck import RecentIterations
+from backupsync.run_warnings.evaluation_errors import exception_of
 from backupsync.trace import (
     Evaluation,
     Gradient,
@@ -21,6 +22,7 @@ from backupsync.trace import (
     Noticed,
     Regrouped,
     Resized,
+    Resumed,
     Traffic,
     Unsaved,
     Waiting,
@@ -192,6 +194,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
             case Regrouped() if line.finished_before:
                 self.regrouped_batches += self.applied_batches * (line.finished / line.finished_before - 1)
+            case Resumed():
+                self.noticed.pop(
+                    reasons.NO_BEST_MODEL, None
+                )  # the job's next end repeats it if it still holds
             case Unsaved():
                 self.unsaved += 1
                 self.unsaved_last = line.error
@@ -289,6 +295,4 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             self.evaluated += 1
         elif line.error not in CANCELLED_EVALUATIONS:
             self.unevaluated += 1
-            self.unevaluated_last = (
-                line.error.strip().splitlines()[-1] if line.error.strip() else "no reason was given"
-            )
+            self.unevaluated_last = exception_of(line.error)

@@ -101,7 +101,8 @@ class EvaluationSpec(SpecModel):
     every_epochs: int | None = Field(default=None, ge=1)
     """Epochs between evaluations. The dataset must have a length."""
     deadline_seconds: float = Field(default=300.0, gt=0)
-    """Seconds after which an evaluation is aborted."""
+    """Seconds after which an evaluation is aborted. It then has no result for `stopWhen` or
+    `checkpoint.best`."""
 
 
 class StopSpec(SpecModel):

@@ -375,7 +375,10 @@ EVALUATION_ABORTED: Final = "aborted"
 
 
 class Evaluated(Message, tag="evaluated", frozen=True):
-    """Result of an evaluation; `error` is set instead when it failed or was aborted."""
+    """Result of an evaluation; `error` is set instead when it failed or was aborted.
+
+    Beside `metrics`, it says why one that `stopWhen` or `checkpoint.best` needs is not a number.
+    """
 
     iteration: Index
     metrics: Annotated[dict[Short, float], Meta(max_length=64)] = {}

@@ -1,18 +1,20 @@
 """Evaluation runs on a copy of the model, and errors in it are never fatal."""
 
 import contextlib
+import re
 import threading
 from functools import partial
 
 import pytest
 import torch
+from message_facts import mentions
 from torch import nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import AbortEvaluation, Evaluated, Heartbeat, Ready
-from backupsync_worker.training.evaluation import validate_metrics
+from backupsync.wire.messages import AbortEvaluation, Evaluated, Heartbeat, Noticed, Ready
+from backupsync_worker.training.evaluation import split_metrics, validate_metrics
 
-from .line_training import finish
+from .line_training import TRAINING, finish
 
 
 def ones(aggregator):
@@ -106,6 +108,44 @@ def test_an_exception_in_evaluate_is_reported(aggregator, start):
 def test_a_result_that_is_not_a_dict_of_numbers_is_reported_clearly(given, message):
     with pytest.raises(ProgramError, match=message):
         validate_metrics("evaluate()", given)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "problem"),
+    [
+        ("per_class", torch.ones(3), "per_class is a tensor of shape [3]"),
+        ("sample", "0.5", "sample is a str"),
+        ("nested", {"a": 1.0}, "nested is a dict"),
+        ("nothing", None, "nothing is a NoneType"),
+        (3, 1.0, "3 is not a valid metric name"),
+    ],
+)
+def test_valid_metrics_are_kept_beside_an_invalid_one(name, value, problem):
+    metrics, problems = split_metrics({name: value, "error": torch.ones(1)}, ())
+    assert metrics == {"error": 1.0}
+    assert problem in problems[name]
+    with pytest.raises(ProgramError, match=re.escape(problem)):
+        split_metrics({name: value}, ())
+
+
+@pytest.mark.parametrize("watched", ["error", "per_class"])
+def test_an_invalid_metric_is_a_warning_and_also_an_error_if_it_is_watched(aggregator, start, watched):
+    stopping = {"evaluation": {"everyIterations": 1}, "stopWhen": {"metric": watched, "below": 0}}
+    spec = {"training": TRAINING | stopping}
+    worker = start(spec, evaluate=lambda model: {"error": 1.0, "per_class": torch.ones(3)})
+    ask(aggregator)
+    answer = aggregator.receive(Evaluated)
+    assert answer.metrics == {"error": 1.0}
+    assert ("per_class is a tensor" in (answer.error or "")) is (watched == "per_class")
+    warning = aggregator.receive(Noticed)
+    assert (warning.reason, "per_class is a tensor" in warning.fact) == ("InvalidMetric", True)
+    finish(aggregator, worker)
+
+
+def test_of_too_many_metrics_the_watched_one_and_the_first_are_kept():
+    metrics, problems = split_metrics({f"m{number}": number for number in range(100)}, {"m99"})
+    assert list(metrics) == [*(f"m{number}" for number in range(63)), "m99"]
+    assert mentions(*problems.values(), "100 metrics", "at most 64", "m63")
 
 
 def test_a_program_without_evaluate_returns_no_metrics(aggregator, start):

@@ -228,7 +228,7 @@ class Session:
         keep_freed_memory()
         evaluator = None
         if evaluate is not None and self._process == 0:
-            evaluator = Evaluator(flat, evaluate, self._spec)
+            evaluator = Evaluator(flat, evaluate, self._spec, self.notice)
         setup = self._create_setup(flat)
         loop = create_worker_loop(
             self._group, self.notice, self._launch, self._spec, self._member, flat, evaluator, collate, setup

@@ -138,6 +138,17 @@ class BestModelTracker:
             at=at, iteration=best.iteration, reason=reasons.BEST_MODEL_LOST, fact=fact, remedy=remedy
         )
 
+    def missing(self) -> reasons.Remark | None:
+        """Return a warning, for the end of the job, if it should have a best model and has none."""
+        if self._spec is None or self.written is not None:
+            return None
+        fact = (
+            f"spec.checkpoint.best.metric = {self._spec.metric!r}: no evaluation gave a finite value for "
+            f"it, so {BEST} was not written"
+        )
+        remedy = "use the final model; once evaluations work, --resume evaluates it"
+        return reasons.Remark(reasons.NO_BEST_MODEL, fact, remedy)
+
     def not_evaluated(self, iteration: int, at: float) -> Noticed | None:
         """Return a warning that an interrupted evaluation cannot be repeated, if it could be the best."""
         if self._spec is None or (self.written is not None and self.written.iteration >= iteration):

@@ -19,7 +19,7 @@ def saved_evaluations(progress: Mapping[str, Any], spec: JobSpec) -> SavedEvalua
         return msgspec.convert(progress["evaluations"], SavedEvaluations)
     counters = RunCounters.load(progress.get("account"))
     results = counters.evaluated + counters.unevaluated
-    return SavedEvaluations(due=results < _count_scheduled(progress, spec))
+    return SavedEvaluations(due=results < _count_scheduled(progress, spec), has_worked=counters.evaluated > 0)
 
 
 def _count_scheduled(progress: Mapping[str, Any], spec: JobSpec) -> int:

@@ -223,14 +223,19 @@ class Dispatcher:
     def _on_evaluated(self, peer: Peer, message: wire.Evaluated, _: Buffer | None) -> None:
         self._gradients(peer)
         metrics = finite_only(message.metrics)
-        error = message.error
+        error = None if message.metrics else message.error
+        invalid = message.error if message.metrics else None
         if metrics:
             self._executor.check_evaluation(message)
-        elif message.metrics and error is None:
+        elif message.metrics:
             error = f"`evaluate` returned NaN or infinity for {', '.join(message.metrics)}"[:4096]
         seconds = message.seconds if math.isfinite(message.seconds) else 0.0
         not_finite = tuple(name for name in message.metrics if name not in metrics)
-        self._feed(events.EvaluationDone(peer.member, message.iteration, metrics, seconds, error, not_finite))
+        self._feed(
+            events.EvaluationDone(
+                peer.member, message.iteration, metrics, seconds, error, not_finite, invalid
+            )
+        )
 
     def _on_finished(self, peer: Peer, message: wire.Finished, _: Buffer | None) -> None:
         if peer.in_round:  # otherwise the worker repeats the message

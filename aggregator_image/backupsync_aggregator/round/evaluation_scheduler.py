@@ -1,11 +1,20 @@
 """Schedules evaluations on spare workers, and records their results."""
 
+from backupsync import reasons
+from backupsync.run_warnings.evaluation_errors import (
+    WORKER_LEFT,
+    WORKER_NEEDED,
+    deadline_error,
+    exception_of,
+    remedy_for,
+)
 from backupsync.trace import Evaluation
 from backupsync.wire.messages import EVALUATION_ABORTED
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AbortEvaluation, Evaluate
 from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.state import State
+from backupsync_aggregator.round.trace_lines import warning_line
 from backupsync_aggregator.round.worker_state import WorkerState
 
 
@@ -108,7 +117,7 @@ def evaluator_left(state: State, worker: WorkerState, detail: str) -> None:
     evaluations = state.evaluations
     if evaluations.running is not worker:
         return
-    _record(state, worker.member.rank, {}, 0.0, f"the worker left: {detail}")
+    _record(state, worker.member.rank, {}, 0.0, f"{WORKER_LEFT}: {detail}")
     evaluations.close(again=True)
     state.needs_assignment = True
 
@@ -134,13 +143,26 @@ def check(state: State) -> None:
     """Abort an evaluation that takes too long, or whose worker is needed to reach N."""
     evaluations = state.evaluations
     if evaluations.overdue(state.now):
-        abort(state, "the evaluation exceeded its time limit, training.evaluation.deadlineSeconds")
+        why = deadline_error(state.spec.training.evaluation.deadline_seconds)
+        if evaluations.running is not None:
+            warn_of_no_result(state, why)
+        abort(state, why)
     elif state.conclusion is not None or state.suspending_since is not None or evaluations.running is None:
         return
     elif evaluations.pausing:
         _train_if_spare(state)
     elif not has_spare_worker(state):
-        abort(state, "the evaluating worker is needed for training, because too few other workers are live")
+        abort(state, WORKER_NEEDED)
+
+
+def warn_of_no_result(state: State, error: str) -> None:
+    """Warn that `stopWhen` and `checkpoint.best`, if they are set, cannot use the latest evaluation."""
+    if fields := " and ".join(state.spec.watched):
+        fact = (
+            f"the evaluation at iteration {state.evaluations.iteration} failed ({exception_of(error)}), so "
+            f"there was no result for {fields}"
+        )
+        state.record(warning_line(state, reasons.NOTHING_TO_GO_BY, fact, remedy_for(error)))
 
 
 def _record(state: State, rank: int, metrics: dict[str, float], seconds: float, error: str | None) -> None:

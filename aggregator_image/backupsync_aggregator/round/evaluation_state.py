@@ -14,12 +14,16 @@ _MAX_TRIES: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class SavedEvaluations:
-    """What a checkpoint records about evaluations. Their results are not in its early-stopping state yet."""
+    """What a checkpoint records about evaluations. Its `Plateau` has not counted the unfinished ones."""
 
     due: bool = False
     """Whether the checkpoint's own parameters have yet to be evaluated."""
     earlier: int | None = None
     """The iteration before the checkpoint's whose evaluation was still running."""
+    has_worked: bool = False
+    """Whether `evaluate` has ever returned without an error."""
+    errors: int = 0
+    """How often it has raised an exception, or returned an invalid value for a watched metric."""
 
 
 class EvaluationState:
@@ -31,6 +35,8 @@ class EvaluationState:
         """The iteration whose evaluation a stop or a crash has interrupted, until it starts again."""
         self.postponed = saved.due
         """Whether an evaluation that was due at the checkpoint has yet to be requested."""
+        self.has_worked = saved.has_worked
+        self.errors = saved.errors
         self.unsupported = False
         """Whether the program has reported that it has nothing to evaluate."""
         self.due = False
@@ -135,6 +141,8 @@ class EvaluationState:
         return SavedEvaluations(
             due=unfinished == iteration or is_waiting or self.postponed or ends_epoch,
             earlier=unfinished if is_earlier else None,
+            has_worked=self.has_worked,
+            errors=self.errors,
         )
 
 

@@ -147,6 +147,8 @@ class EvaluationDone:
     error: str | None
     not_finite: tuple[str, ...] = ()
     """Names of the returned metrics that were NaN or infinite; not included in `metrics`."""
+    invalid: str | None = None
+    """Why a metric that `stopWhen` or `checkpoint.best` needs is not a number, although others are."""
 
 
 @dataclass(frozen=True, slots=True)

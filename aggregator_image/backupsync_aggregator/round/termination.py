@@ -6,6 +6,7 @@ from typing import Final, Literal
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.formatting import format_count
+from backupsync.run_warnings.evaluation_errors import exception_of
 from backupsync.spec.training import StopSpec
 from backupsync.trace import Ended
 from backupsync.wire.messages import EVALUATION_ABORTED, Outcome, Reason
@@ -17,6 +18,8 @@ from backupsync_aggregator.round.worker_state import Assignment, WorkerState
 
 EARLY_ENDS: Final = (reasons.STOPPED_EARLY, reasons.FINISHED_BY_PROGRAM)
 """The reasons of a success that the position in a checkpoint does not show."""
+_MAX_FIRST_ERRORS: Final = 3
+"""Evaluations that raise before any has worked. One or two errors may be passing, as in a download."""
 _MAX_REMEDY_LENGTH: Final = 2048
 """A program may return any number of metrics, but the message that lists them goes into the job's status."""
 
@@ -109,15 +112,12 @@ def on_evaluated(state: State, event: events.EvaluationDone) -> None:
     metrics = dict.fromkeys(event.not_finite, math.nan) | event.metrics
     if not awaited or event.error == EVALUATION_ABORTED:
         return
-    if event.error is not None and not metrics:
-        if fields := " and ".join(state.spec.watched):
-            fact = (
-                f"the evaluation at iteration {event.iteration} failed, so there was no result for {fields}"
-            )
-            remedy = "fix `evaluate`; `backupsync logs JOB --all` shows its traceback"
-            state.record(warning_line(state, reasons.NOTHING_TO_GO_BY, fact, remedy))
-        return
-    _require_metrics(state, metrics)
+    error = event.invalid if metrics else event.error
+    if error is None:
+        state.evaluations.has_worked = True
+        _require_metrics(state, metrics)
+    else:
+        _count_error(state, error)
     rule = state.spec.training.stop_when
     if state.finish is not None or rule is None or rule.metric not in metrics:
         return
@@ -127,6 +127,22 @@ def on_evaluated(state: State, event: events.EvaluationDone) -> None:
     )
     if why:
         end(state, "Succeeded", reasons.STOPPED_EARLY, why)
+
+
+def _count_error(state: State, error: str) -> None:
+    """Fail if `evaluate` never works although the job depends on it, so that a mistake wastes no run."""
+    evaluations = state.evaluations
+    evaluations.errors += 1
+    fields = " and ".join(f"spec.{field}.metric = {metric!r}" for field, metric in state.spec.watched.items())
+    if not fields or evaluations.has_worked or evaluations.errors < _MAX_FIRST_ERRORS:
+        evaluation_scheduler.warn_of_no_result(state, error)
+        return
+    message = (
+        f"{fields}: the first {evaluations.errors} evaluations have all failed, the last one at iteration "
+        f"{evaluations.iteration} with {exception_of(error)}; correct `evaluate`, and continue from the "
+        "checkpoint with --resume"
+    )
+    _fail_evaluation(state, reasons.NO_VALID_EVALUATION, message)
 
 
 def _fail_evaluation(state: State, reason: reasons.Reason, message: str) -> None:

@@ -1996,7 +1996,9 @@ spec:
                         minimum: 1
                         format: int64
                       deadlineSeconds:
-                        description: Seconds after which an evaluation is aborted.
+                        description: >-
+                          Seconds after which an evaluation is aborted. It then has no result for `stopWhen`
+                          or `checkpoint.best`.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true

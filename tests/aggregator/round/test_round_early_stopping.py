@@ -7,6 +7,7 @@ from message_facts import mentions
 
 from backupsync.trace import Evaluation, Noticed
 from backupsync_aggregator.round import Origin, events
+from backupsync_aggregator.round.effects import Finish
 
 from .round_dsl import Job, member
 
@@ -104,6 +105,89 @@ def test_it_evaluates_after_the_update_that_completes_each_epoch():
 def test_a_stream_has_no_epochs_to_evaluate_by():
     job = Job(2, training={"evaluation": {"everyEpochs": 1}})
     assert job.on(events.DataLength(None)).finish == ("Failed", "EpochsUnknown")
+
+
+def fail(job, times, error="Traceback\nNameError: name 'x' is not defined"):
+    for _ in range(times):
+        assert job.round.phase == "Training"
+        job.push(0)
+        job.evaluated(0, error=error)
+        job.ready(0)
+
+
+def test_the_job_fails_if_its_first_three_evaluations_raise():
+    job = early_stopping_job(PATIENT)
+    fail(job, 3)
+    assert job.emitted.finish == ("Failed", "NoValidEvaluation")
+    assert mentions(job.round.message, "stopWhen.metric = 'm'", "NameError: name 'x'", "--resume")
+
+
+def test_errors_end_no_job_that_does_not_depend_on_evaluations():
+    job = Job(1, training={"evaluation": {"everyIterations": 1}}).start()
+    fail(job, 5)
+    assert job.round.phase == "Training"
+
+
+@pytest.mark.parametrize("value", [1.0, math.nan])
+def test_errors_end_no_job_that_has_had_a_result_even_before_a_resume(value):
+    first = early_stopping_job({"below": 0.0})
+    scores(first, value)
+    fail(first, 4)
+    resumed = early_stopping_job({"below": 0.0}, Origin(evaluations=first.round.evaluations))
+    fail(resumed, 4)
+    assert (first.round.phase, resumed.round.phase) == ("Training", "Training")
+
+
+def test_the_first_errors_are_counted_across_a_resume():
+    first = early_stopping_job(PATIENT)
+    fail(first, 2)
+    resumed = early_stopping_job(PATIENT, Origin(evaluations=first.round.evaluations))
+    fail(resumed, 1)
+    assert resumed.round.reason == "NoValidEvaluation"
+
+
+def test_timeouts_and_lost_workers_are_not_counted_as_errors():
+    job = early_stopping_job(PATIENT)
+    fail(job, 2)
+    for _ in range(3):
+        job.push(0)
+        job.evaluated(0, error="aborted")
+        job.ready(0)
+        job.leave(0)
+        job.enter(0)
+        job.tick(300)
+        job.ready(0)
+    assert job.round.phase == "Training"
+    fail(job, 1)
+    assert job.round.reason == "NoValidEvaluation"
+
+
+def test_a_third_error_in_the_final_evaluation_fails_the_job_but_costs_no_model():
+    job = early_stopping_job(PATIENT, iterations=3)
+    fail(job, 3)
+    [finish] = job.emitted.all(Finish)
+    assert (finish.outcome, finish.reason, finish.trained) == ("Failed", "NoValidEvaluation", True)
+
+
+def test_an_invalid_value_of_the_watched_metric_counts_as_an_error_and_the_others_are_recorded():
+    job = early_stopping_job(PATIENT)
+    for iteration in (1, 2, 3):
+        job.push(0)
+        job.on(events.EvaluationDone(member(0), iteration, {"other": 1.0}, 0, None, invalid="m is a dict"))
+        job.ready(0)
+    assert [line.metrics for line in job.emitted.lines(Evaluation)] == [{"other": 1.0}] * 3
+    assert job.round.reason == "NoValidEvaluation"
+    assert "m is a dict" in job.round.message
+
+
+def test_an_evaluation_that_passes_its_deadline_warns_with_the_field_and_its_value():
+    job = early_stopping_job(PATIENT)
+    job.push(0)
+    emitted = job.tick(300)
+    [warning] = emitted.lines(Noticed)
+    assert "training.evaluation.deadlineSeconds = 300" in emitted.lines(Evaluation)[0].error
+    assert mentions(warning.fact, "deadlineSeconds = 300", "training.stopWhen")
+    assert "raise spec.training.evaluation.deadlineSeconds" in warning.remedy
 
 
 def test_a_failed_evaluation_names_the_fields_that_depended_on_it():

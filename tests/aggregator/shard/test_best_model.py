@@ -1,6 +1,7 @@
 """The best model is the same after a stop or a crash, with and without shards."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,12 @@ import torch
 from message_facts import mentions
 from safetensors.torch import load_file
 from simulated_sharded_job import AGGREGATOR, Program, ShardedJob
+from small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 
 from backupsync.checkpoints.layout import BEST, EVALUATING, MODEL
 from backupsync.control_api import DesiredShard
 from backupsync.errors import CheckpointError
+from backupsync.report import from_trace
 from backupsync.trace import Ended, Evaluation, Noticed
 from backupsync_aggregator.checkpoints.model_files import BestModel
 
@@ -120,6 +123,17 @@ def test_an_evaluation_whose_parameters_are_lost_is_named(size):
         assert job.lines(Ended)[-1].best.iteration == stopped_at
 
 
+def test_on_a_full_volume_the_parameters_of_a_running_evaluation_give_way_to_the_model(monkeypatch):
+    with job_of(backups=1, every=6) as job:
+        train_until_evaluating(job, 7)
+        folder = Path(job.checkpoints)
+        shutil.rmtree(min(folder.glob("checkpoint-*")))
+        SmallVolume(folder, bytes_on_disk(folder), monkeypatch)
+        assert (folder / EVALUATING).exists()
+        assert job.store.save_model()
+        assert (checkpoints_in(folder), (folder / EVALUATING).exists()) == ([6], False)
+
+
 def test_a_stop_during_the_final_evaluation_writes_the_model_and_leaves_the_best_one_to_the_resume():
     with job_of(iterations=4) as job:
         train_until_evaluating(job, 4)
@@ -155,3 +169,16 @@ def test_a_job_that_stopped_early_at_a_periodic_checkpoint_trains_further_when_i
             ("StoppedEarly", 4),
             ("Completed", 12),
         ]
+
+
+def test_a_job_with_too_few_evaluations_to_fail_says_that_it_has_no_best_model(monkeypatch):
+    with job_of(iterations=8) as job:
+        with monkeypatch.context() as patches:
+            patches.setattr(job.program, "evaluate", lambda *_: 1 / 0)
+            job.start().finish()
+        remarks = {remark.reason: remark for remark in job.status.remarks}
+        assert mentions(remarks["NoBestModel"].fact, "checkpoint.best.metric = 'loss'", BEST, "not written")
+        assert "ZeroDivisionError" in remarks["NothingToGoBy"].fact
+        resume(job)
+        assert job.status.best.iteration == 8
+        assert "NoBestModel" not in {remark.reason for remark in from_trace(job.lines(object)).remarks}

@@ -3,14 +3,16 @@
 import logging
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import nn
 
+from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.reasons import Notice
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import EVALUATION_ABORTED, Evaluated
@@ -24,6 +26,7 @@ from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 MAX_METRICS = 64
 _MAX_NAME_LENGTH = 512
 _MAX_ERROR_LENGTH = 4000
+_MAX_LISTED_PROBLEMS = 3
 _HOOK_KEY = -1
 
 _log = logging.getLogger(__name__)
@@ -40,10 +43,16 @@ class Evaluator:
     """
 
     def __init__(
-        self, trained: ModelLayout, evaluate: Callable[[nn.Module], Mapping[str, Any]], spec: JobSpec
+        self,
+        trained: ModelLayout,
+        evaluate: Callable[[nn.Module], Mapping[str, Any]],
+        spec: JobSpec,
+        notice: Notice = lambda *_: None,
     ) -> None:
         model = trained.model
         self._evaluate = evaluate
+        self._notice = notice
+        self._watched = frozenset(spec.watched.values())
         self._trained = trained
         self._seed = spec.training.seed
         self._model = model
@@ -147,7 +156,7 @@ class Evaluator:
             with fork_rng(), torch.no_grad(), self._forbid_training_model():
                 seed_everything(self._seed, "evaluate", iteration)
                 self._copy.eval()
-                metrics = validate_metrics("evaluate()", self._evaluate(self._copy))
+                metrics, problems = split_metrics(self._evaluate(self._copy), self._watched)
         except Interrupted:
             return Evaluated(iteration, seconds=time.monotonic() - began, error=EVALUATION_ABORTED)
         except MemoryError:
@@ -161,7 +170,16 @@ class Evaluator:
             _log.warning("evaluation of iteration %d failed", iteration, exc_info=trim_traceback(error))
             text = "".join(traceback.format_exception(error))[-_MAX_ERROR_LENGTH:]
             return Evaluated(iteration, seconds=time.monotonic() - began, error=text)
-        return Evaluated(iteration, metrics, time.monotonic() - began)
+        return Evaluated(iteration, metrics, time.monotonic() - began, self._report_invalid(problems))
+
+    def _report_invalid(self, problems: Mapping[object, str]) -> str | None:
+        """Warn about the invalid metrics; return an error if `stopWhen` or `best` needs one of them."""
+        if not problems:
+            return None
+        fact = f"{_summarize(problems.values())}; the other metrics are recorded"
+        remedy = "return each number under a name of its own, and save other results from `evaluate` itself"
+        self._notice(reasons.INVALID_METRIC, fact, remedy)
+        return _summarize([problem for name, problem in problems.items() if name in self._watched]) or None
 
 
 def _add_hook(module: nn.Module, hook: Callable[..., None]) -> None:
@@ -176,13 +194,51 @@ def _add_hook(module: nn.Module, hook: Callable[..., None]) -> None:
 
 def validate_metrics(source: str, values: object) -> dict[str, float]:
     """Validate metrics from the program: a mapping of at most 64 names to numbers. Raises ProgramError."""
+    values = _require_mapping(source, values)
+    if len(values) > MAX_METRICS:
+        raise ProgramError(_too_many(source, len(values)))
+    return {_valid_name(source, name): _to_number(source, name, value) for name, value in values.items()}
+
+
+def split_metrics(values: object, watched: Collection[str]) -> tuple[dict[str, float], dict[object, str]]:
+    """Return an evaluation's valid metrics, and what is wrong with each other one.
+
+    Of too many metrics, the `watched` ones and the first are kept. Raises ProgramError if none is valid.
+    """
+    source = "evaluate()"
+    metrics: dict[str, float] = {}
+    problems: dict[object, str] = {}
+    for name, value in _require_mapping(source, values).items():
+        try:
+            valid_name = _valid_name(source, name)
+            metrics[valid_name] = _to_number(source, valid_name, value)
+        except ProgramError as error:
+            problems[name] = str(error)
+    if problems and not metrics:
+        raise ProgramError(_summarize(problems.values()))
+    if surplus := sorted(metrics, key=lambda name: name not in watched)[MAX_METRICS:]:
+        problems[surplus[0]] = f"{_too_many(source, len(metrics))}, so they are left out from {surplus[0]} on"
+    for name in surplus:
+        del metrics[name]
+    return metrics, problems
+
+
+def _summarize(problems: Collection[str]) -> str:
+    listed = "; ".join(list(problems)[:_MAX_LISTED_PROBLEMS])
+    unlisted = len(problems) - _MAX_LISTED_PROBLEMS
+    return (f"{listed}; and {unlisted} more" if unlisted > 0 else listed)[:_MAX_ERROR_LENGTH]
+
+
+def _require_mapping(source: str, values: object) -> Mapping[Any, Any]:
     if not isinstance(values, Mapping):
         raise ProgramError(
             f"{source}: returned a {type(values).__name__}, but must return a dict of names to numbers"
         )
-    if len(values) > MAX_METRICS:
-        raise ProgramError(f"{source}: got {len(values)} metrics, but at most {MAX_METRICS} are allowed")
-    return {_valid_name(source, name): _to_number(source, name, value) for name, value in values.items()}
+    return values
+
+
+def _too_many(source: str, count: int) -> str:
+    return f"{source}: got {count} metrics, but at most {MAX_METRICS} are allowed"
 
 
 def _valid_name(source: str, name: object) -> str:

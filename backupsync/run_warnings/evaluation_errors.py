@@ -1,0 +1,35 @@
+"""Why an evaluation has no result, and the remedy for each cause. Traces store these texts."""
+
+from itertools import dropwhile
+from typing import Final
+
+WORKER_LEFT: Final = "the worker left"
+WORKER_NEEDED: Final = "the evaluating worker is needed for training, because too few other workers are live"
+_DEADLINE_FIELD: Final = "training.evaluation.deadlineSeconds"
+_MAX_LINE_LENGTH: Final = 1000
+"""An exception's text may have any length, but messages go into the job's status."""
+
+
+def deadline_error(seconds: float) -> str:
+    """Return the error of an evaluation that has passed its deadline."""
+    return f"the evaluation took longer than spec.{_DEADLINE_FIELD} = {seconds:g}"
+
+
+def exception_of(error: str) -> str:
+    """Return an error on one line, without its traceback. An exception's own text may have several lines."""
+    lines = error.strip().splitlines()
+    frames = [number for number, line in enumerate(lines) if line.startswith('  File "')]
+    after_frames = lines[frames[-1] :] if frames else [line.strip() for line in lines[-1:]]
+    exception = dropwhile(lambda line: line.startswith(" "), after_frames)
+    return " ".join(map(str.strip, exception))[:_MAX_LINE_LENGTH] or "no reason was given"
+
+
+def remedy_for(error: str) -> str:
+    """Return what the user can do about this error."""
+    if _DEADLINE_FIELD in error:
+        return f"raise spec.{_DEADLINE_FIELD}, or evaluate on fewer examples"
+    if WORKER_NEEDED in error:
+        return "add a backup worker, or find out why workers were missing"
+    if error.startswith(WORKER_LEFT):
+        return "`backupsync logs JOB --all` shows why; if it repeats, `evaluate` may need too much memory"
+    return "correct `evaluate`; `backupsync logs JOB --all` shows its errors"
