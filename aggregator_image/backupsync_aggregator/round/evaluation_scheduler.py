@@ -24,7 +24,7 @@ def has_spare_worker(state: State) -> bool:
 
 
 def request_if_due(state: State) -> None:
-    """Between iterations, request an evaluation if one is due, pausing training if it has no backups."""
+    """Between iterations, request an evaluation if one is due, pausing training if necessary."""
     evaluations = state.evaluations
     if evaluations.running is not None:
         return
@@ -49,7 +49,8 @@ def saved(state: State) -> SavedEvaluations:
 
 
 def _needs_pause(state: State) -> bool:
-    return _has_no_backups(state) and not has_spare_worker(state)
+    """Whether training must wait. A missing backup may never join, so results that matter do not need it."""
+    return not has_spare_worker(state) and (_has_no_backups(state) or bool(state.spec.watched))
 
 
 def _has_no_backups(state: State) -> bool:
@@ -57,7 +58,7 @@ def _has_no_backups(state: State) -> bool:
 
 
 def _train_if_spare(state: State) -> None:
-    """End the pause after a resume once a backup worker can take the evaluator's place."""
+    """End a pause once a backup worker can take the evaluator's place."""
     evaluations = state.evaluations
     can_train = evaluations.running is not None and has_spare_worker(state) and not _has_no_backups(state)
     if evaluations.pausing and can_train:

@@ -102,6 +102,15 @@ def test_it_evaluates_after_the_update_that_completes_each_epoch():
     assert [line.iteration for line in job.emitted.lines(Evaluation)] == [3, 5, 8, 10]
 
 
+def test_a_missing_backup_worker_costs_no_evaluation_that_the_job_depends_on():
+    training = {"evaluation": {"everyIterations": 1}, "stopWhen": {"metric": "m", **PATIENT}}
+    job = Job(2, 1, training=training)
+    job.enter(0, 1)
+    emitted = job.push(0, 1)
+    assert (emitted.evaluating, emitted.assigned) == ([0], [])
+    assert sorted(member.rank for member in job.enter(2).assigned) == [1, 2]
+
+
 def test_a_stream_has_no_epochs_to_evaluate_by():
     job = Job(2, training={"evaluation": {"everyEpochs": 1}})
     assert job.on(events.DataLength(None)).finish == ("Failed", "EpochsUnknown")
