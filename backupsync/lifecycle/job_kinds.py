@@ -20,6 +20,7 @@ from backupsync.lifecycle.ddp import failures as ddp_failures
 from backupsync.lifecycle.ddp import hangs as ddp_hangs
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.ddp import workers as ddp_workers
+from backupsync.lifecycle.ddp.failed_saves import report_failed_saves
 from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH
 from backupsync.lifecycle.gpus import warn_of_idle_gpus, warn_of_shared_nodes
 from backupsync.lifecycle.job_key import membership_is_frozen, restarts_with_new_key, start_assigned_replicas
@@ -67,6 +68,7 @@ def _reconcile_with_chief(draft: PlanBuilder) -> None:
 
 
 def _reconcile_ddp(draft: PlanBuilder) -> None:
+    report_failed_saves(draft)
     outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
     if not draft.finished and outcome is None and not _is_stopping(draft):
         ddp_shutdown.resume(draft)

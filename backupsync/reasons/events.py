@@ -143,6 +143,14 @@ WORKERS_RESTARTED = groups.EVENTS.declare(
     "or is a straggler.",
     remedy="Check in the log that the script has resumed from its checkpoint.",
 )
+SAVE_FAILED = groups.EVENTS.declare(
+    "SaveFailed",
+    "The script of a DDP job was told to stop, and failed or was killed before it had exited, so it may not "
+    "have [saved](../advanced/save-on-sigterm.md#when-a-save-fails). The summary, `status` and `explain` "
+    "repeat the latest such warning.",
+    remedy="Correct the error in the message. If a worker was killed, raise "
+    "`spec.runPolicy.suspendGraceSeconds`, or make the save faster.",
+)
 SHARD_REPLACED = groups.EVENTS.declare(
     "ShardReplaced",
     "A shard exited, disappeared or was unreachable, and its next attempt will start. The event is a "

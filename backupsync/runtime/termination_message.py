@@ -28,7 +28,9 @@ GUARANTEED_BYTES: Final = 12 * 1024 // 6
 STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
 """The message of a DDP worker that exits with RESTART, although nothing has terminated it."""
 SAVE_FAILED: Final = "the script may not have saved"
-"""Part of the message of a DDP worker whose script raised an exception while it was being stopped."""
+"""Part of the message of a DDP worker whose script failed while it was being stopped."""
+LOST_PEER: Final = "lost its connection to another rank"
+"""Ends that message if the script failed only for this reason."""
 _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
     "after_loop": None,
     "remarks": (),

@@ -54,6 +54,7 @@ class World:
         self.now = 1000.0
         self.status = JobStatus()
         self.replicas: dict[ReplicaId, Replica] = {}
+        self.removed: tuple[Replica, ...] = ()
         self.aggregator: Aggregator | None = None
         self.frozen: set[ReplicaId] = set()
         self.silent = self.stop_requested = self.evicted = self.quota = self.pods = self.untried = False
@@ -84,6 +85,7 @@ class World:
         answer = None if self.aggregator is None or self.silent else self.aggregator.status()
         return Observed(
             replicas=tuple(self.replicas.values()),
+            removed=self.removed,
             placeholders=tuple(self.placeholders.values()),
             shared_storage=self.shared_storage,
             aggregator=answer,

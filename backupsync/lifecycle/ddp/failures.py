@@ -9,6 +9,7 @@ from backupsync.control_api import JobOutcome
 from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.ddp import hangs
+from backupsync.lifecycle.ddp.failed_saves import expect_no_save
 from backupsync.lifecycle.ddp.workers import (
     abandon_hung_workers,
     describe_restart_limit,
@@ -109,6 +110,8 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         replica = draft.replicas.get(first.worker)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)
+    if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
+        expect_no_save(draft)
     outcome = _outcome(draft, first, replica)
     if outcome is None:
         silent = [draft.replicas[worker] for worker in hangs.silent_workers(draft)]

@@ -8,6 +8,7 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.aggregator_desired_state import report_outcome, send_desired
 from backupsync.lifecycle.completion import DRAIN_SECONDS, POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.conditions import forward_warnings
+from backupsync.lifecycle.ddp.failed_saves import STEPS_MAY_BE_LOST, forget_failed_save, report_overdue_save
 from backupsync.lifecycle.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.ddp.workers import update_group
 from backupsync.lifecycle.plan_builder import PlanBuilder, SuspensionSteps
@@ -83,7 +84,7 @@ def _stop_workers(draft: PlanBuilder, reason: str) -> None:
 def _describe_loss(draft: PlanBuilder) -> tuple[bool, str]:
     """Return whether a suspension keeps the job's progress, and what it loses."""
     if saves_on_sigterm(draft.spec, draft.status) and not draft.observed.losing:
-        return True, "no step is lost, provided that the script has saved before it exits"
+        return True, "the script must save before it exits"
     if draft.spec.program.resumes and not draft.observed.losing:
         return True, "the iterations since the script's latest checkpoint are lost"
     lost_iterations = draft.iteration - draft.status.group.iteration
@@ -105,16 +106,26 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
         return
     request_suspension(draft)
     if not _awaits_aggregator(draft, "Suspended"):
-        keeps_progress, loss = _describe_loss(draft)
-        grace = draft.spec.run_policy.suspend_grace_seconds
-        exited_at = draft.status.group.closing_since or draft.now
-        if saves_on_sigterm(draft.spec, draft.status) and exited_at >= since + grace:
-            keeps_progress = False
-            loss = (
-                f"the workers had not exited after spec.runPolicy.suspendGraceSeconds ({grace:g}), when they "
-                "are killed, so the steps since the script's latest checkpoint may be lost"
-            )
+        keeps_progress, loss = _conclude_loss(draft, since)
         finish_suspending(draft, loss, lossless=keeps_progress)
+
+
+def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
+    """Return the same as `_describe_loss`, once the workers that were stopped at `since` have exited."""
+    attempt = draft.history(0).attempts
+    saves = saves_on_sigterm(draft.spec, draft.status)
+    exited_at = draft.status.group.closing_since or draft.now
+    if saves and exited_at >= since + draft.spec.run_policy.suspend_grace_seconds:
+        report_overdue_save(draft, attempt)
+    group = draft.status.group
+    # Until the current workers have trained, the latest steps are those of their predecessors.
+    trained_attempt = attempt if draft.iteration > group.iteration else max(1, attempt - 1)
+    keeps_progress, loss = _describe_loss(draft)
+    if keeps_progress and group.unsaved_attempt >= trained_attempt:
+        return False, f"the workers did not stop cleanly, so {STEPS_MAY_BE_LOST}"
+    if saves and not draft.observed.losing:
+        return True, "no step is lost, provided that the script has saved before it exited"
+    return keeps_progress, loss
 
 
 SUSPENSION: Final = SuspensionSteps(
@@ -129,5 +140,6 @@ def resume(draft: PlanBuilder) -> None:
         return
     if draft.status.halt == "Stopped":
         update_group(draft, restarts=0, interruptions=0)
+        forget_failed_save(draft)
     end_suspension(draft)
     report_outcome(draft, None)

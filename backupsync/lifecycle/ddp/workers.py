@@ -57,7 +57,11 @@ def _allocate_attempt(draft: PlanBuilder) -> None:
     draft.update(
         members=tuple(MemberIntent(rank=rank, attempt=attempt, avoid=avoid) for rank in ranks),
         group=WorkerGroup(
-            restarts=status.group.restarts, interruptions=_interruptions(draft), iteration=draft.iteration
+            restarts=status.group.restarts,
+            interruptions=_interruptions(draft),
+            unsaved_attempt=status.group.unsaved_attempt,
+            awaits_save_error=status.group.awaits_save_error,
+            iteration=draft.iteration,
         ),
     )
 

@@ -132,6 +132,8 @@ class WorkerGroupChanges(TypedDict, total=False):
 
     restarts: int
     interruptions: int
+    unsaved_attempt: int
+    awaits_save_error: bool
     iteration: int
     retry_at: float
     succeeded: tuple[int, ...]

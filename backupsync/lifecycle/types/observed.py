@@ -96,6 +96,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     """
 
     replicas: tuple[Replica, ...] = ()
+    removed: tuple[Replica, ...] = ()
+    """The last state of replicas that were stopped and removed, perhaps before a plan saw their exit."""
     placeholders: tuple[Placeholder, ...] = ()
     aggregator: AggregatorStatus | None = None
     """The running aggregator's latest status, if it responds."""

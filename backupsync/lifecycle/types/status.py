@@ -219,13 +219,17 @@ class ChiefIntent(Struct, frozen=True, kw_only=True):
 class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state that the workers of a DDP job share.
 
-    `restarts` and `interruptions` outlast a restart. The other fields describe the current attempt.
+    The first four fields outlast a restart. The others describe the current attempt.
     """
 
     restarts: int = 0
     """Restarts of all workers, which count against backoffLimit."""
     interruptions: int = 0
     """Evictions and other interruptions since the job last trained. They count only until it trains again."""
+    unsaved_attempt: int = 0
+    """The latest attempt that has crashed, hung or failed to save, and has been reported."""
+    awaits_save_error: bool = False
+    """That report names only a lost connection, and gives way to one that names the cause."""
     iteration: int = 0
     """The job's iteration when they were allocated."""
     retry_at: float = 0.0

@@ -31,7 +31,7 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.signals import Waker
-from backupsync.runtime.termination_message import SAVE_FAILED, parse_rank_failure
+from backupsync.runtime.termination_message import LOST_PEER, parse_rank_failure
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
@@ -126,6 +126,8 @@ class Engine:
                 self._emit(
                     event("Warning", reasons.KILLED, "all processes were killed after a second Ctrl-C")
                 )
+                self._signals.disarm()
+                self._report_killed_save()
                 raise
             finally:
                 self._signals.disarm()
@@ -142,6 +144,15 @@ class Engine:
                 return
             self._wait(result.requeue_after)
 
+    def _report_killed_save(self) -> None:
+        """Let the planner see the killed workers of a DDP job, whose script may have been saving."""
+        if not self._job.spec.program.saves_on_sigterm:
+            return
+        self._processes.kill_all()
+        for action in self._reconcile().actions:
+            if isinstance(action, EmitEvent):
+                self._execute(action)
+
     def _reconcile(self) -> Plan:
         self._reload()
         for replica in self._processes.tick():
@@ -150,6 +161,7 @@ class Engine:
         unanswered_seconds = self._poller.unanswered_seconds if self._poller is not None else 0.0
         observed = Observed(
             replicas=self._processes.replicas(),
+            removed=tuple(self._processes.removed),
             aggregator=self._aggregator_status(),
             aggregator_overdue=unanswered_seconds >= overdue_seconds(self._job.spec.aggregation.wire),
             stop_requested=self._signals.requested,
@@ -159,6 +171,7 @@ class Engine:
         if not self._try_save(result):
             return structs.replace(result, actions=(), requeue_after=RECONCILE_SECONDS)
         self._processes.keep(self._is_planned)
+        self._processes.removed.clear()
         return result
 
     def _is_planned(self, replica: ReplicaId) -> bool:
@@ -346,13 +359,11 @@ def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:
         if failure.timed_out:
             cause = "timed out while it waited for another rank"
         elif failure.lost_a_peer:
-            cause = "lost its connection to another rank"
+            cause = LOST_PEER
         else:
             cause = failure.cause
         return event("Warning", reasons.EXITED, f"{name_of(replica.id)} exited: rank {failure.rank} {cause}")
     if is_ddp and replica.id.role == "worker" and replica.exit_code == Exit.RESTART:
-        if SAVE_FAILED in replica.message:
-            return event("Warning", reasons.EXITED, f"{name_of(replica.id)} has stopped", replica.message)
         return event("Normal", reasons.EXITED, f"{name_of(replica.id)} has stopped")
     message = f"{name_of(replica.id)} exited with code {replica.exit_code}"
     # With a chief, this code means that the chief has saved, or that a worker follows it to a checkpoint.

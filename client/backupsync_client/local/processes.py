@@ -10,6 +10,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import structs
+
 from backupsync.launch_config import Launch
 from backupsync.lifecycle.descriptions import MESSAGE_LIMIT
 from backupsync.lifecycle.types import Replica, ReplicaId
@@ -178,6 +180,8 @@ class ProcessTable:
         self._prepare = prepare
         self._entries: dict[ReplicaId, _Entry] = {}
         self._oom_kills = oom_kills()
+        self.removed: list[Replica] = []
+        """The last state of the replicas that have exited after `stop`, until the caller clears it."""
 
     def start(self, replica: ReplicaId) -> int | None:
         """Start or restart the replica and return its pid; None if it is already running."""
@@ -226,6 +230,7 @@ class ProcessTable:
                 self._reap(entry)
                 if entry.stopping:
                     del self._entries[entry.id]
+                    self.removed.append(structs.replace(entry.view(), stopping=True))
                 else:
                     exited.append(entry.view())
             elif entry.kill_at is not None and time.monotonic() >= entry.kill_at:

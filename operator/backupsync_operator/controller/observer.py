@@ -29,7 +29,7 @@ from backupsync_operator.controller.suspected_nodes import suspects
 from backupsync_operator.controller.suspicion_store import SuspicionStore
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api
-from backupsync_operator.k8s.informer_cache import InformerCache, Object
+from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
 from backupsync_operator.k8s.kinds import CLAIMS, PODS
 from backupsync_operator.k8s.nodes import is_single_node, with_notices
 from backupsync_operator.kueue import Grant
@@ -111,8 +111,10 @@ class JobObserver:
         context = job_context(self._settings, record, job, record.memory)
         place = context.place
         replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace)
+        removed = (pod for pod in self._cache.removed_pods(record.key) if owned_by(pod, record.uid))
         return Observed(
             replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
+            removed=pod_observer.replicas(removed, None, None, self._clock(), grace),
             aggregator=reported,
             aggregator_overdue=self._pollers.overdue(record.key),
             samples=self._samples(record, job),

@@ -172,11 +172,13 @@ class Reconciler:
             return RESYNC_SECONDS
 
     async def _reconcile(self, record: JobRecord, resource: Object) -> float | None:
+        removed_pods = self._cache.removed_pods(record.key)
         observation = await self._observe(record, resource)
         if isinstance(observation, _Blocked):
             return observation.requeue_after
         decision = self._plan(record, observation)
         await self._store(record, observation, decision)
+        self._cache.forget_removed_pods(record.key, removed_pods)
         return await self._execute(record, observation, decision)
 
     async def _observe(self, record: JobRecord, resource: Object) -> Observation | _Blocked:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from backupsync.kube import names
+from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync.spec.job import KIND
 from backupsync.spec.quantities import cpu_limit_of
 from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Key, Kind
@@ -38,6 +39,8 @@ _POD_STATUS: Final = (
     "initContainerStatuses",
 )
 _MAX_DELETED_UIDS: Final = 10_000
+_MAX_REMOVED_PODS: Final = 2 * MAX_WORKERS
+"""Bounds the deleted pods that are kept for a job that is not being planned."""
 
 
 class InformerCache:
@@ -50,6 +53,7 @@ class InformerCache:
         }
         self._deleted: dict[str, None] = {}
         """Recently deleted uids: an API response may arrive after the watch reported the deletion."""
+        self._removed_pods: dict[Key, list[Object]] = {}
 
     @property
     def jobs(self) -> list[Key]:
@@ -98,7 +102,21 @@ class InformerCache:
         del by_name[meta["name"]]
         if not by_name:
             del self._objects[kind][key]
+        if kind is JOBS:
+            self._removed_pods.pop(key, None)
+        elif kind is PODS and self.job(key) is not None:
+            last_state = strip_unused_fields(kind, resource) if resource.get("status") else cached
+            self._removed_pods[key] = [*self.removed_pods(key), last_state][-_MAX_REMOVED_PODS:]
         return (key,)
+
+    def removed_pods(self, key: Key) -> list[Object]:
+        """Return the last state of a job's deleted pods, which may be the only one that shows their exit."""
+        return self._removed_pods.get(key, [])
+
+    def forget_removed_pods(self, key: Key, pods: list[Object]) -> None:
+        """Drop the deleted pods that a stored plan has seen."""
+        if unseen := [pod for pod in self._removed_pods.pop(key, ()) if pod not in pods]:
+            self._removed_pods[key] = unseen
 
     def prune(
         self, kind: Kind, namespace: str | None, cached_uids: set[str], listed_uids: set[str]

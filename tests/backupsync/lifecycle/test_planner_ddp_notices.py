@@ -129,7 +129,9 @@ def test_a_suspension_warns_if_the_grace_period_ended_before_the_script(seconds,
     world.settle()
     (event,) = world.events("Suspended")
     assert event.kind == kind
-    assert mentions(event.message, "suspendGraceSeconds (60)", "may be lost") == (kind == "Warning")
+    assert ("may be lost" in event.message) == (kind == "Warning")
+    warnings = [mentions(each.message, "suspendGraceSeconds (60)") for each in world.events("SaveFailed")]
+    assert warnings == [True] * (kind == "Warning")
 
 
 @pytest.mark.parametrize(("has_handler", "says"), [(True, "no step is lost"), (False, "checkpoint are lost")])
@@ -139,7 +141,7 @@ def test_a_suspension_says_what_it_loses(has_handler, says):
         world.aggregator.remarks = (NO_HANDLER,)
     world.policy["suspend"] = True
     world.settle()
-    assert says in world.events("Suspending")[0].message
+    assert ("must save" if has_handler else says) in world.events("Suspending")[0].message
     assert says in world.events("Suspended")[0].message
 
 

@@ -24,6 +24,7 @@ from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import (
+    LOST_PEER,
     SAVE_FAILED,
     STOPPED_WITH_OTHERS,
     RankFailure,
@@ -42,6 +43,8 @@ _NO_TIMEOUT: Final = timedelta(days=20)
 """The planner has the deadlines. This fits into the 32 bits of milliseconds that the store waits for."""
 _STORE_TIMEOUT: Final = timedelta(seconds=300)
 """How long worker 0 keeps the store open for the others after its own script has ended, as under torchrun."""
+_STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
+"""The exit codes of a script that its stop signal has ended, or that exits as if it had."""
 _CLEAN_UP: Final = 'read _ || rm -rf -- "$0"; kill -s KILL -- "$@"'
 """Waits for a line, and then kills its arguments. If its input ends instead, it also removes `$0`."""
 
@@ -78,6 +81,7 @@ class Agent(LocalElasticAgent):
         self._was_told_to_stop = False
         """False if it only stops with the other workers."""
         self._step_seconds = STEP_SHARE_OF_GRACE * spec.run_policy.suspend_grace_seconds
+        self._script_saves = bool(spec.program.saves_on_sigterm)
         self._exit_code: int | None = None
 
     def request_stop(self, *, interrupt: bool = False) -> None:
@@ -110,7 +114,7 @@ class Agent(LocalElasticAgent):
             codes = self._wait(pids, agreement)
             if self._stop_time is not None:
                 self._stop(pids, agreement)
-            self._exit_code = self._report(codes)
+            self._exit_code = self._report(pids, codes)
             agreement.leave(failed=self._exit_code != Exit.SUCCESS)
             # After a failure, this stops the other processes as torchrun does.
             result: RunResult = super()._monitor_workers(worker_group)
@@ -179,8 +183,11 @@ class Agent(LocalElasticAgent):
             os.killpg(pid, number)
         return True
 
-    def _report(self, codes: dict[int, int | None]) -> int:
-        """Write the first failure as the termination message, and return the worker's exit code."""
+    def _report(self, pids: dict[int, int], codes: dict[int, int | None]) -> int:
+        """Write the first failure as the termination message, and return the worker's exit code.
+
+        After a stop, `codes` are the exit codes at its beginning.
+        """
         failures = self._failures(codes)
         if self._stop_time is not None:
             # An error during the stop counts only if the process had exited before the stop was noticed.
@@ -190,7 +197,7 @@ class Agent(LocalElasticAgent):
         if not failures:
             if self._stop_time is None:
                 return Exit.SUCCESS
-            self._report_stop(list(codes))
+            self._report_stop({rank: _exit_code_of(pid) for rank, pid in pids.items()})
             return Exit.RESTART
         first = min(failures, key=RankFailure.order)
         write_termination_message(format_rank_failure(first))
@@ -204,14 +211,20 @@ class Agent(LocalElasticAgent):
         failures = [self._files.failure(rank, code) for rank, code in codes.items()]
         return [failure for failure in failures if failure]
 
-    def _report_stop(self, ranks: list[int]) -> None:
-        """Say why the worker has stopped, and whether its script raised an error instead of saving."""
+    def _report_stop(self, codes: Mapping[int, int | None]) -> None:
+        """Say why the worker has stopped, and whether its script failed instead of saving."""
         lines = [] if self._was_told_to_stop else [STOPPED_WITH_OTHERS]
-        for failure in self._failures(dict.fromkeys(ranks)):
-            is_error = failure.cause.startswith("raised") and "KeyboardInterrupt" not in failure.cause
-            if is_error and not failure.lost_a_peer:
-                lines.append(f"{SAVE_FAILED}: while it stopped, rank {failure.rank} {failure.cause}")
-                _log.error("%s", lines[-1])
+        failures = [
+            failure
+            for failure in self._failures(codes)
+            if codes[failure.rank] not in _STOPPED_CODES and "KeyboardInterrupt" not in failure.cause
+        ]
+        first = min(failures, key=RankFailure.order, default=None)
+        # A rank without a handler ends at once, and breaks the connections of the others.
+        if first is not None and (self._script_saves or not first.lost_a_peer):
+            cause = LOST_PEER if first.lost_a_peer else first.cause
+            lines.append(f"{SAVE_FAILED}: rank {first.rank} {cause}")
+            _log.error("%s", lines[-1])
         if lines:
             write_termination_message("\n".join(lines))
 
