@@ -56,6 +56,11 @@ def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
     )
 
 
+def delay_after(history: RankHistory, *, pods: bool) -> float:
+    """Return the restart delay after these failures. One that is not counted as a crash delays like one."""
+    return restart_delay(max(history.crashes, history.start_failures), history.losses, pods=pods)
+
+
 def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
     """Return the crash count of a replica that is training at `now`, `gradients` after its last crash."""
     if not count.crashes:
@@ -142,7 +147,7 @@ def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: 
         history = structs.replace(history, losses=history.losses + 1, evictions=history.evictions + 1)
     else:
         history = structs.replace(history, losses=history.losses + 1, losses_total=history.losses_total + 1)
-    return structs.replace(history, retry_at=now + restart_delay(history.crashes, history.losses, pods=pods))
+    return structs.replace(history, retry_at=now + delay_after(history, pods=pods))
 
 
 def reset_backoff(history: RankHistory) -> RankHistory:
@@ -154,6 +159,7 @@ def reset_backoff(history: RankHistory) -> RankHistory:
         trained_gradients=0,
         losses=0,
         gpu_failures=0,
+        start_failures=0,
         retry_at=0.0,
         lost_since=None,
         left_since=None,

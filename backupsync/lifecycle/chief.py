@@ -16,6 +16,7 @@ from backupsync.lifecycle.descriptions import describe_exit, name_of
 from backupsync.lifecycle.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.start_failures import describe_possible_edit
 from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent
 from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit, ExitKind, killed_by
 
@@ -82,15 +83,23 @@ def _script_failed(replica: Replica) -> bool:
 def _fail(draft: PlanBuilder, replica: Replica) -> None:
     who = name_of(replica.id)
     detail = describe_exit(replica)
+    is_new = replica.id.attempt > 1 and draft.status.begun and not _has_connected(draft, replica)
+    hint = f" ({describe_possible_edit(draft)})" if is_new else ""
     if replica.exit is not ExitKind.PERMANENT:
-        draft.fail(
-            reasons.SCRIPT_FAILED, f"the script failed on {who} with exit code {replica.exit_code}: {detail}"
-        )
+        message = f"the script failed on {who} with exit code {replica.exit_code}{hint}: {detail}"
+        draft.fail(reasons.SCRIPT_FAILED, message)
     elif CHIEF_STARTS_OVER in replica.message:
         message = f"the job had reached iteration {draft.iteration}, but {who} did not resume: {detail}"
         draft.fail(reasons.NO_CHECKPOINT, message)
     else:
-        failures.fail_permanently(draft, replica)
+        failures.fail_permanently(draft, replica, hint=hint)
+
+
+def _has_connected(draft: PlanBuilder, replica: Replica) -> bool:
+    progress = draft.status.progress
+    return (
+        progress is not None and progress.chief is not None and progress.chief.attempt == replica.id.attempt
+    )
 
 
 def _succeed(draft: PlanBuilder) -> None:

@@ -6,6 +6,7 @@ from backupsync.lifecycle.aggregator_desired_state import request_shutdown, send
 from backupsync.lifecycle.gpus import describe_missing_gpus
 from backupsync.lifecycle.pending_pods import describe_pending, list_pending
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.start_failures import describe_start_failure
 from backupsync.lifecycle.types import Delete, Replica
 
 DRAIN_SECONDS = 10.0
@@ -28,11 +29,10 @@ def check_training_failed(draft: PlanBuilder) -> None:
     agg = draft.last_aggregator_status
     if agg is not None and agg.phase == "Failed" and not draft.finished:
         pending_pods = describe_pending(list_pending(draft)) if draft.observed.pods else ""
-        missing_gpus = describe_missing_gpus(draft) if agg.reason == reasons.BELOW_QUORUM else ""
-        message = "; ".join(
-            filter(None, (agg.message or "the aggregator reported a failure", pending_pods, missing_gpus))
-        )
-        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, message)
+        parts = [agg.message or "the aggregator reported a failure", pending_pods]
+        if agg.reason == reasons.BELOW_QUORUM:
+            parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
+        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, "; ".join(filter(None, parts)))
 
 
 def check_deadline(draft: PlanBuilder) -> None:

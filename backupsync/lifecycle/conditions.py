@@ -259,11 +259,13 @@ def _describe_crash_loops(draft: PlanBuilder) -> str:
     limit = draft.spec.run_policy.backoff_limit
     shards = (("shard", draft.history(shard.index, "shard")) for shard in draft.current_shards)
     workers = (("worker", history) for history in draft.status.ranks if history.rank in ranks)
-    return "; ".join(
-        f"{role} {history.rank} crashed {history.crashes} times (backoffLimit is {limit})"
-        for role, history in (*shards, *workers)
-        if history.crashes >= _CRASHES_IN_A_LOOP
-    )
+    loops = []
+    for role, history in (*shards, *workers):
+        if history.crashes >= _CRASHES_IN_A_LOOP:
+            loops.append(f"{role} {history.rank} crashed {history.crashes} times (backoffLimit is {limit})")
+        elif history.start_failures >= _CRASHES_IN_A_LOOP:
+            loops.append(f"{role} {history.rank} failed {history.start_failures} times before it could train")
+    return "; ".join(loops)
 
 
 def _set_crash_looping(draft: PlanBuilder) -> None:

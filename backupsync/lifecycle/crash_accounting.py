@@ -35,7 +35,7 @@ def count_commits(draft: PlanBuilder) -> None:
                 history = structs.replace(history, crashes=0, pardoned=False)
             history = count_progress(history, draft.now, gradients)
             gradients = gradients if history.crashes else 0
-            history = structs.replace(history, gpu_failures=0, trained_gradients=gradients)
+            history = structs.replace(history, gpu_failures=0, start_failures=0, trained_gradients=gradients)
         draft.status = with_rank(draft.status, structs.replace(history, commits_seen=count))
 
 

@@ -103,9 +103,11 @@ def permanent_reason(replica: Replica) -> reasons.Reason:
             return reasons.BAD_INPUT
 
 
-def fail_permanently(draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None) -> None:
+def fail_permanently(
+    draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None, hint: str = ""
+) -> None:
     """Fail the job because of a non-retryable exit. By default, the exit code gives the reason."""
-    message = f"{name_of(replica.id)} failed with a non-retryable error: {describe_exit(replica)}"
+    message = f"{name_of(replica.id)} failed with a non-retryable error{hint}: {describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
 
 

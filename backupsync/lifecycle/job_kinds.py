@@ -31,6 +31,7 @@ from backupsync.lifecycle.script_completion import ends_with_scripts, wait_for_s
 from backupsync.lifecycle.shard_failures import check_shards
 from backupsync.lifecycle.shard_moves import move_shards
 from backupsync.lifecycle.shards import assign_shards, start_shards, stop_unwanted_shards
+from backupsync.lifecycle.start_failures import forget_resolved_failures
 from backupsync.lifecycle.straggler_remediation import handle_stragglers
 from backupsync.lifecycle.suspension import AGGREGATOR_SAVES, CHIEF_SAVES, resume, suspend_if_requested
 from backupsync.lifecycle.worker_failures import check_workers, record_start_times
@@ -159,6 +160,7 @@ _STEPS: Final = (
     check_workers,
     crash_accounting.count_commits,  # again, for surge replicas that have just taken over
     crash_accounting.reset_crashes_after_skipped_batch,  # including the crashes just counted
+    forget_resolved_failures,
     # Handle missing, slow and pending workers.
     membership.clear_finished_restarts,
     membership.fill_ranks,

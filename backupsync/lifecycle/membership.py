@@ -5,7 +5,7 @@ An attempt is recorded in the status before its replica starts, and is never reu
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.backoff import history_of, restart_delay, with_history
+from backupsync.lifecycle.backoff import delay_after, history_of, with_history
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, Start
@@ -155,7 +155,7 @@ def waits_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
     history = draft.history(replica.rank, replica.role)
     if not draft.waits_until(history.retry_at):
         return False
-    delay = restart_delay(history.crashes, history.losses, pods=draft.observed.pods)
+    delay = delay_after(history, pods=draft.observed.pods)
     draft.note(f"{name_of(replica)} is waiting for its restart backoff of {delay:g} s")
     return True
 

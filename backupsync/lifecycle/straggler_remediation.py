@@ -13,6 +13,7 @@ from backupsync.lifecycle.aggregator import briefly_silent
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of, with_candidate, with_restart
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.types import MemberIntent
 from backupsync.spec import StragglerRule
 from backupsync.stragglers import (
@@ -172,6 +173,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         nodes_known=draft.observed.pods,
         suspect_nodes=draft.observed.suspect_nodes,
         single_node=draft.observed.single_node,
+        starts_fail=has_start_failures(draft),
         rule=draft.status.straggler_rule.rule,
         start_seconds=draft.status.start_timer.seconds,
     )

@@ -11,6 +11,7 @@ from backupsync.lifecycle.gpus import fail_if_too_few_gpus, has_unusable_gpu, re
 from backupsync.lifecycle.membership import id_of, promote, replace_worker
 from backupsync.lifecycle.pending_pods import below_quorum
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.start_failures import describe_possible_edit, is_start_failure, retry_start
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId, RestartIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
@@ -107,7 +108,7 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
     elif has_unusable_gpu(replica):
         _handle_unusable_gpu(draft, member, replica)
     elif member.candidate:
-        _drop_surge_replica(draft, member, describe_exit(replica, draft.kind.memory_advice))
+        _handle_surge_exit(draft, member, replica)
     elif replica.starts < member.starts and not draft.observed.pods:
         draft.note(f"{name_of(replica.id)} will restart in place")
     elif _may_have_finished(draft, member, replica):
@@ -149,13 +150,16 @@ def _may_have_finished(draft: PlanBuilder, member: MemberIntent, replica: Replic
 
 
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
+    failed_to_start = is_start_failure(draft, member, replica, is_restarting=is_restarting(draft, member))
     match replica.exit:
+        case _ if failed_to_start and replica.exit is not ExitKind.SUCCEEDED:
+            retry_start(draft, member, replica)
         case ExitKind.PERMANENT:
             failures.fail_permanently(draft, replica)
         case ExitKind.DISRUPTED:
             _replace(draft, member, "was terminated externally", *failures.describe_disruption(replica))
         case ExitKind.SUCCEEDED:
-            _handle_clean_exit(draft, member)
+            _handle_clean_exit(draft, member, replica, failed_to_start=failed_to_start)
         case ExitKind.ASKED if replica.exit_code == Exit.FENCED:
             _handle_fenced(draft, member, replica)
         case ExitKind.ASKED:
@@ -187,13 +191,17 @@ def _handle_unusable_gpu(draft: PlanBuilder, member: MemberIntent, replica: Repl
         _replace(draft, member, f"has no usable GPU on node {replica.node}", describe_exit(replica), "loss")
 
 
-def _handle_clean_exit(draft: PlanBuilder, member: MemberIntent) -> None:
+def _handle_clean_exit(
+    draft: PlanBuilder, member: MemberIntent, replica: Replica, *, failed_to_start: bool
+) -> None:
     """Handle exit code 0. The job may just have ended, so wait briefly before replacing the worker."""
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
     if draft.waits_until(failures.exited_since(draft, id_of(member)) + failures.EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(id_of(member))} exited with code 0; waiting to see whether the job has ended")
+    elif failed_to_start:
+        retry_start(draft, member, replica)
     else:
         message = f"it exited with code 0 before the job ended; {draft.kind.early_exit_advice}"
         _replace(draft, member, "stopped early", message, "crash")
@@ -301,6 +309,13 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
         _replace(draft, member, *failures.hung(replica, timeout))
         if replica.node_ready:
             draft.update_history(member.rank, hung_attempt=member.attempt)
+
+
+def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
+    detail = describe_exit(replica, draft.kind.memory_advice)
+    if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
+        detail = f"{describe_possible_edit(draft)}: {detail}"
+    _drop_surge_replica(draft, candidate, detail)
 
 
 def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str) -> None:

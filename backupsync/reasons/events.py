@@ -31,6 +31,14 @@ WORKER_REPLACED = groups.EVENTS.declare(
     "name and the stack at that moment; for a hung program, the function, file and line where it was stuck.",
     remedy="After a crash, read its log: `backupsync logs NAME --rank R -p`.",
 )
+WORKER_CANNOT_START = groups.EVENTS.declare(
+    "WorkerCannotStart",
+    "A new worker failed before its first gradient, although earlier workers could train. Usually the "
+    "program's ConfigMap [was edited](failures.md#an-edited-program). The worker is tried again after a "
+    "backoff, which does not count against `backoffLimit` while N others train. `status` and `explain` show "
+    "the warning until the rank trains again.",
+    remedy="Restore or correct the program. The worker then joins at its next attempt, within five minutes.",
+)
 GPUS_IDLE = groups.EVENTS.declare(
     "GpusIdle",
     "Each worker has several GPUs but one process, and `spec.worker.processes` is not set.",

@@ -24,6 +24,7 @@ from backupsync.spec.pods import (
     RoleSpec,
     WorkerSpec,
     has_program_volume,
+    program_config_map_in,
     program_mount_in,
     value_at,
 )
@@ -173,6 +174,13 @@ class JobSpec(SpecModel):
     def script_owns_state(self) -> bool:
         """Whether the script runs its own optimizer and writes its own checkpoints."""
         return self.has_chief or self.is_ddp
+
+    @property
+    def program_config_map(self) -> str | None:
+        """The name of the ConfigMap from which new pods read the program, however the job mounts it."""
+        archive = self.program.archive
+        in_archive = None if archive is None else archive.config_map
+        return self.program.config_map or in_archive or program_config_map_in(self.worker.template)
 
     @property
     def claim_template(self) -> dict[str, Any] | None:

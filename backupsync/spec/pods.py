@@ -75,12 +75,24 @@ def program_mount_in(template: dict[str, Any] | None) -> str | None:
     """Return the path of a mount of the `worker` container at /program or below, if it has one."""
     mounts = _list_at(_worker_container(template), "volumeMounts")
     paths = (str(value_at(mount, "mountPath")) for mount in mounts)
-    return next((path for path in paths if f"{path}/".startswith(f"{PROGRAM_DIRECTORY}/")), None)
+    return next(filter(_is_program_path, paths), None)
 
 
 def has_program_volume(template: dict[str, Any] | None) -> bool:
     """Return whether a pod template has a volume with the name of the program's."""
     return any(value_at(volume, "name") == PROGRAM_VOLUME for volume in _list_at(template, "spec", "volumes"))
+
+
+def program_config_map_in(template: dict[str, Any] | None) -> str | None:
+    """Return the name of the ConfigMap that the `worker` container mounts at /program or below, if any."""
+    mounts = _list_at(_worker_container(template), "volumeMounts")
+    mounted = [value_at(mount, "name") for mount in mounts if _is_program_path(value_at(mount, "mountPath"))]
+    volumes = (entry for entry in _list_at(template, "spec", "volumes") if value_at(entry, "name") in mounted)
+    return next(filter(None, (value_at(volume, "configMap", "name") for volume in volumes)), None)
+
+
+def _is_program_path(path: object) -> bool:
+    return f"{path}/".startswith(f"{PROGRAM_DIRECTORY}/")
 
 
 def _worker_container(template: dict[str, Any] | None) -> Any:

@@ -373,7 +373,7 @@ def _build_remediation(ctx: Context, history: StragglerHistory, candidate: Candi
         facts=candidate.facts,
     )
     may_restart = ctx.spec.restart_first and not record.restarted and not ctx.job.restarts_all
-    if candidate.restart_first and may_restart:
+    if candidate.restart_first and may_restart and not ctx.job.starts_fail:
         return restart
     avoid = avoided_nodes(ctx.job, history, member.node, ctx.now)
     where = f", avoiding {_list_nodes(avoid)}" if avoid else ""

@@ -53,6 +53,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Nodes from which stragglers of other jobs were recently moved."""
     single_node: bool = False
     """The cluster has only one node for jobs, so a replacement cannot avoid it."""
+    starts_fail: bool = False
+    """New workers fail before they can train, so a worker that restarts in place might never return."""
     restarts_all: bool = False
     """Replacing a worker restarts all of them, so there is no surge replica and no restart in place."""
     no_restart: str = ""

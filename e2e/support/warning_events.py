@@ -37,7 +37,12 @@ SLOW_START: Final = {
 # What each kind of fault may cause, depending on its moment.
 LOST_WORKER: Final = (reasons.PEER_REFUSED,)
 """The old attempt may try to join again."""
-CRASHED_WORKER: Final = (*LOST_WORKER, reasons.WORKER_REPLACED, reasons.MINI_BATCHES_LEFT_OUT)
+CRASHED_WORKER: Final = (
+    *LOST_WORKER,
+    reasons.WORKER_REPLACED,
+    reasons.WORKER_CANNOT_START,
+    reasons.MINI_BATCHES_LEFT_OUT,
+)
 SILENT_WORKER: Final = (*LOST_WORKER, reasons.WORKER_SILENT, reasons.WORKERS_RESTARTED)
 LOST_AGGREGATOR: Final = (*LOST_WORKER, reasons.AGGREGATOR_REPLACED, reasons.CHECKPOINT_VOLUME_STUCK)
 LOST_CHIEF: Final = (*LOST_AGGREGATOR, reasons.CHIEF_REPLACED)

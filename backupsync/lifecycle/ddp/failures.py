@@ -21,6 +21,7 @@ from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exi
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.start_failures import describe_possible_edit
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, parse_rank_failure
@@ -101,6 +102,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     # Only the failure of a rank has a time, and may have been caused by another worker.
     if first is None or (first.time and _awaits_other_workers(draft, first)):
         return None
+    first = _with_possible_edit(draft, first)
     replica = None
     if first.worker is not None:
         failures.count(draft, first.worker, first.kind)
@@ -119,6 +121,15 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         if first.hung:
             abandon_hung_workers(draft, silent)
     return outcome
+
+
+def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
+    """Add the likely cause if a script that has trained before fails to do so after a restart."""
+    has_not_trained_again = draft.status.begun and draft.iteration <= draft.status.group.iteration
+    if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
+        return failure
+    first_line, newline, rest = failure.message.partition("\n")
+    return failure._replace(message=f"{first_line} ({describe_possible_edit(draft)}){newline}{rest}")
 
 
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:

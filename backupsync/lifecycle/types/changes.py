@@ -98,6 +98,7 @@ class RankHistoryChanges(TypedDict, total=False):
     losses_total: int
     evictions: int
     gpu_failures: int
+    start_failures: int
     restarts_total: int
     hung_attempt: int
     late_attempt: int

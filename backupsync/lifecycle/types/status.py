@@ -140,6 +140,8 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     """All evictions, preemptions and node shutdowns."""
     gpu_failures: int = 0
     """Consecutive attempts that could not use their GPU. They also count as disruptions."""
+    start_failures: int = 0
+    """Consecutive attempts that failed before they could train, although earlier workers could."""
     restarts_total: int = 0
     """All in-place restarts, requested or not."""
     hung_attempt: int = 0

@@ -78,7 +78,7 @@ def test_transient_or_different_errors_are_retried(joined, ends):
 
 
 def test_after_the_first_gradient_only_the_backoff_limit_applies(joined):
-    world = joined(workers=2, backups=1, backoffLimit=2)
+    world = joined(workers=2, backups=0, backoffLimit=2)
     world.train(1)
     world.reconcile()
     for _ in range(2):
