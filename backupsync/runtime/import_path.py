@@ -30,12 +30,24 @@ def standard_library_first() -> None:
     sys.path.sort(key=lambda place: place not in (library, f"{library}/lib-dynload"))
 
 
+def resolve_links(path: Path | str) -> Path:
+    """Resolve a path's links, except those that the kubelet maintains in the volume of a ConfigMap.
+
+    They lead to a directory such as `..2026_01_31_12_00_00.123`, which the next edit deletes.
+    """
+    resolved = Path(path).resolve()
+    for folder in (resolved, *resolved.parents):
+        if folder.name.startswith("..") and (folder.parent / "..data").is_symlink():
+            return folder.parent / resolved.relative_to(folder)
+    return resolved
+
+
 def prepend_import_path(directory: Path | str) -> None:
     """Resolve imports as `python` does for a script in `directory`. BackupSync must be fully imported.
 
     Standard modules that torch needs stay loaded: shadowing them would also break plain PyTorch.
     """
-    program = str(Path(directory).resolve())
+    program = str(resolve_links(directory))
     python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     given = [str(Path(place).absolute()) for place in python_path if place]
     rest = [place for place in sys.path if place != program]

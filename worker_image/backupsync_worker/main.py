@@ -16,6 +16,7 @@ from backupsync.errors import BackupSyncError, ProgramError, Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync_worker.checks import ignored_training_code
@@ -102,7 +103,7 @@ def _run_with_own_optimizer(launch: WorkerLaunch, spec: JobSpec, local_rank: Loc
     if not launch.chief:
         seed_loaders_per_process(launch, spec, lambda: None, lambda: False, local_rank)
     path = _prepare_script(launch, spec.program)
-    MISSING_JOIN_CHECK.watch(path, HOW_TO_JOIN)
+    MISSING_JOIN_CHECK.watch(resolve_links(path), HOW_TO_JOIN)
     logs.release_root_logger()
     with advising_module(path):
         return run_with_chief(launch, spec, partial(run_as_main, path, spec.program.module))
@@ -195,7 +196,7 @@ def _prepare_script(launch: WorkerLaunch, spec: ProgramSpec) -> Path:
 def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     """Run the user's script, which calls `backupsync_worker.join()` itself."""
     path = _prepare_script(launch, spec)
-    MISSING_JOIN_CHECK.watch(path)
+    MISSING_JOIN_CHECK.watch(resolve_links(path))
     try:
         run_as_main(path)
         session = current()

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.reasons import Notice
+from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.patches import Patch
 from backupsync.runtime.termination_message import tail
 from backupsync.spec import JobSpec, ProgramSpec
@@ -67,9 +68,9 @@ class UnreadArgumentsCheck:
     def _mentions(self, pattern: re.Pattern[bytes]) -> bool | None:
         """Search the script and the modules imported from its folder; None if there is no such file."""
         if self._program.script is None:
-            files = list(imported_user_files(self._directory.resolve()))
+            files = list(imported_user_files(resolve_links(self._directory)))
         else:
-            script = (self._directory / self._program.script).resolve()
+            script = resolve_links(self._directory / self._program.script)
             files = [script, *imported_user_files(script.parent)]
         if self._program.module:
             main_file = getattr(sys.modules["__main__"], "__file__", None)

@@ -26,7 +26,7 @@ from backupsync.formatting import format_duration
 from backupsync.inject import InjectedStep
 from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
 from backupsync.reasons import Remark
-from backupsync.runtime.import_path import prepend_import_path
+from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import BackupSyncJob
 from backupsync.wire.ddp_messages import Done, Heartbeat, Position
@@ -289,7 +289,7 @@ def run_script(target: str, argv: Sequence[str], *, module: bool) -> None:
         return
     # Unlike `runpy.run_path`, this keeps a relative `sys.argv[0]` beside an absolute `__file__`.
     path = Path(target).absolute()
-    prepend_import_path(path.resolve().parent)
+    prepend_import_path(resolve_links(path).parent)
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
     main.__file__ = str(path)

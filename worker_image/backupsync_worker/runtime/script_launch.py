@@ -10,22 +10,22 @@ from pathlib import Path
 
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch, to_environment
-from backupsync.runtime.import_path import module_name_conflict, prepend_import_path
+from backupsync.runtime.import_path import module_name_conflict, prepend_import_path, resolve_links
 from backupsync.spec import ProgramSpec
 
 
 def prepare_script(launch: WorkerLaunch, program: ProgramSpec) -> Path:
     """Set up the environment and `sys.path`, and return the file that will run. Raises ProgramError."""
-    directory = Path(launch.program_directory).resolve()
+    directory = resolve_links(launch.program_directory)
     os.environ.update(to_environment(launch))
     if program.module is not None:
         prepend_import_path(directory)
         return _module_file(program.module, directory)
     assert program.script is not None
-    path = (directory / program.script).resolve()
+    path = directory / program.script
     if not path.is_file():
         raise ProgramError(f"spec.program.script = {program.script!r}: there is no file {path}")
-    prepend_import_path(path.parent)
+    prepend_import_path(resolve_links(path).parent)
     return path
 
 

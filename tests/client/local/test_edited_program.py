@@ -1,0 +1,87 @@
+"""The program's files are edited while its job trains."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+from documents import job_document
+from local_job import TINY
+from message_facts import mentions
+
+SLOW = pytest.mark.slow
+EDITS = [
+    pytest.param("import time", "import tiem", "tiem", id="import"),
+    pytest.param("def model(self):", "def model(self)", "SyntaxError", id="syntax", marks=SLOW),
+    pytest.param("class Tiny", "class Small", "has no class", id="class", marks=SLOW),
+    pytest.param("import time", "open('absent.yaml')", "absent.yaml", id="file", marks=SLOW),
+    pytest.param("import time", "import json; json.loads('{')", "JSONDecodeError", id="json", marks=SLOW),
+    pytest.param("Linear(4, 1)", "Linear(4, 2)", "model", id="model", marks=SLOW),
+    pytest.param("x, y = batch", "x, y = bacth", "bacth", id="loss", marks=SLOW),
+]
+LOOKS_BESIDE_ITSELF = """
+import pathlib, sys, time
+import early
+
+here = pathlib.Path(sys.argv[1])
+(here / "started").touch()
+while not (here / "edited").exists():
+    time.sleep(0.02)
+import late
+texts = [pathlib.Path(file).with_name("late.py").read_text() for file in (__file__, early.__file__)]
+(here / "found").write_text("".join(texts))
+"""
+
+
+@pytest.mark.parametrize(("old", "new", "error"), EDITS)
+def test_a_replacement_that_cannot_load_the_program_joins_once_that_is_corrected(job, old, new, error):
+    job.write(
+        program={"args": {"step_seconds": 0.05}},
+        aggregation={"workers": 1, "backupWorkers": 1},
+        training={"iterations": 10**6},
+        runPolicy={"backoffLimit": 1},
+    )
+    job.start(PYTHONDONTWRITEBYTECODE="1")
+    job.wait(lambda: job.iteration > 0 and all(member.joined for member in job.status.members))
+    program = job.directory / "tiny.py"
+    program.write_text(TINY.replace(old, new))
+    job.kill(job.worker_pid(1))
+    job.wait(lambda: job.status.ranks[1].start_failures >= 2)
+    explanation = " ".join(job.call("explain", job.name, "--local").stdout.split())
+    assert mentions(explanation, "WorkerCannotStart", error, "may have changed"), explanation
+    program.write_text(TINY)
+    job.wait(lambda: not job.status.remarks)
+    assert (job.status.phase, job.status.ranks[0].attempts) == ("Running", 1)
+    assert [member.state for member in job.status.progress.members] == ["Live", "Live"]
+
+
+def publish(volume: Path, version: str, files: dict[str, str]) -> None:
+    """Write a version of a ConfigMap into its volume, as the kubelet does."""
+    (volume / version).mkdir()
+    for name, text in files.items():
+        (volume / version / name).write_text(text)
+        if not (volume / name).is_symlink():
+            (volume / name).symlink_to(f"..data/{name}")
+    previous = (volume / "..data").resolve()
+    (volume / "..data_tmp").symlink_to(version)
+    (volume / "..data_tmp").replace(volume / "..data")
+    if previous.name != "..data":
+        shutil.rmtree(previous)
+
+
+@SLOW
+@pytest.mark.parametrize("kind", [{}, {"chief": True}, {"ddp": True}], ids=["script", "chief", "ddp"])
+def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kind):
+    files = {"train.py": LOOKS_BESIDE_ITSELF, "early.py": "", "late.py": "1"}
+    publish(job.directory, "..2026_01", files)
+    program = {"script": "train.py", "argv": [str(job.directory)], **kind}
+    spec = {"program": program, "aggregation": {"workers": 1, "backupWorkers": 0}}
+    job.manifest.write_text(
+        yaml.safe_dump(job_document({"name": job.name}, spec | ({"training": {}} if kind else {})))
+    )
+    job.start()
+    job.wait((job.directory / "started").exists)
+    publish(job.directory, "..2026_02", files | {"late.py": "2"})
+    (job.directory / "edited").touch()
+    job.finish()
+    assert (job.directory / "found").read_text() == "22", job.explain()
