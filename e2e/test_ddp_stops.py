@@ -10,8 +10,9 @@ from backupsync.kube import names
 from support.ddp import ddp_manifest, message_of
 from support.fault_injection import FaultInjector
 from support.job import alive
-from support.manifest import pod_template, prefer_node, spread, worker_template
-from support.namespace import Namespace
+from support.manifest import PROGRAMS, pod_template, prefer_node, spread, worker_template
+from support.namespace import SOURCES, Namespace
+from support.recipes import with_recipe
 from support.warning_events import LOST_AGGREGATOR, LOST_NODE
 
 CONSTRAINTS = Path(__file__).parents[1] / "constraints.txt"
@@ -37,6 +38,8 @@ def test_a_drain_costs_a_trainer_no_step(ns: Namespace, faults: FaultInjector) -
         {"name": "PYTHONPATH", "value": f"{names.CHECKPOINT_DIRECTORY}/packages"},
         {"name": "PYTHONDONTWRITEBYTECODE", "value": ""},
     ]
+    script = with_recipe((SOURCES / "stopped_trainer.py").read_text(), "trainer")
+    ns.api.patch("configmap", ns.name, PROGRAMS, {"data": {"stopped_trainer.py": script}})
     manifest = ddp_manifest(
         ns,
         "trainer",

@@ -1,4 +1,7 @@
-"""A Trainer that saves on SIGTERM, and never otherwise. Each rank appends its steps to `steps-RANK`."""
+"""A Trainer without periodic checkpoints, to which tests append the manual's recipe for SIGTERM.
+
+Each rank appends its steps to `steps-RANK`.
+"""
 
 import os
 import time
@@ -22,7 +25,6 @@ class LogSteps(TrainerCallback):
 
 arguments = TrainingArguments(
     "out",
-    enable_jit_checkpoint=True,
     use_cpu=True,
     ddp_backend="gloo",
     max_steps=100_000,
@@ -33,9 +35,3 @@ arguments = TrainingArguments(
 )
 examples = [{"x": x} for x in torch.randn(4096, 8)]
 trainer = Trainer(Model(8, 1), arguments, train_dataset=examples, callbacks=[LogSteps()])
-
-complete = [path.parent for path in Path("out").glob("checkpoint-*/trainer_state.json")]
-latest = max(complete, key=lambda path: int(path.name.split("-")[1]), default=None)
-trainer.train(resume_from_checkpoint=latest and str(latest))
-if trainer.state.global_step >= trainer.state.max_steps:
-    trainer.save_model()

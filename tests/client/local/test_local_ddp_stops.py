@@ -11,6 +11,8 @@ from documents import job_document
 from message_facts import mentions
 from tools import ROOT
 
+from support.recipes import with_recipe
+
 PROGRAMS = ROOT / "e2e/programs"
 WITHOUT_OPTIMIZER = """
 import os, pathlib, signal, time, torch, torch.distributed as dist
@@ -46,6 +48,23 @@ with model.join():
         if signals:
             break
 pathlib.Path(f"signals-{rank}").write_text(str(len(signals)))
+"""
+FAILS_TO_SAVE = """
+import os, pathlib, signal, sys, time, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+while not signals:
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    time.sleep(0.01)
+if dist.get_rank() == 0:
+    pathlib.Path("saving").touch()
+    exec(sys.argv[1])
+dist.barrier()
 """
 STARTS_ITS_TRAINING = """
 import os, pathlib, signal, time
@@ -124,6 +143,7 @@ def evict_and_stop(job, ranks=2):
     assert_no_step_was_repeated(job, ranks)
     assert mentions(job.output, "does not count against backoffLimit", "worker 1", "terminated externally")
     assert "warning: NoSigtermHandler" not in job.output
+    assert "SaveFailed" not in job.output
     assert "as plain DDP" not in job.explain()
 
 
@@ -142,22 +162,13 @@ def test_that_holds_with_accumulation_however_the_gradients_are_exchanged(job, k
 @pytest.mark.slow
 def test_the_trainer_saves_the_last_step_with_the_random_state_of_every_rank(job):
     pytest.importorskip("transformers", minversion="5.0")
-    evict_and_stop(start(job, program("stopped_trainer.py")))
+    evict_and_stop(start(job, with_recipe(program("stopped_trainer.py"), "trainer")))
     checkpoints = list((job.directory / "out").glob("checkpoint-*"))
     assert len(checkpoints) == 2
     assert job.directory / f"out/checkpoint-{steps(job)[-1]}" in checkpoints
     for checkpoint in checkpoints:
         names = {path.name for path in checkpoint.iterdir()}
         assert names >= {"trainer_state.json", "rng_state_0.pth", "rng_state_1.pth"}
-        assert "checkpoint-is-incomplete.txt" not in names
-
-
-@pytest.mark.slow
-def test_lightning_saves_the_last_step(job):
-    pytest.importorskip("lightning")
-    evict_and_stop(start(job, program("stopped_lightning.py")))
-    saved = torch.load(job.directory / "out/on_exception.ckpt", weights_only=False)
-    assert saved["global_step"] == steps(job)[-1]
 
 
 def evict_while_paused(job, worker, place, *, until_signalled=False):
@@ -232,7 +243,40 @@ def test_a_save_that_fails_is_reported(job):
     train_more(job, 5)
     job.kill(agents(job)[1].pid, signal.SIGTERM)
     job.wait(lambda: "WorkersRestarted" in job.output)
-    job.wait(lambda: mentions(job.output, "may not have saved", "rank 0", "IsADirectoryError"))
+    job.wait(lambda: mentions(job.output, "SaveFailed", "rank 0", "IsADirectoryError"))
+
+
+@pytest.mark.parametrize(
+    ("save", "grace", "cause"),
+    [
+        ("raise OSError(28, 'No space left')", 60, "No space left"),
+        pytest.param("os.kill(os.getpid(), signal.SIGKILL)", 60, "SIGKILL", marks=pytest.mark.slow),
+        pytest.param("sys.exit(3)", 60, "with code 3", marks=pytest.mark.slow),
+        pytest.param("time.sleep(300)", 5, "suspendGraceSeconds (5)", marks=pytest.mark.slow),
+    ],
+)
+def test_a_failed_save_after_ctrl_c_is_in_the_events_the_summary_and_explain(job, save, grace, cause):
+    start(job, FAILS_TO_SAVE, save, grace=grace)
+    job.wait(lambda: job.iteration > 0)
+    job.interrupt()
+    assert job.finish() == 130, job.explain()
+    events, _, summary = " ".join(job.output.split()).partition("the job is suspended")
+    for text in (events, summary, job.call("explain", job.name, "--local").stdout):
+        assert mentions(text, "not have saved", cause), job.explain()
+    assert "warning: SaveFailed" in events
+    assert "no step is lost" not in job.output
+
+
+@pytest.mark.slow
+def test_a_save_that_a_second_ctrl_c_kills_is_reported(job):
+    start(job, FAILS_TO_SAVE, "time.sleep(300)")
+    job.wait(lambda: job.iteration > 0)
+    job.interrupt()
+    job.wait((job.directory / "saving").exists)
+    job.interrupt()
+    assert job.finish() == 130, job.explain()
+    for text in (job.output, job.call("explain", job.name, "--local").stdout):
+        assert mentions(text, "SaveFailed", "was killed")
 
 
 @pytest.mark.slow
@@ -258,10 +302,3 @@ def test_the_other_workers_log_nothing_about_the_store_when_worker_0_fails(job):
     source = "import os, time; time.sleep(3 if os.environ['RANK'] == '0' else 300); raise ValueError"
     assert start(job, source, resumes=False).finish() == 1
     assert "TCPStore" not in job.home.worker_log(1, 1, 0).read_text()
-
-
-def test_the_guides_lines_for_the_frameworks_are_the_tested_ones():
-    guide = (ROOT / "docs/advanced/save-on-sigterm.md").read_text()
-    _, trainer, lightning = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
-    assert trainer.partition("\n\n")[2] in program("stopped_trainer.py")
-    assert lightning in program("stopped_lightning.py")
