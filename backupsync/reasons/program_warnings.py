@@ -42,6 +42,12 @@ PROGRAM_CHANGED = groups.PROGRAM_WARNINGS.declare(
     "The job resumed with program files that differ from those its checkpoint was trained with.",
     remedy="No action is needed if this is intended.",
 )
+PROGRAM_EDITED = groups.PROGRAM_WARNINGS.declare(
+    "ProgramEdited",
+    "The ConfigMap with the script of a DDP job has changed while the job trains. A restart would run the "
+    "new version in all workers, so the job no longer replaces stragglers.",
+    remedy="Make sure that the new version can resume the job, because an eviction still restarts it.",
+)
 OPTIMIZER_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "OptimizerIgnored",
     "The program has an optimizer of its own for the attached model, and steps it, steps its scheduler, "

@@ -154,6 +154,8 @@ def replace_straggler(draft: PlanBuilder) -> None:
     counts = replacement_counts(draft)
     exiting = bool(group.succeeded) or group.exited_at is not None
     blocked = "some workers have already exited" if exiting else why_no_restart(draft, counts=counts)
+    if not blocked and reasons.PROGRAM_EDITED in draft.status.remarked:
+        blocked = "they would then run the edited script, which may not work"
     remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
     if remedy is None:
         return

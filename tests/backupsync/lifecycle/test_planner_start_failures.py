@@ -6,7 +6,9 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 from slow_workers import begin
 
+from backupsync import reasons
 from backupsync.lifecycle import with_candidate, with_restart
+from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure
 
@@ -230,3 +232,16 @@ def test_restarted_ddp_workers_that_cannot_load_the_script_point_to_the_config_m
     world.reconcile()
     message = world.events("WorkersRestarted")[-1].message
     assert (TYPO in message, "ConfigMap code may have changed" in message) == (True, is_replacement)
+
+
+def test_a_ddp_job_with_an_edited_script_does_not_restart_for_a_straggler():
+    def ddp_job(**sizes) -> World:
+        world = World(**sizes)
+        world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": True}, "training": {}}
+        return world
+
+    windows = begin(ddp_job, {2: 1})
+    windows.world.aggregator.remarks = (Remark(reasons.PROGRAM_EDITED, "it has changed", "check it"),)
+    windows.until(lambda: "StragglerDetected" in windows.world.announced())
+    assert windows.window().assessment.verdicts[2].guard == "NoRestart"
+    assert "WorkersRestarted" not in windows.world.announced()

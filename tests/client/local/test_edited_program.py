@@ -19,6 +19,17 @@ EDITS = [
     pytest.param("Linear(4, 1)", "Linear(4, 2)", "model", id="model", marks=SLOW),
     pytest.param("x, y = batch", "x, y = bacth", "bacth", id="loss", marks=SLOW),
 ]
+TRAINS_WITH_DDP = """
+import time, torch
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+while True:
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    time.sleep(0.02)
+"""
 LOOKS_BESIDE_ITSELF = """
 import pathlib, sys, time
 import early
@@ -85,3 +96,19 @@ def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kin
     (job.directory / "edited").touch()
     job.finish()
     assert (job.directory / "found").read_text() == "22", job.explain()
+
+
+@SLOW
+def test_a_ddp_job_warns_when_its_config_map_is_edited(job):
+    publish(job.directory, "..2026_01", {"train.py": TRAINS_WITH_DDP})
+    spec = {
+        "program": {"script": "train.py", "ddp": True},
+        "aggregation": {"workers": 2, "backupWorkers": 0},
+        "training": {},
+    }
+    job.manifest.write_text(yaml.safe_dump(job_document({"name": job.name}, spec)))
+    job.start()
+    job.wait(lambda: job.iteration > 5)
+    assert "ProgramEdited" not in job.status.remarked
+    publish(job.directory, "..2026_02", {"train.py": "import tiem"})
+    job.wait(lambda: "ProgramEdited" in job.status.remarked)

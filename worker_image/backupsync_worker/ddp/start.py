@@ -36,6 +36,7 @@ from backupsync_worker.ddp.flight_recorder import own_rank
 from backupsync_worker.ddp.heartbeat import RankMonitor
 from backupsync_worker.ddp.host_times import HostTimes
 from backupsync_worker.ddp.one_machine import watch_claimed_ranks
+from backupsync_worker.ddp.program_edits import ProgramEdits
 from backupsync_worker.ddp.rank_stop import Activity, RankStop, has_handler
 from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
@@ -214,6 +215,7 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
     spec = BackupSyncJob.model_validate(launch.manifest).spec
     aggregation = spec.aggregation
     must_check_handler = bool(spec.program.saves_on_sigterm)
+    edits = ProgramEdits(launch.program_directory)
 
     def end_step(completed: int) -> None:
         nonlocal must_check_handler
@@ -221,6 +223,8 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
             must_check_handler = False
             if not has_handler(signal.SIGTERM):
                 this_rank.connection.warn(_no_handler(rank))
+        if edited := edits.find():
+            this_rank.connection.warn(edited)
         stop.end_step(completed)
 
     rank = int(os.environ["RANK"])
