@@ -312,7 +312,10 @@ OWN_VOLUME = {
     [
         ({"checkpoint": {"storage": "1Gi"}}, "spec.checkpoint.storage"),
         ({}, "spec.checkpoint.storage"),
-        (claim_spec(), "spec.checkpoint.volumeClaimTemplate.spec.resources.requests.storage"),
+        (
+            claim_spec(),
+            f"the storage request of PVC {CLAIM}, or of a new job's spec.checkpoint.volumeClaimTemplate,",
+        ),
         ({"checkpoint": {"path": "/data"}, "aggregator": {"template": {"spec": OWN_VOLUME}}}, UNSET),
     ],
     ids=["storage", "no volume", "volumeClaimTemplate", "own volume"],

@@ -177,7 +177,8 @@ def _storage_field(context: JobContext) -> str | UnsetType:
     """Return the field that the aggregator names if its volume is too small."""
     kind = context.aggregator_place.kind
     if kind == "Claim" and not context.sets_storage:
-        return "spec.checkpoint.volumeClaimTemplate.spec.resources.requests.storage"
+        claim = names.claim_name(context.name)  # the template of an existing job cannot be edited
+        return f"the storage request of PVC {claim}, or of a new job's spec.checkpoint.volumeClaimTemplate,"
     return "spec.checkpoint.storage" if kind in ("Claim", "Scratch") else UNSET
 
 
