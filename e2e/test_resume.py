@@ -11,7 +11,7 @@ from support.api import Object
 from support.chief import chief_manifest
 from support.cli import Cli
 from support.ddp import ddp_manifest, resumed_at
-from support.manifest import job_manifest, merged, pod_template
+from support.manifest import LONG, job_manifest, merged, pod_template
 from support.namespace import Namespace
 from support.s3 import BUCKET, S3Server
 from support.warning_events import CRASHED_WORKER
@@ -28,7 +28,8 @@ class Regression(Program):
         return model
 
     def dataset(self):
-        return list(torch.randn(100, 4, generator=torch.Generator().manual_seed(0)))
+        # Without a short mini-batch, the mean of two gradients is rounded alike in either order of arrival.
+        return list(torch.randn(96, 4, generator=torch.Generator().manual_seed(0)))
 
     def loss(self, model, x):
         model.step += 1
@@ -119,18 +120,21 @@ def test_a_deleted_job_gets_more_iterations_from_its_object_store(
 @pytest.mark.full
 @pytest.mark.allow_warnings("StillThere")
 def test_the_script_of_a_chief_continues_after_its_job_was_deleted(ns: Namespace, cli: Cli) -> None:
-    manifest = chief_manifest(ns, "chief", steps=20, save_every=10)
+    manifest = chief_manifest(ns, "chief", steps=LONG, save_every=LONG)
     job = ns.start("chief", manifest)
-    job.wait_until_succeeded()
+    job.wait_for_iteration(5, timeout=300)
+    job.patch(runPolicy={"suspend": True})
+    job.wait(lambda: job.state == "Suspended")
+    reached = job.status["progress"]["iteration"]
     assert cli("delete", job.name, "--wait").code == 0
-    longer = merged(manifest, {"spec": {"program": {"argv": ["--steps", "30", "--save-every", "10"]}}})
+    shorter = merged(manifest, {"spec": {"program": {"argv": ["--steps", str(reached + 10)]}}})
 
-    submitted = cli("submit", cli.write(longer), "--resume")
+    submitted = cli("submit", cli.write(shorter), "--resume")
 
     assert submitted.code == 0, submitted.err
-    job.wait_until_succeeded()
-    assert job.status["progress"]["iteration"] == 30
-    assert "resuming from step 20" in cli("logs", job.name, "--chief").out
+    job.wait_until_succeeded(timeout=300)
+    assert job.status["progress"]["iteration"] == reached + 10
+    assert f"resuming from step {reached}" in cli("logs", job.name, "--chief").out
 
 
 @pytest.mark.full
