@@ -180,7 +180,7 @@ def evict_while_paused(job, worker, place, *, until_signalled=False):
 
     def resume():
         if until_signalled:
-            job.wait(lambda: job.explain().count("no step ended within 15 s") >= 2)
+            job.wait(lambda: job.explain().count("no step ended within 40 s") >= 2)
             job.wait((job.directory / f"signalled-in-{place}").exists)
         pause.unlink()
 

@@ -21,6 +21,7 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
 
+from backupsync.ddp.grace_period import step_wait_seconds
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import (
@@ -37,8 +38,6 @@ from backupsync_worker.ddp.rendezvous import Rendezvous
 from backupsync_worker.ddp.stop_agreement import StopAgreement
 
 POLL_SECONDS: Final = 0.1
-STEP_SHARE_OF_GRACE: Final = 0.25
-"""The part of the grace period for which a stop waits for the end of a step. The save needs the rest."""
 _NO_TIMEOUT: Final = timedelta(days=20)
 """The planner has the deadlines. This fits into the 32 bits of milliseconds that the store waits for."""
 _STORE_TIMEOUT: Final = timedelta(seconds=300)
@@ -80,7 +79,9 @@ class Agent(LocalElasticAgent):
         self._stop_signal = signal.SIGTERM
         self._was_told_to_stop = False
         """False if it only stops with the other workers."""
-        self._step_seconds = STEP_SHARE_OF_GRACE * spec.run_policy.suspend_grace_seconds
+        self._step_seconds = step_wait_seconds(
+            spec.run_policy.suspend_grace_seconds, saves_on_sigterm=bool(spec.program.saves_on_sigterm)
+        )
         self._script_saves = bool(spec.program.saves_on_sigterm)
         self._exit_code: int | None = None
 
