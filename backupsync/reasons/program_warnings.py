@@ -365,6 +365,14 @@ NO_SIGTERM_HANDLER = groups.PROGRAM_WARNINGS.declare(
     "iteration. The job acts as if the field were not set.",
     remedy="Install the handler in every rank before the training loop, or remove the field.",
 )
+GRACE_PERIOD_TOO_SHORT = groups.PROGRAM_WARNINGS.declare(
+    "GracePeriodTooShort",
+    "`program.savesOnSigterm` is set, but an iteration takes longer than [a stop waits for "
+    "it](../advanced/save-on-sigterm.md#when-no-step-ends-in-time). A stop may then lose the steps since the "
+    "script's latest checkpoint.",
+    remedy="Raise `runPolicy.suspendGraceSeconds` to the value in the message. An eviction still uses the "
+    "grace period that a pod was created with.",
+)
 TORCH_NOT_TESTED = groups.PROGRAM_WARNINGS.declare(
     "TorchNotTested",
     "A worker's torch is newer than the [tested versions](../README.md#tested-versions). The job runs as "

@@ -245,3 +245,18 @@ def test_an_edited_window_takes_effect(serve, connect):
     aggregator.until_status(lambda status: status.settings == edited, "the new settings")
     train(aggregator, connect(aggregator), 9)
     assert aggregator.metric("backupsync_window_id") == 2
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_only_a_job_that_saves_on_sigterm_is_warned_of_a_short_grace_period(start, connect, saves):
+    manifest = ddp_job(1).model_dump(by_alias=True, mode="json")
+    manifest["spec"]["program"] |= {"resumes": True, "savesOnSigterm": saves}
+    manifest["spec"]["runPolicy"]["suspendGraceSeconds"] = 1e-9
+    aggregator = start(manifest=manifest)
+    ranks = connect(aggregator)
+    aggregator.until_status(lambda status: status.phase == "Training", "the workers")
+    for iteration in range(5):
+        for rank in ranks:
+            rank.send(wire.Done(iteration=iteration, skipped=False, forward=0.1, backward=0.2, examples=4))
+        status = aggregator.until_status(lambda s, sent=iteration: s.iteration > sent, "the iteration")
+    assert (reasons.GRACE_PERIOD_TOO_SHORT in {remark.reason for remark in status.remarks}) == saves

@@ -12,6 +12,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
+from backupsync.ddp.grace_period import GracePeriodCheck
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch, control_token, same_rank_remedy
 from backupsync.runtime.exit_codes import Exit
@@ -19,7 +20,7 @@ from backupsync.runtime.process import require_open_files
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import JobSpec
-from backupsync.trace import Ended, Line, Resized, Resumed
+from backupsync.trace import Ended, Iteration, Line, Noticed, Resized, Resumed
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
 from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
@@ -67,6 +68,7 @@ class DdpService:
         self._recorder = Recorder(trace_of(launch), metrics, windows_of(spec), earlier.counters)
         opened.callback(self._recorder.close)
         self._status = DdpStatus(launch, self._recorder, metrics, LiveSettings.of(spec))
+        self._grace_check = GracePeriodCheck() if spec.program.saves_on_sigterm else None
         self._link = Link(launch.endpoint, wire, None)
         opened.callback(self._link.close, linger_ms=0)
         sender = Sender(self._link, launch.epoch, wire.chunk_bytes)
@@ -183,6 +185,18 @@ class DdpService:
     def _record(self, line: Line) -> None:
         self._recorder.write(line)
         self._status.take(line, self._server)
+        if isinstance(line, Iteration) and self._grace_check is not None:
+            grace_seconds = self._status.settings.suspend_grace_seconds
+            if warning := self._grace_check.take(line.seconds, grace_seconds):
+                self._record(
+                    Noticed(
+                        at=line.at,
+                        iteration=line.iteration,
+                        reason=warning.reason,
+                        fact=warning.fact,
+                        remedy=warning.remedy,
+                    )
+                )
 
     def _record_size(self, desired: Desired) -> None:
         self._record(
