@@ -154,8 +154,9 @@ class SendParameters(Message, tag="send-parameters", frozen=True):
     iteration: Index
     exact: bool = False
     """Send the parameters themselves, even if workers have a compressed copy."""
-    written: bool = False
-    """In place of the section `ema`, send the tensors that were written under the prefix `EARLIER`."""
+    written: bool | UnsetType = UNSET
+    """In place of the section `ema`, send the tensors that were written under the prefix `EARLIER`. Since
+    version 12."""
 
 
 class Disconnect(Message, tag="disconnect", frozen=True):

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from itertools import count, repeat
 from typing import Final, Literal, NamedTuple, Protocol
 
+from msgspec import UNSET
+
 from backupsync.spec import JobSpec
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer, Rejected
@@ -123,7 +125,7 @@ class WorkerConnections:
     ) -> None:
         """Make every shard send its part of a section to a worker."""
         self._links.command(
-            shard.SendParameters(self._connections[member], section, iteration, exact, written)
+            shard.SendParameters(self._connections[member], section, iteration, exact, written or UNSET)
         )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:

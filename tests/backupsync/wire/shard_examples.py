@@ -49,6 +49,7 @@ BY_DECODER = {
     shard.AGGREGATOR_TO_SHARD: {
         "shard-welcome": shard.ShardWelcome(MAC),
         "commands": shard.Commands(COMMANDS),
+        "commands/earlier-parameters": shard.Commands((shard.SendParameters(5, "ema", 3, written=True),)),
         "commands/chief": shard.Commands(CHIEF_COMMANDS),
         "for-part": shard.ForPart(2, shard.Drop()),
     },
