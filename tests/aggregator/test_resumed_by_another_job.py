@@ -36,7 +36,8 @@ def in_pod(start, volume):
     def begin(training=None, *, epoch=1, uid=UID, **launch):
         directory = volume / uid
         return start(
-            {"training": {"iterations": 3} | (training or {})},
+            # The last checkpoint then follows the final evaluation, which a resumed job would repeat.
+            {"training": {"iterations": 3} | (training or {}), "checkpoint": {"everyIterations": 100}},
             uid=uid,
             epoch=epoch,
             checkpoint_directory=str(directory),
@@ -50,11 +51,15 @@ def in_pod(start, volume):
 @pytest.fixture
 def earlier_job(in_pod, join):
     """A job that has succeeded after three iterations, in its second aggregator."""
-    for epoch, iterations, reached in ((1, 1, 1), (2, 2, 3)):
-        aggregator = in_pod(epoch=epoch)
-        train([join(aggregator, rank) for rank in range(2)], iterations)
-        aggregator.until_status(lambda status, reached=reached: status.iteration == reached, "its updates")
-        assert aggregator.stop() == 0
+    first = in_pod()
+    train([join(first, rank) for rank in range(2)], 1)
+    first.until_status(lambda status: status.iteration == 1, "its update")
+    assert first.stop() == 0
+    second = in_pod(epoch=2)
+    peers = [join(second, rank) for rank in range(2)]
+    train(peers, 2)
+    assert {peer.await_leave().why for peer in peers} == {"succeeded"}
+    assert second.stop() == 0
 
 
 @pytest.mark.usefixtures("earlier_job")

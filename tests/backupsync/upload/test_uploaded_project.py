@@ -107,7 +107,7 @@ def test_an_interrupted_upload_leaves_nothing_to_run(program, work, address, tmp
     assert list(file.parent.iterdir()) == []
     with pytest.raises(BackupSyncError, match="has sent nothing"):
         archive.wait_for(file, idle_seconds=0)
-    with pytest.raises(BackupSyncError, match=r"does not have.*submit it again"):
+    with pytest.raises(BackupSyncError, match=r"does not have.*submit the job again, with --resume"):
         archive.fetch(address, KEY, sha256, work)
     with pytest.raises(BackupSyncError, match=sha256):
         archive.unpack(io.BytesIO(content + b"\0"), sha256, work)
