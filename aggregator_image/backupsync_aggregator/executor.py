@@ -235,6 +235,8 @@ class Executor:
         saved_checkpoint = self.store.save(iteration)
         saved_best = self._saver.save_best()
         saved_model = not (succeeded or finish.trained) or self.store.save_model()
+        if finish.trained and not succeeded and saved_model and self._saver.lacked_space:
+            saved_checkpoint = self.store.save(iteration)  # it may now take the room of all older ones
         if saved_checkpoint and saved_best and saved_model:
             return finish
         if not succeeded:

@@ -226,3 +226,13 @@ def test_the_size_to_ask_for_ends_the_warning_on_a_file_system_that_keeps_an_eig
     grown = volume(sizes, asked * 7 // 8, others=others * MB)
     assert grown.free >= space.needed_bytes(sizes, keep)
     assert space.shortage_warning(sizes, grown, keep, STORAGE) is None
+
+
+def test_the_final_model_of_a_resumed_job_makes_room_for_a_better_best_model():
+    sizes = FileSizes(checkpoint=30, first_checkpoint=10, model=10, best=10)
+    model = StoredFiles(("model.safetensors",), 10)
+    usage = Usage(
+        total=55, free=5, newest=StoredFiles(("checkpoint",), 30), is_trained=True, model=model, best=10
+    )
+    assert space.models_fit(sizes, usage)
+    assert space.plan_best(sizes, usage) == (model,)

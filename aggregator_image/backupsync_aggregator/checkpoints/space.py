@@ -115,7 +115,7 @@ def plan_checkpoint_after_model(sizes: FileSizes, usage: Usage) -> Deletions:
 
 def plan_best(sizes: FileSizes, usage: Usage) -> Deletions:
     """Make room for the best model. The previous one stays until it is replaced."""
-    return _plan(sizes.best, usage.free, usage.expendable)
+    return _plan(sizes.best, usage.free, expendable_for_model(usage))
 
 
 def plan_model(sizes: FileSizes, usage: Usage) -> Deletions:
@@ -124,7 +124,7 @@ def plan_model(sizes: FileSizes, usage: Usage) -> Deletions:
 
 
 def expendable_for_model(usage: Usage) -> tuple[StoredFiles, ...]:
-    """Return what may be deleted for the final model: an earlier one too, if a trained checkpoint remains."""
+    """Return what may be deleted for a model: an earlier final one too, if a trained checkpoint remains."""
     if usage.is_trained and usage.model is not None:
         return (*usage.expendable, usage.model)
     return usage.expendable
@@ -268,4 +268,4 @@ def _missing_best(sizes: FileSizes, usage: Usage) -> int:
 def _room_for_models(sizes: FileSizes, usage: Usage, *, has_trained_checkpoint: bool) -> int:
     """Return the free space that the models need: the best one stays while it is replaced, and at the end."""
     replaced = usage.model_size if has_trained_checkpoint else 0
-    return _missing_best(sizes, usage) + max(sizes.best, sizes.model - replaced)
+    return _missing_best(sizes, usage) + max(0, max(sizes.best, sizes.model) - replaced)

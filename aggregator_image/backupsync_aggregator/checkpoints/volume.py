@@ -91,7 +91,7 @@ class Volume:
         """Write the best model. It is tried even if it does not seem to fit."""
         usage = self._measure()
         self._assess(self._sizes, usage)
-        self._write(write, space.plan_best(self._sizes, usage), lambda usage: usage.expendable)
+        self._write(write, space.plan_best(self._sizes, usage), space.expendable_for_model)
 
     def write_model(self, write: Write) -> None:
         """Write the final model. It is tried even if it does not seem to fit."""
