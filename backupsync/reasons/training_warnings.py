@@ -172,9 +172,11 @@ BEST_MODEL_LOST = groups.TRAINING_WARNINGS.declare(
 )
 EVALUATION_LOST = groups.TRAINING_WARNINGS.declare(
     "EvaluationLost",
-    "The evaluation of an earlier iteration was running at the checkpoint, and its parameters could not be "
-    "saved or read. They may have been the best model. The checkpoint's parameters are evaluated instead.",
-    remedy="Check the object store, or the [size of the volume](../advanced/volume-size.md).",
+    "An earlier iteration got no score, and may have been the best model. Either the worker that evaluated "
+    "it was lost, or the evaluation was running at the checkpoint and its parameters could not be saved or "
+    "read. The current parameters are evaluated instead.",
+    remedy="Check why the worker was lost. After a resume, check the object store, or the "
+    "[size of the volume](../advanced/volume-size.md).",
 )
 CHIEF_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "ChiefBottleneck",

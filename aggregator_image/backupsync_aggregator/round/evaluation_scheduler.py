@@ -93,6 +93,8 @@ def start(state: State) -> None:
         return
     state.roster.waiting.pop(worker.member)
     iteration = state.iteration if evaluations.interrupted is None else evaluations.interrupted
+    if evaluations.lost not in (None, iteration) and state.spec.checkpoint.best is not None:
+        _warn_of_lost_evaluation(state, iteration)
     evaluations.start(worker, iteration, state.now)
     state.emit(Evaluate(worker.member, iteration, is_earlier=iteration < state.iteration))
     _train_if_spare(state)
@@ -120,6 +122,7 @@ def evaluator_left(state: State, worker: WorkerState, detail: str) -> None:
         return
     _record(state, worker.member.rank, {}, 0.0, f"{WORKER_LEFT}: {detail}")
     evaluations.close(again=True)
+    evaluations.lost = evaluations.iteration
     state.needs_assignment = True
 
 
@@ -141,7 +144,7 @@ def interrupt(state: State) -> None:
 
 
 def check(state: State) -> None:
-    """Abort an evaluation that takes too long, or whose worker is needed to reach N."""
+    """Abort an evaluation that takes too long, or whose worker is needed and whose result is not."""
     evaluations = state.evaluations
     if evaluations.overdue(state.now):
         why = deadline_error(state.spec.training.evaluation.deadline_seconds)
@@ -152,7 +155,7 @@ def check(state: State) -> None:
         return
     elif evaluations.pausing:
         _train_if_spare(state)
-    elif not has_spare_worker(state):
+    elif not has_spare_worker(state) and not state.spec.watched:
         abort(state, WORKER_NEEDED)
 
 
@@ -164,6 +167,14 @@ def warn_of_no_result(state: State, error: str) -> None:
             f"there was no result for {fields}"
         )
         state.record(warning_line(state, reasons.NOTHING_TO_GO_BY, fact, remedy_for(error)))
+
+
+def _warn_of_lost_evaluation(state: State, iteration: int) -> None:
+    fact = (
+        f"the evaluation of iteration {state.evaluations.lost} was lost with its worker, and training has "
+        f"moved on, so iteration {iteration} is evaluated instead; the best model may miss the earlier one"
+    )
+    state.record(warning_line(state, reasons.EVALUATION_LOST, fact, remedy_for(WORKER_LEFT)))
 
 
 def _record(state: State, rank: int, metrics: dict[str, float], seconds: float, error: str | None) -> None:

@@ -35,6 +35,8 @@ class EvaluationState:
         """The iteration whose evaluation a stop or a crash has interrupted, until it starts again."""
         self.postponed = saved.due
         """Whether an evaluation that was due at the checkpoint has yet to be requested."""
+        self.lost: int | None = None
+        """The iteration whose evaluation was lost with its worker, until the next one starts."""
         self.has_worked = saved.has_worked
         self.errors = saved.errors
         self.unsupported = False
@@ -104,6 +106,7 @@ class EvaluationState:
         """Record that the worker is evaluating the parameters of `iteration`."""
         self.due = False
         self.interrupted = None
+        self.lost = None
         self.running = worker
         self.iteration = iteration
         self._since = now

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.trace import Evaluation
+from backupsync.trace import Evaluation, Noticed
 
 from .round_dsl import Job
 
@@ -122,6 +122,33 @@ def test_a_pause_goes_over_to_another_worker_when_the_evaluator_leaves_a_few_tim
     assert emitted.evaluating == []
     assert len(emitted.assigned) == 2
     assert len(evaluations(job)) == 3
+
+
+def choosing_the_best(backups):
+    training = {"evaluation": {"everyIterations": 1}}
+    best = {"metric": "loss", "direction": "Minimize"}
+    return Job(workers=2, backups=backups, training=training, checkpoint={"best": best}).start()
+
+
+def test_an_evaluation_that_chooses_the_best_model_outlasts_the_last_backup():
+    job = choosing_the_best(backups=1)
+    (evaluator,) = job.push(0, 1).evaluating
+    job.leave((evaluator + 1) % 3)
+    assert evaluations(job) == []
+    job.evaluated(evaluator, loss=1.0)
+    assert evaluations(job) == [(1, evaluator, None)]
+
+
+@pytest.mark.parametrize("moves_on", [False, True])
+def test_an_iteration_whose_evaluator_is_lost_is_named_if_it_gets_no_score(moves_on):
+    job = choosing_the_best(backups=1)
+    (evaluator,) = job.push(0, 1).evaluating
+    job.leave(evaluator)
+    while moves_on and job.round.iteration == 1:
+        job.push(*(rank for rank in range(3) if rank != evaluator))
+    job.enter(evaluator)
+    facts = [line.fact for line in job.emitted.lines(Noticed) if line.reason == "EvaluationLost"]
+    assert ["evaluation of iteration 1 was lost" in fact for fact in facts] == ([True] if moves_on else [])
 
 
 def test_a_program_with_nothing_to_evaluate_is_not_asked_again():
