@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from backupsync import reasons
+from backupsync.checkpoints.layout import MODEL
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile
 from backupsync.launch_config import hash_seed
@@ -202,9 +203,12 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
     # Only a script knows whether it has a checkpoint. With a chief, the job fails if it does not resume.
     has_saved = status.begun if job.spec.script_owns_state else has_checkpoint(settings.checkpoint_directory)
     if status.phase in FINISHED and not (options.resume and has_saved):
+        model = Path(settings.checkpoint_directory) / MODEL
         how = "and left no checkpoint;"
         if has_saved:
             how = "already; continue from its latest checkpoint with --resume,"
+        elif model.exists():
+            how += f" start a new job from its weights with --set training.initFrom={model},"
         raise BackupSyncError(
             f"job {name} has {status.phase.lower()} {how} delete its results and start over with --replace, "
             "or run it under another --name"

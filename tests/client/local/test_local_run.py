@@ -1,6 +1,7 @@
 """`backupsync run` from the manifest to the model."""
 
 import json
+import shutil
 
 import pytest
 from message_facts import mentions
@@ -93,6 +94,15 @@ def test_a_job_without_a_checkpoint_cannot_resume(job):
     assert mentions(job.output, "failed", "no checkpoint", "start over")
     assert job.run("--resume", "--replace") == 2
     assert "--resume needs; use only one" in job.output
+
+
+def test_a_job_that_left_only_its_model_names_it_when_it_cannot_resume(job):
+    assert job.write(training={"iterations": 2}).run() == 0, job.explain()
+    model = job.home.checkpoints / "model.safetensors"
+    for checkpoint in job.home.checkpoints.glob("checkpoint-*"):
+        shutil.rmtree(checkpoint)
+    assert job.run("--resume") == 2
+    assert mentions(job.output, "no checkpoint", f"training.initFrom={model}")
 
 
 def test_a_run_that_trained_nothing_is_replaced_by_the_next(job):
