@@ -79,3 +79,4 @@ def test_a_worker_that_runs_edited_files_is_named_and_so_is_a_resume_with_them(j
     job.start().wait_for_more(1)
     assert job.stop() == 130, job.explain()
     assert "of train.py, tiny.py, settings.json than" in warnings_of(job)["ProgramChanged"]
+    assert "at iteration 0 " not in warnings_of(job)["ProgramChanged"]

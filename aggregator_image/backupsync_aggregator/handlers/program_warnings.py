@@ -23,8 +23,10 @@ _SAME_GRADIENTS: Final = (
 class ProgramVersions:
     """Compares file digests between workers, and with those `before` from the resumed checkpoint."""
 
-    def __init__(self, before: Mapping[str, str]) -> None:
+    def __init__(self, before: Mapping[str, str], resumed_at: int) -> None:
         self._before = dict(before)
+        self._resumed_at = resumed_at
+        """The checkpoint's iteration. The warning names it, because it stays after later resumes."""
         self._first: dict[str, tuple[str, str]] = {}
         """For each file, its digest in the first worker that reported it, and that worker's name."""
         self._warned: set[str] = set()
@@ -60,15 +62,15 @@ class ProgramVersions:
             yield Remark(
                 reasons.PROGRAM_DIFFERS,
                 f"{worker} runs a different version of {_listed(differing)} than "
-                f"{self._first[differing[0]][1]}, so the job trains on gradients from both",
+                f"{self._first[differing[0]][1]}, so the job may train on gradients from both",
                 "the files were edited while the job ran: undo the edit, and retrain if it matters; to "
                 "change the code on purpose, stop or suspend the job first",
             )
         if changed:
             yield Remark(
                 reasons.PROGRAM_CHANGED,
-                f"the job resumed with a different version of {_listed(changed)} than the one that wrote its "
-                "checkpoint",
+                f"the job resumed at iteration {self._resumed_at} with a different version of "
+                f"{_listed(changed)} than the one that wrote that checkpoint",
                 "no action is needed if the change was intended",
             )
 

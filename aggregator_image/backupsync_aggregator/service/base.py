@@ -107,7 +107,7 @@ class Service(ABC):
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
         self._weights = StartingWeights(spec, directory, source)
-        self._program = ProgramVersions(progress.get("program", {}))
+        self._program = ProgramVersions(progress.get("program", {}), resumed_at=progress.get("iteration", 0))
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
         round_ = self._create_round(progress)
         self._round = round_
