@@ -232,6 +232,20 @@ def test_a_job_does_not_start_on_a_smaller_claim_that_cannot_be_expanded(run: Ca
     run(body)
 
 
+def test_a_job_that_resumes_is_never_told_to_delete_its_claim(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        await cluster.api.put("persistentvolumeclaims", left_claim())
+        refuse_expansion(cluster)
+        async with cluster.operator():
+            await cluster.api.put("backupsyncjobs", job(checkpoint={"storage": "2Gi", "resumeFrom": "old"}))
+            await cluster.until("the refusal", lambda: cluster.condition("Accepted").get("status") == "False")
+            message = cluster.condition("Accepted")["message"]
+            assert mentions(message, "1Gi, not 2Gi", "Do not delete")
+            assert "kubectl delete" not in message
+
+    run(body)
+
+
 def test_a_running_jobs_claim_grows_and_a_refusal_only_warns(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async def raise_storage(size: str) -> None:

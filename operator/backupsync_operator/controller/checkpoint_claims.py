@@ -51,14 +51,16 @@ def deletion_message(existing: Object, uid: str) -> str:
     return ""
 
 
-def claim_problem(existing: Object, wanted: Object, uid: str) -> ClaimProblem | None:
+def claim_problem(
+    existing: Object, wanted: Object, uid: str, *, resumes: bool = False
+) -> ClaimProblem | None:
     """Return why the job with this `uid`, which requests `wanted`, cannot start on the existing claim."""
     if text := deletion_message(existing, uid):
         return ClaimProblem(ENDING, f"{text}; the job starts when the PVC is gone")
     if (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid:
         return None  # created for this job, so any difference was made by the cluster
     differences = dict(_differences(existing, wanted))
-    return ClaimProblem(DIFFERS, _mismatch_message(existing, differences)) if differences else None
+    return ClaimProblem(DIFFERS, _mismatch_message(existing, differences, resumes)) if differences else None
 
 
 def needs_expansion(existing: Object, wanted: Object, uid: str) -> bool:
@@ -102,7 +104,7 @@ def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
         yield "storage", f"its size is {size_of(existing)}, not {requested_size(wanted)}"
 
 
-def _mismatch_message(existing: Object, differences: Mapping[str, str]) -> str:
+def _mismatch_message(existing: Object, differences: Mapping[str, str], resumes: bool) -> str:
     name = existing["metadata"]["name"]
     namespace_option = f"-n {existing['metadata']['namespace']}"
     delete = f"`kubectl delete pvc {name} {namespace_option}`"
@@ -115,10 +117,14 @@ def _mismatch_message(existing: Object, differences: Mapping[str, str]) -> str:
     expand_advice = ""
     if differences.keys() == {"storage"}:  # the operator keeps trying to expand it
         expand_advice = ", or let its StorageClass expand volumes (allowVolumeExpansion)"
-    return (
+    message = (
         f"PVC {name} of an earlier job already exists, and {text}. Change the manifest to match the "
-        f"PVC{expand_advice}, or have it recreated: {delete} deletes it together with the checkpoints of "
-        "earlier jobs"
+        f"PVC{expand_advice}"
+    )
+    if resumes:
+        return f"{message}. Do not delete the PVC: it holds the checkpoint that this job resumes from"
+    return (
+        f"{message}, or have it recreated: {delete} deletes it together with the checkpoints of earlier jobs"
     )
 
 

@@ -83,7 +83,8 @@ class ChildObjects:
         existing = self._store.children(CLAIMS, record.key).get(name)
         if wanted is None or existing is None or not _belongs_to_job(CLAIMS, existing, record):
             return
-        problem = checkpoint_claims.claim_problem(existing, wanted, record.uid)
+        resumes = context.job.spec.checkpoint.resume_from is not None
+        problem = checkpoint_claims.claim_problem(existing, wanted, record.uid, resumes=resumes)
         if problem is not None and (problem.reason == checkpoint_claims.ENDING or not begun):
             raise UnusableClaim(409, problem.reason, problem.message)
 
