@@ -27,8 +27,9 @@ _CLAUSES: Final = {
 }
 """The clauses that the rules in crd-frame.yaml use as `$NAME`."""
 NEW_JOB: Final = (
-    "To continue with the change, suspend the job and run `backupsync submit --resume`, or delete it and "
-    "create it again with checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0"
+    "To continue with the change, run `backupsync submit FILE --resume` when the job is suspended or has "
+    "ended. Or note its metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; "
+    "if that field is already set, keep its value. Otherwise a new job starts at iteration 0"
 )
 """The remedy for a field that cannot be changed."""
 

@@ -183,7 +183,10 @@ def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     if count > 1:
         latest = f"latest error: {latest}"
     fact = f"{what_was_lost} {was_or_were(count)} left out of training ({latest})"
-    remedy = "fix the dataset items that cause the error, or remove them from the dataset"
+    remedy = (
+        "fix the dataset items that cause the error, or remove them from the dataset; "
+        "if the error is in the program, correct it and resume"
+    )
     if not counters.accepted:
         fact = f"no mini-batch was ever used for training ({latest})"
         remedy = "the fault is in the program, not in a data item; see its traceback"

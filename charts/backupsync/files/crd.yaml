@@ -80,9 +80,10 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            program cannot be changed once the job exists. To continue with the change, suspend the job
-            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            program cannot be changed once the job exists. To continue with the change, run `backupsync
+            submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid, delete
+            it, and create it again with that UID in checkpoint.resumeFrom; if that field is already set,
+            keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.program
         - rule: >-
             (has(self.spec.training) == has(oldSelf.spec.training) && (!has(self.spec.training) || self.spec.training
@@ -90,9 +91,10 @@ spec:
             && self.status.conditions.exists(c, c.type == 'Accepted' && c.status == 'False' && c.reason
             != 'ManagedBy'))
           message: >-
-            training cannot be changed once the job exists. To continue with the change, suspend the job
-            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            training cannot be changed once the job exists. To continue with the change, run `backupsync
+            submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid, delete
+            it, and create it again with that UID in checkpoint.resumeFrom; if that field is already set,
+            keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.training
         - rule: >-
             (has(self.spec.checkpoint.path) == has(oldSelf.spec.checkpoint.path) && (!has(self.spec.checkpoint.path)
@@ -113,9 +115,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             checkpoint cannot be changed once the job exists, except for a larger checkpoint.storage.
-            To continue with the change, suspend the job and run `backupsync submit --resume`, or delete
-            it and create it again with checkpoint.resumeFrom set to its UID; otherwise a new job starts
-            at iteration 0
+            To continue with the change, run `backupsync submit FILE --resume` when the job is suspended
+            or has ended. Or note its metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom;
+            if that field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.checkpoint
         - rule: >-
             !has(self.spec.checkpoint.storage) || !has(oldSelf.spec.checkpoint.storage) || !quantity(self.spec.checkpoint.storage).isLessThan(quantity(oldSelf.spec.checkpoint.storage))
@@ -129,18 +131,20 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            security cannot be changed once the job exists. To continue with the change, suspend the job
-            and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            security cannot be changed once the job exists. To continue with the change, run `backupsync
+            submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid, delete
+            it, and create it again with that UID in checkpoint.resumeFrom; if that field is already set,
+            keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.security
         - rule: >-
             self.spec.aggregation.mode == oldSelf.spec.aggregation.mode || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.mode cannot be changed once the job exists. To continue with the change, suspend
-            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            aggregation.mode cannot be changed once the job exists. To continue with the change, run `backupsync
+            submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid, delete
+            it, and create it again with that UID in checkpoint.resumeFrom; if that field is already set,
+            keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.mode
         - rule: >-
             self.spec.aggregation.belowQuorum == oldSelf.spec.aggregation.belowQuorum || (has(self.status)
@@ -148,8 +152,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.belowQuorum cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.belowQuorum
         - rule: >-
             (has(self.spec.aggregation.droppedBatches) ? self.spec.aggregation.droppedBatches : 'Discard')
@@ -159,8 +164,9 @@ spec:
             != 'ManagedBy'))
           message: >-
             aggregation.droppedBatches cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.droppedBatches
         - rule: >-
             (has(self.spec.aggregation.choose) ? self.spec.aggregation.choose : 'Never') == (has(oldSelf.spec.aggregation.choose)
@@ -168,9 +174,10 @@ spec:
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.choose cannot be changed once the job exists. To continue with the change, suspend
-            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            aggregation.choose cannot be changed once the job exists. To continue with the change, run
+            `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid,
+            delete it, and create it again with that UID in checkpoint.resumeFrom; if that field is already
+            set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.choose
         - rule: >-
             (has(self.spec.aggregation.skipPolicy) ? self.spec.aggregation.skipPolicy : 'Throughput')
@@ -179,8 +186,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.skipPolicy cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.skipPolicy
         - rule: >-
             self.spec.aggregation.maxRequeues == oldSelf.spec.aggregation.maxRequeues || (has(self.status)
@@ -188,8 +196,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.maxRequeues cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.maxRequeues
         - rule: >-
             self.spec.aggregation.abandonLate == oldSelf.spec.aggregation.abandonLate || (has(self.status)
@@ -197,8 +206,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.abandonLate cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.abandonLate
         - rule: >-
             self.spec.aggregation.nonFiniteLimit == oldSelf.spec.aggregation.nonFiniteLimit || (has(self.status)
@@ -206,17 +216,19 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.nonFiniteLimit cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.nonFiniteLimit
         - rule: >-
             self.spec.aggregation.wire == oldSelf.spec.aggregation.wire || (has(self.status) && !has(self.status.startTime)
             && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Accepted' &&
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            aggregation.wire cannot be changed once the job exists. To continue with the change, suspend
-            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            aggregation.wire cannot be changed once the job exists. To continue with the change, run `backupsync
+            submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid, delete
+            it, and create it again with that UID in checkpoint.resumeFrom; if that field is already set,
+            keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.wire
         - rule: >-
             (has(self.spec.aggregation.maxStaleness) == has(oldSelf.spec.aggregation.maxStaleness) &&
@@ -225,8 +237,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.maxStaleness cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.maxStaleness
         - rule: >-
             (has(self.spec.aggregation.localSteps) == has(oldSelf.spec.aggregation.localSteps) && (!has(self.spec.aggregation.localSteps)
@@ -235,8 +248,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.localSteps cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.localSteps
         - rule: >-
             (has(self.spec.aggregation.localState) == has(oldSelf.spec.aggregation.localState) && (!has(self.spec.aggregation.localState)
@@ -245,8 +259,9 @@ spec:
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.localState cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.localState
         - rule: >-
             (has(self.spec.aggregation.outerOptimizer) == has(oldSelf.spec.aggregation.outerOptimizer)
@@ -256,8 +271,9 @@ spec:
             c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
             aggregation.outerOptimizer cannot be changed once the job exists. To continue with the change,
-            suspend the job and run `backupsync submit --resume`, or delete it and create it again with
-            checkpoint.resumeFrom set to its UID; otherwise a new job starts at iteration 0
+            run `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its
+            metadata.uid, delete it, and create it again with that UID in checkpoint.resumeFrom; if that
+            field is already set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.aggregation.outerOptimizer
         - rule: >-
             (has(self.spec.runPolicy.managedBy) == has(oldSelf.spec.runPolicy.managedBy) && (!has(self.spec.runPolicy.managedBy)
@@ -265,9 +281,10 @@ spec:
             && !has(self.status.startTime) && has(self.status.conditions) && self.status.conditions.exists(c,
             c.type == 'Accepted' && c.status == 'False' && c.reason != 'ManagedBy'))
           message: >-
-            runPolicy.managedBy cannot be changed once the job exists. To continue with the change, suspend
-            the job and run `backupsync submit --resume`, or delete it and create it again with checkpoint.resumeFrom
-            set to its UID; otherwise a new job starts at iteration 0
+            runPolicy.managedBy cannot be changed once the job exists. To continue with the change, run
+            `backupsync submit FILE --resume` when the job is suspended or has ended. Or note its metadata.uid,
+            delete it, and create it again with that UID in checkpoint.resumeFrom; if that field is already
+            set, keep its value. Otherwise a new job starts at iteration 0
           fieldPath: .spec.runPolicy.managedBy
         - rule: >-
             self.spec.worker == oldSelf.spec.worker || self.spec.runPolicy.suspend || oldSelf.spec.runPolicy.suspend

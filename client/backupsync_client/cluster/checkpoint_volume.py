@@ -247,8 +247,9 @@ def retained_volume(
         ) from error
     if image is None:
         raise NotFound(
-            f"job {name} in namespace {namespace}: was deleted, but its checkpoints are on "
-            f"PersistentVolumeClaim {claim}; to read them, pass any image that has python3: --image IMAGE"
+            f"job {name} in namespace {namespace} was deleted, but its checkpoints are on "
+            f"PersistentVolumeClaim {claim}; to read them, pass --image IMAGE with any image that has "
+            "python3, such as the job's own or python:3-slim"
         )
     deleted_job = {"metadata": {"name": name, "namespace": namespace}, "spec": {}}
     place = CheckpointLocation("Claim", CHECKPOINT_DIRECTORY, True, "")
