@@ -212,12 +212,20 @@ VOLUME_NOT_EXPANDED = groups.EVENTS.declare(
     remedy="Set `allowVolumeExpansion: true` in the StorageClass, or raise the namespace's storage quota. To "
     "make room instead, remove the files of earlier jobs with `backupsync checkpoints NAME --remove all`.",
 )
+NOT_RESUMED = groups.EVENTS.declare(
+    "NotResumed",
+    "An earlier job has trained on this job's PVC, and this job does not continue it, because it has no "
+    "`checkpoint.resumeFrom`. The earlier job's checkpoints are kept.",
+    remedy="If the job was meant to [continue](../advanced/start-and-resume.md#resume-a-job-on-a-cluster), "
+    "delete it, and create it again with the UID from the message.",
+)
 MEMORY_UNREADABLE = groups.EVENTS.declare(
     "MemoryUnreadable",
     "`status.memory`, where the operator stores its internal state, is unreadable: it was edited, or only "
     "partly restored. The operator leaves this job and its pods alone.",
     remedy="Restore the previous `status.memory`. If you cannot, delete the job, and create it again with "
-    "`checkpoint.resumeFrom` set to its UID, so that it continues from its latest checkpoint.",
+    "[`checkpoint.resumeFrom`](../advanced/start-and-resume.md#resume-a-job-on-a-cluster), so that it "
+    "continues from its latest checkpoint.",
 )
 EVALUATION_FAILED = groups.EVENTS.declare(
     "EvaluationFailed",

@@ -46,7 +46,9 @@ def test_every_job_that_resumes_trains_in_the_first_ones_directory_under_its_uid
             first = await train(cluster, storing(storage="1Gi"))
             directory = launch_of(cluster, "digits-aggregator-1", AggregatorLaunch).checkpoint_directory
             for _ in range(2):
-                assert mentions(await fail(cluster), "submit --resume", f"checkpoint.resumeFrom: {first}")
+                assert mentions(
+                    await fail(cluster), "submit FILE --resume", f"checkpoint.resumeFrom: {first}"
+                )
                 await delete(cluster)
                 annotations = cluster.api.get("persistentvolumeclaims", CLAIM)["metadata"]["annotations"]
                 assert annotations[names.RESUME_ANNOTATION] == first
@@ -62,7 +64,25 @@ def test_every_job_that_resumes_trains_in_the_first_ones_directory_under_its_uid
                 worker = launch_of(cluster, "digits-worker-0-1", WorkerLaunch)
                 assert worker.uid == first
                 assert "resumeFrom" not in worker.manifest["spec"]["checkpoint"], "older images refuse it"
-            assert "Restored" not in {event["reason"] for event in cluster.api.all("events")}
+            assert not {"Restored", "NotResumed"} & {event["reason"] for event in cluster.api.all("events")}
+
+    run(body)
+
+
+def test_a_job_without_the_field_names_the_earlier_job_on_its_claim(run):
+    async def body(cluster: Cluster) -> None:
+        def notices():
+            return [
+                event["message"] for event in cluster.api.all("events") if event["reason"] == "NotResumed"
+            ]
+
+        async with cluster.operator():
+            first = await train(cluster, storing(storage="1Gi"))
+            await fail(cluster)
+            await delete(cluster)
+            await train(cluster, storing(storage="1Gi"))
+            [notice] = await cluster.until("the event", notices)
+            assert f"checkpoint.resumeFrom: {first}" in notice
 
     run(body)
 

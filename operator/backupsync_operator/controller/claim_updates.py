@@ -41,7 +41,7 @@ class ClaimUpdater:
         if (seconds_left := record.claim_retry_at - loop_time()) > 0:
             return seconds_left
         try:
-            await self._annotate(existing, context)
+            await self._annotate(record, existing, context)
             await self._expand(record, existing, wanted, context)
         except ApiError as error:
             _log.warning("job %s: cannot update its checkpoint PVC: %s", record.key, error)
@@ -49,15 +49,23 @@ class ClaimUpdater:
             return RETRY_SECONDS
         return None
 
-    async def _annotate(self, existing: Object, context: render.JobContext) -> None:
+    async def _annotate(self, record: JobRecord, existing: Object, context: render.JobContext) -> None:
         """Record how to resume the job where that outlives it. A job without an iteration hides no other."""
         wanted = {
             names.RESUME_ANNOTATION: context.resume_uid,
             names.RUN_DIRECTORY_ANNOTATION: context.job.spec.checkpoint.run_directory,
         }
         annotations = existing["metadata"].get("annotations") or {}
-        if context.status.begun and any(annotations.get(key) != value for key, value in wanted.items()):
-            await self._patch(existing, {"metadata": {"annotations": wanted}})
+        if not context.status.begun or all(annotations.get(key) == value for key, value in wanted.items()):
+            return
+        await self._patch(existing, {"metadata": {"annotations": wanted}})
+        earlier_uid = annotations.get(names.RESUME_ANNOTATION)
+        if earlier_uid not in (None, context.resume_uid) and context.job.spec.checkpoint.resume_from is None:
+            message = (
+                f"this job does not continue the earlier job on PVC {existing['metadata']['name']}; to "
+                f"continue that one, create the job again with spec.checkpoint.resumeFrom: {earlier_uid}"
+            )
+            self._events.emit(record.key, record.uid, "Normal", reasons.NOT_RESUMED, message)
 
     async def _expand(
         self, record: JobRecord, existing: Object, wanted: Object, context: render.JobContext

@@ -23,9 +23,9 @@ def resume_advice(context: JobContext) -> str:
     is_claim_owned = context.place.kind == "Claim" and spec.checkpoint.retention == "Delete"
     keeping_claim = " with --cascade=orphan, which keeps its PVC," if is_claim_owned else ""
     return (
-        "To continue from the latest checkpoint, correct the cause and run `backupsync submit --resume`, or "
-        f"delete the job{keeping_claim} and create it again with spec.checkpoint.resumeFrom: "
-        f"{context.resume_uid}"
+        "To continue from the latest checkpoint, correct the cause and run "
+        f"`backupsync submit FILE --resume`, or delete the job{keeping_claim} and create it again with "
+        f"spec.checkpoint.resumeFrom: {context.resume_uid}"
     )
 
 
