@@ -21,11 +21,14 @@ def test_a_job_runs_to_its_end_with_one_write_per_object_and_transition(run: Cal
         async with cluster.operator() as operator:
             await cluster.api.put("backupsyncjobs", job(**forever(durable=True)))
             await cluster.until("training", lambda: cluster.state() == "Running")
+            annotated = ("PATCH", "persistentvolumeclaims")  # with `resumeFrom`, after the first iteration
+            await cluster.until("the claim is annotated", lambda: annotated in writes(cluster))
             assert writes(cluster) == {
                 ("POST", "secrets"): 2,  # the operator's own key is one
                 ("POST", "services"): 1,
                 ("POST", "poddisruptionbudgets"): 1,
                 ("POST", "persistentvolumeclaims"): 1,
+                annotated: 1,
                 ("POST", "pods"): 4,
                 ("PATCH", "backupsyncjobs/status"): 2,  # intended; Running
             }
