@@ -74,6 +74,14 @@ def test_changes_of_unused_fields_trigger_no_reconcile() -> None:
     assert store.put(PODS, child("p", 3, status={"phase": "Failed"})) == (KEY,)
 
 
+def test_a_change_that_arrives_with_the_response_to_a_patch_still_triggers_a_reconcile() -> None:
+    store = InformerCache()
+    store.put(PODS, child("p", status={"phase": "Running"}))
+    patched = child("p", 3, status={"phase": "Failed"})
+    store.put_patched(PODS, patched)
+    assert (store.put(PODS, patched), store.put(PODS, patched)) == ((KEY,), ())
+
+
 def test_status_writes_trigger_no_reconcile_but_edits_do() -> None:
     store = InformerCache()
     job = child("digits", uid="uid-1", status={})

@@ -168,7 +168,8 @@ class ChildObjects:
         if patch is None:
             return
         try:
-            self._store.put(kind, await self._api.patch(kind, record.key.namespace, name, {"spec": patch}))
+            patched = await self._api.patch(kind, record.key.namespace, name, {"spec": patch})
+            self._store.put_patched(kind, patched)
         except NotFound:  # deleted a moment ago
             self._store.remove(kind, existing)
             await self._create(record, body)

@@ -94,4 +94,5 @@ class ClaimUpdater:
 
     async def _patch(self, existing: Object, patch: Object) -> None:
         meta = existing["metadata"]
-        self._cache.put(CLAIMS, await self._api.patch(CLAIMS, meta["namespace"], meta["name"], patch))
+        patched = await self._api.patch(CLAIMS, meta["namespace"], meta["name"], patch)
+        self._cache.put_patched(CLAIMS, patched)

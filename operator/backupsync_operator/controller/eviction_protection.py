@@ -25,7 +25,7 @@ async def protect_workers(api: Api, store: InformerCache, record: JobRecord, con
             continue
         try:
             patch = {"metadata": {"annotations": missing}}
-            store.put(PODS, await api.patch(PODS, record.key.namespace, name, patch))
+            store.put_patched(PODS, await api.patch(PODS, record.key.namespace, name, patch))
         except NotFound:
             continue
         except Invalid as error:  # the Role of an earlier version does not allow it

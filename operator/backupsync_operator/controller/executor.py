@@ -144,7 +144,7 @@ class Executor:
         """Give a pod a deadline that has passed, so that the kubelet ends it. Return whether that worked."""
         body = {"spec": {"activeDeadlineSeconds": 1}}
         try:
-            self._store.put(PODS, await self._api.patch(PODS, record.key.namespace, name, body))
+            self._store.put_patched(PODS, await self._api.patch(PODS, record.key.namespace, name, body))
         except (Invalid, NotFound) as error:  # the Role of an earlier version does not allow it
             _log.info("job %s: cannot keep %s for its log: %s", record.key, name, error)
             return False

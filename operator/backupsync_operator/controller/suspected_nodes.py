@@ -107,7 +107,7 @@ class NodeAnnotator:
     async def _write(self, name: str, annotation: str | None) -> None:
         body: Object = {"metadata": {"annotations": {ANNOTATION: annotation}}}
         try:
-            self._store.put(NODES, await self._api.patch(NODES, None, name, body))
+            self._store.put_patched(NODES, await self._api.patch(NODES, None, name, body))
         except NotFound:
             _log.info("node %s no longer exists", name)
         except Invalid as error:  # a policy may cover only this node, so continue with the others

@@ -54,6 +54,8 @@ class InformerCache:
         self._deleted: dict[str, None] = {}
         """Recently deleted uids: an API response may arrive after the watch reported the deletion."""
         self._removed_pods: dict[Key, list[Object]] = {}
+        self._unannounced: dict[str, tuple[Key, ...]] = {}
+        """By uid, the jobs that the next watch event of a patched object must reconcile."""
 
     @property
     def jobs(self) -> list[Key]:
@@ -66,6 +68,15 @@ class InformerCache:
 
     def put(self, kind: Kind, resource: Object) -> tuple[Key, ...]:
         """Add or update an object, and return the jobs to reconcile."""
+        unannounced = self._unannounced.pop(resource["metadata"].get("uid", ""), ())
+        return self._put(kind, resource) or unannounced
+
+    def put_patched(self, kind: Kind, resource: Object) -> None:
+        """Store the response to a patch. It may hold changes by others, so its watch event still counts."""
+        if keys := self.put(kind, resource):
+            self._unannounced[resource["metadata"].get("uid", "")] = keys
+
+    def _put(self, kind: Kind, resource: Object) -> tuple[Key, ...]:
         trimmed = strip_unused_fields(kind, resource)
         if kind is NODES:
             return self._put_node(trimmed)
@@ -85,6 +96,7 @@ class InformerCache:
     def remove(self, kind: Kind, resource: Object) -> tuple[Key, ...]:
         """Remove a deleted object, and return the jobs to reconcile."""
         meta = resource["metadata"]
+        self._unannounced.pop(meta.get("uid", ""), None)
         if kind is NODES:
             self.nodes.pop(meta["name"], None)
             return tuple(self._on_node(meta["name"]))

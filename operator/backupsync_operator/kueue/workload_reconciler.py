@@ -346,7 +346,7 @@ class WorkloadReconciler:
     async def _patch(self, existing: Object, body: Object, subresource: str = "") -> Object:
         meta = existing["metadata"]
         updated = await self._api.patch(WORKLOADS, meta["namespace"], meta["name"], body, subresource)
-        self._store.put(WORKLOADS, updated)
+        self._store.put_patched(WORKLOADS, updated)
         return updated
 
     async def _delete(self, existing: Object) -> None:
