@@ -34,7 +34,12 @@ collect_ignore = MISSING
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Exclude imported objects from garbage collection: they are permanent and slow to scan."""
+    """Exclude imported objects from garbage collection: they are permanent and slow to scan.
+
+    Also keep the rewritten test modules under PYTHONDONTWRITEBYTECODE, as every suite collects all of them.
+    """
+    dont_write_bytecode = sys.dont_write_bytecode
+    sys.dont_write_bytecode = False
     gc.disable()
     try:
         return (yield)
@@ -42,6 +47,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+        sys.dont_write_bytecode = dont_write_bytecode
 
 
 @pytest.hookimpl(tryfirst=True)
