@@ -19,8 +19,10 @@ FOLDERS = {
 }
 """The folders that need other programs or large imports. The fast suite does not even collect them."""
 JOB_FIXTURES = {"jobs", "module_jobs"}
-SHARDS = 8
-SHARDED = {"slow", "parity"}
+SLOW_MARKERS = {"slow", "parity"}
+SHARDS = 16
+INTEGRATION_SHARDS = 4
+"""With these shares, `.ci/run` ends well within its 90 minutes also on a slow machine with two cores."""
 
 
 def listed_folder(path):
@@ -33,7 +35,7 @@ def suite_of(folder, markers, fixtures):
     suite = "chart" if "chart" in markers else FOLDERS.get(folder)
     if suite in ("gpu", "chart"):
         return suite
-    if markers & SHARDED:
+    if markers & SLOW_MARKERS:
         return "slow"
     starts_processes = "integration" in markers or fixtures & JOB_FIXTURES
     return suite or ("integration" if starts_processes and "smoke" not in markers else "fast")
@@ -44,14 +46,21 @@ def shard_of(seed):
     return (int(seed) if seed.isdecimal() else zlib.crc32(seed.encode())) % SHARDS
 
 
+def outside_shard(items, seed, shards):
+    return set(items) - set(items[shard_of(seed) % shards :: shards])
+
+
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=list(TARGETS), help="run only this suite")
-    parser.addoption("--shard", metavar="COMMIT", help=f"run 1 in {SHARDS} of the slow and parity tests")
+    parser.addoption(
+        "--shard", metavar="COMMIT", help="run a share of the integration, slow and parity tests"
+    )
 
 
 def pytest_report_header(config):
     seed = config.getoption("--shard")
-    return [f"slow and parity tests: 1 in {SHARDS}, SHARD={shard_of(seed)}"] if seed else []
+    shares = f"1 in {INTEGRATION_SHARDS} of the integration tests, 1 in {SHARDS} of the slow and parity tests"
+    return [f"SHARD={shard_of(seed)}: {shares}"] if seed else []
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -62,11 +71,12 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(config, items):
     suite, seed = config.getoption("--suite"), config.getoption("--shard")
     markers = {item: {marker.name for marker in item.iter_markers()} for item in items}
+    suites = {i: suite_of(listed_folder(i.path), markers[i], set(i.fixturenames)) for i in items}
     if suite:
-        folders = {item: listed_folder(item.path) for item in items}
-        items[:] = [i for i in items if suite_of(folders[i], markers[i], set(i.fixturenames)) == suite]
+        items[:] = [item for item in items if suites[item] == suite]
     if seed:
-        sharded = [item for item in items if markers[item] & SHARDED]
-        others = set(sharded) - set(sharded[shard_of(seed) :: SHARDS])
+        slow = [item for item in items if markers[item] & SLOW_MARKERS]
+        integration = [item for item in items if suites[item] == "integration"]
+        others = outside_shard(slow, seed, SHARDS) | outside_shard(integration, seed, INTEGRATION_SHARDS)
         items[:] = [item for item in items if item not in others]
     config.hook.pytest_deselected(items=list(markers.keys() - set(items)))
