@@ -39,12 +39,15 @@ CORRECTED = PROGRAM.replace("SECOND_HALF", "0.5")
 
 
 def regression(ns: Namespace, name: str, code: str) -> Object:
-    """Return a job of the README's form with b = 0, whose weights depend on its schedule and its data."""
+    """Return a job of the README's form with b = 0, whose weights depend on its schedule and its data.
+
+    It has one worker, because the order in which several gradients arrive changes how their mean is rounded.
+    """
     ns.config(name, {"train.py": code})
     return job_manifest(
         name,
         program={"entrypoint": "train:Regression", "configMap": name},
-        aggregation={"shards": "Auto", "adaptiveWait": True, "overlapForward": True, "wire": None},
+        aggregation={"workers": 1, "shards": 2, "adaptiveWait": True, "overlapForward": True, "wire": None},
         training={
             "iterations": 50,
             "optimizer": {"name": "AdamW"},
@@ -86,8 +89,7 @@ def test_a_corrected_program_ends_with_the_weights_of_an_undisturbed_run(ns: Nam
 
     job.wait_until_succeeded(timeout=300)
     assert "MiniBatchesLeftOut" not in {remark["reason"] for remark in job.status.get("remarks", ())}
-    # The order in which two gradients arrive changes how their mean is rounded, also without a failure.
-    torch.testing.assert_close(model_of(cli, "broken"), model_of(cli, "undisturbed"), rtol=0, atol=1e-5)
+    torch.testing.assert_close(model_of(cli, "broken"), model_of(cli, "undisturbed"), rtol=0, atol=0)
     assert [run["uid"] for run in cli("checkpoints", "broken", "-o", "json").json] == [uid]
 
 
