@@ -22,6 +22,8 @@ OWN_DIRECTORY: Final = ".backupsync"
 """Marks a working directory. The aggregator writes its trace there if it can mount the volume."""
 MAX_LINKS: Final = 2000
 """A subdirectory that would exceed this total, such as a dataset, becomes a single link."""
+NEW_ATTEMPT: Final = "the ranks of attempt %d start in this pod"
+"""The line in a DDP worker's output that separates the attempts that its pod has run."""
 
 _log = logging.getLogger(__name__)
 
@@ -88,14 +90,18 @@ def link_program(program: Path, directory: Path) -> None:
     queue = deque([(program, directory, _entries(program))])
     while queue:
         source, target, entries = queue.popleft()
-        _remove_links_into(source, target)
+        _remove_dangling_links(source, target)
         for entry in entries:
             link = target / entry.name
-            if entry == directory or link.is_symlink() or link.is_file():
+            is_own_link = link.is_symlink() and link.readlink() == entry
+            if entry == directory or (not is_own_link and (link.is_symlink() or link.is_file())):
                 continue
             inner = _entries(entry) if _is_own_directory(entry) else None
-            if inner is not None and (len(inner) <= links_left or link.is_dir()):
+            if inner is not None and (len(inner) <= links_left or (link.is_dir() and not is_own_link)):
                 links_left -= len(inner)
+                if is_own_link:  # an earlier version of the program had a file or a large directory here
+                    with suppress(FileNotFoundError, IsADirectoryError):  # another worker was faster
+                        link.unlink()
                 link.mkdir(exist_ok=True)
                 queue.append((entry, link, inner))
             elif not link.exists():
@@ -115,9 +121,9 @@ def _is_own_directory(entry: Path) -> bool:
     return entry.parent.resolve() in entry.resolve().parents
 
 
-def _remove_links_into(source: Path, target: Path) -> None:
-    """Remove the links of an earlier start, since the program may have changed during a suspension."""
+def _remove_dangling_links(source: Path, target: Path) -> None:
+    """Remove the links to files that the program no longer has. Other workers may be using the rest."""
     for link in target.iterdir():
         with suppress(FileNotFoundError):
-            if link.is_symlink() and link.readlink() == source / link.name:
+            if link.is_symlink() and link.readlink() == source / link.name and not link.exists():
                 link.unlink()

@@ -86,3 +86,22 @@ def test_a_ddp_job_resumes_only_among_an_earlier_jobs_files(program, tmp_path, m
     (directory / "checkpoint.pt").touch()
     enter_working_directory(resuming)
     assert Path.cwd() == directory
+
+
+def test_a_worker_that_starts_later_leaves_the_links_that_the_others_use(program, tmp_path, monkeypatch):
+    (volume := tmp_path / "volume").mkdir()
+    link_program(program, volume)
+    removed = []
+    monkeypatch.setattr(Path, "unlink", lambda path: removed.append(path))
+    link_program(program, volume)
+    assert removed == []
+
+
+def test_a_linked_directory_that_has_become_small_is_writable_again(program, tmp_path, monkeypatch):
+    (volume := tmp_path / "volume").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(working_directory, "MAX_LINKS", 0)
+        link_program(program, volume)
+    assert (volume / "configs").is_symlink()
+    link_program(program, volume)
+    assert ((volume / "configs").is_symlink(), (volume / "configs/a.yaml").read_text()) == (False, "lr: 1")
