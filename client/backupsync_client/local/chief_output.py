@@ -25,12 +25,14 @@ _FINISH_SECONDS: Final = 2.0
 
 
 class OutputCopier:
-    """Copies the output of one chief in a thread."""
+    """Copies the output of one chief, or of one DDP worker, in a thread."""
 
     def __init__(self, log: Path, output: ChiefOutput) -> None:
-        self._log = log
+        self.log = log
+        """The file for the output from now on."""
+        self._is_shown = output != "hidden"
         # One channel keeps the order of the lines if both streams have the same destination.
-        self._destinations = (2,) if output == "stderr" or os.path.sameopenfile(1, 2) else (1, 2)
+        self._destinations = (2,) if output != "shown" or os.path.sameopenfile(1, 2) else (1, 2)
         self._readers: dict[int, int] = {}
         self._thread = threading.Thread(target=self._copy, name="chief-output", daemon=True)
 
@@ -39,7 +41,7 @@ class OutputCopier:
         """Yield the chief's stdout and stderr, which can be passed to a new process."""
         writers = []
         for destination in self._destinations:
-            reader, writer = _open_channel(destination)
+            reader, writer = _open_channel(destination if self._is_shown else None)
             self._readers[reader] = destination
             writers.append(writer)
         self._thread.start()
@@ -53,7 +55,6 @@ class OutputCopier:
         self._thread.join(_FINISH_SECONDS)
 
     def _copy(self) -> None:
-        log = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         with selectors.DefaultSelector() as selector:
             for reader in self._readers:
                 selector.register(reader, selectors.EVENT_READ)
@@ -63,19 +64,25 @@ class OutputCopier:
                 chunks = [(reader, _read(reader)) for reader in reversed(self._readers)]
                 for reader, chunk in reversed(chunks):
                     if chunk:
-                        _write(log, chunk)
-                        _write(self._readers[reader], chunk)
-                        _copy_size(self._readers[reader], reader)
+                        self._pass_on(reader, chunk)
                     elif chunk is not None:
                         selector.unregister(reader)
                         os.close(reader)
                         del self._readers[reader]
-        os.close(log)
+
+    def _pass_on(self, reader: int, chunk: bytes) -> None:
+        with suppress(OSError):  # the job continues with a full disk
+            log = os.open(self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+            _write(log, chunk)
+            os.close(log)
+        if self._is_shown:
+            _write(self._readers[reader], chunk)
+            _copy_size(self._readers[reader], reader)
 
 
-def _open_channel(destination: int) -> tuple[int, int]:
+def _open_channel(destination: int | None) -> tuple[int, int]:
     """Return the reading and the writing end of a pipe, or of a pseudo-terminal for a terminal."""
-    if os.isatty(destination):
+    if destination is not None and os.isatty(destination):
         reader, writer = os.openpty()
         tty.setraw(writer)  # the real terminal translates the line ends
         _copy_size(destination, reader)

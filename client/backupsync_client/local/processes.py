@@ -18,13 +18,13 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable
+from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.termination_message import MAX_BYTES
 from backupsync_client.local.chief_output import ChiefOutput, OutputCopier
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.files import tail
 from backupsync_client.local.forkserver import start_process
 
-_CGROUP_ROOT = Path("/sys/fs/cgroup")
 LOG_TAIL_LINES = 60
 """Number of lines to search at the end of a log."""
 _TRACEBACK = "Traceback (most recent call last):"
@@ -37,36 +37,6 @@ _FALLBACK_LINES = 5
 FROZEN_SECONDS = 30.0
 """A process that has been stopped (SIGSTOP) for this long counts as frozen."""
 _CHECK_SECONDS = 1.0
-
-
-def oom_kills(root: Path = _CGROUP_ROOT, membership: Path = Path("/proc/self/cgroup")) -> int | None:
-    """Return the number of out-of-memory kills in this cgroup; None if it is unavailable."""
-    for file in _counter_files(root, membership):
-        try:
-            text = file.read_text(encoding="ascii")
-        except OSError:
-            continue
-        for line in text.splitlines():
-            key, _, value = line.partition(" ")
-            if key == "oom_kill":
-                return int(value)
-    return None
-
-
-def _counter_files(root: Path, membership: Path) -> list[Path]:
-    try:
-        lines = membership.read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return []
-    files: list[Path] = []
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        inner = path.lstrip("/")
-        if controllers == "":
-            files += [root / inner / "memory.events", root / "memory.events"]
-        elif "memory" in controllers.split(","):
-            files += [root / "memory" / inner / "memory.oom_control", root / "memory" / "memory.oom_control"]
-    return files
 
 
 def error_output(text: str) -> str:
@@ -124,6 +94,8 @@ class ProcessConfig(NamedTuple):
     """Whether the output is copied to the terminal, as a chief's always is."""
     termination_log: Path | None = None
     """The file in which the process explains its exit. Without one, its log is searched."""
+    switches_log: bool = False
+    """Whether `switch_log` must be able to send the output to another file."""
 
 
 ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
@@ -214,6 +186,13 @@ class ProcessTable:
         # A stopped process would never handle SIGTERM.
         self._signal(entry, signal.SIGCONT)
 
+    def switch_log(self, replica: ReplicaId, log: Path) -> None:
+        """Send the further output of a running replica to another file."""
+        entry = self._entries.get(replica)
+        if entry is not None and entry.copier is not None and entry.log != log:
+            entry.log = log
+            entry.copier.log = log
+
     def keep(self, intended: Callable[[ReplicaId], bool]) -> None:
         """Remove exited replicas that the plan no longer contains."""
         for entry in list(self._entries.values()):
@@ -273,11 +252,12 @@ class ProcessTable:
             self._reap(entry)
 
     def _spawn(self, replica: ReplicaId, starts: int) -> int:
-        launch, log, environment, role, shown, termination_log = self._prepare(replica, starts)
+        launch, log, environment, role, shown, termination_log, switches_log = self._prepare(replica, starts)
         name = f"{replica.role}-{replica.rank}"
         role = role or replica.role
         shown = (shown or role == "chief") and self._chief_output != "hidden"
-        copier = OutputCopier(log, self._chief_output) if shown else None
+        output = self._chief_output if shown else "hidden"
+        copier = OutputCopier(log, output) if shown or switches_log else None
         with copier.streams() if copier else nullcontext(()) as streams:
             process = start_process(run_role, (role, launch, str(log), environment, streams), name)
         entry = _Entry(replica, process, log, starts)
@@ -304,7 +284,6 @@ class ProcessTable:
     def _kind(self, code: int) -> ExitKind:
         if code != -signal.SIGKILL:
             return kind_of(code)
-        # SIGKILL does not identify its sender, so check the cgroup's OOM counter.
         before = self._oom_kills
         self._oom_kills = oom_kills()
         grown = before is not None and self._oom_kills is not None and self._oom_kills > before

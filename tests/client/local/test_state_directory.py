@@ -6,9 +6,9 @@ import pytest
 
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import AggregatorIntent, JobStatus
+from backupsync.runtime.oom_counter import oom_kills
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.files import tail, write_atomically
-from backupsync_client.local.processes import oom_kills
 from backupsync_client.local.state_directory import JobDirectory, RunSettings, state_root
 
 
