@@ -24,8 +24,12 @@ for the backend to replace it. The next one fills all shards from the newest che
 WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
 """Status reason: the chief has not connected and sent its parameters yet, or it has been lost."""
 
-CONTROL_VERSION: Final = 6
+CONTROL_VERSION: Final = 7
 """The version of `Desired` that the aggregator understands."""
+
+SUPERVISOR_WAIT_SECONDS: Final = 240.0
+"""How long a DDP worker without ranks waits for an aggregator, which may first have to leave a lost node. It
+then exits, so that the planner learns from the pod how the ranks have ended."""
 
 Phase = Literal["Joining", "Training", "Evaluating", "Suspended", "Succeeded", "Failed"]
 SlowdownCause = Literal["throttling", "contention", "compute"]
@@ -57,6 +61,19 @@ class JobOutcome(Struct, frozen=True, forbid_unknown_fields=True):
     phase: Literal["Succeeded", "Failed"]
     reason: reasons.Reason
     message: str = ""
+
+
+class DesiredGroup(Struct, frozen=True, kw_only=True):
+    """What the supervisors of a DDP job's workers should do. `Desired.members` has the ranks' attempt."""
+
+    pods: tuple[int, ...]
+    """For each worker, the attempt in which its pod was created."""
+    may_start: bool
+    """Whether these pods may start their ranks."""
+    grace_seconds: float
+    """The time between SIGTERM and SIGKILL for the ranks of earlier attempts."""
+    stop_request: int = 0
+    """The number of a request to stop the ranks once their step has ended; 0 if there is none."""
 
 
 class LiveSettings(Struct, frozen=True, kw_only=True):
@@ -112,6 +129,8 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     hand_over: bool = False
     """Write a checkpoint and exit as after SIGTERM, so that the next aggregator can continue elsewhere. If
     the checkpoint fails, the aggregator acknowledges this state and keeps training. Since version 6."""
+    group: DesiredGroup | None = None
+    """Only in a DDP job whose ranks can restart inside their pods. Since version 7."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -140,6 +159,25 @@ class MemberStatus(WorkerMetrics, frozen=True, kw_only=True):
     None until that has lasted for `wire.timeoutSeconds`; from then on, `state` is Lost."""
     finished: bool = False
     """In a DDP job, whether the script has returned without an error in all its ranks."""
+
+
+class SupervisorStatus(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest report of the process that starts and stops the ranks in a DDP worker's pod."""
+
+    rank: int
+    pod_attempt: int
+    """The attempt in which the pod was created."""
+    attempt: int
+    """That of the ranks that it runs, or ran last; 0 before the first."""
+    phase: Literal["Running", "Stopping", "Waiting"]
+    """Waiting: no process of that attempt is left."""
+    exit_code: int | None = None
+    message: str = ""
+    """The exit code and the termination message with which the attempt has ended."""
+    was_stopped: bool = False
+    """Whether it was told to stop the attempt, because a later one had been allocated."""
+    called_off: int = 0
+    """The latest `DesiredGroup.stop_request` for which no step ended in time."""
 
 
 class ShardStatus(ShardMetrics, frozen=True, kw_only=True):
@@ -248,6 +286,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     evaluation_problem: str = ""
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
     members: tuple[MemberStatus, ...] = ()
+    supervisors: tuple[SupervisorStatus, ...] = ()
+    """In a DDP job with `program.resumes`, those that have been heard within `wire.timeoutSeconds`."""
     shards: tuple[ShardStatus, ...] = ()
     parts: tuple[PartStatus, ...] = ()
     """Empty until the shards are filled, and in a job whose shards cannot take over from each other."""

@@ -14,6 +14,7 @@ from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP, Decider, Update
 from backupsync.ddp.findings import Findings
 from backupsync.ddp.hangs import HangDetector, Note
+from backupsync.ddp.supervisors import Supervisors
 from backupsync.ddp.timeline import Work
 from backupsync.reasons import Remark
 from backupsync.spec import SkipPolicy
@@ -64,6 +65,7 @@ class RankServer:
         """The standstill, once it is long enough to report."""
         self.note = ""
         """Where the ranks are, while none of them moves and none waits for another."""
+        self.supervisors = Supervisors(timeout_seconds)
         self._noted_places: set[frozenset[str]] = set()
         self._log = log
         self._timeout = timeout_seconds
@@ -111,8 +113,8 @@ class RankServer:
         return len(self._routes)
 
     def admits(self, route: bytes) -> bool:
-        """Whether this is the connection of an authenticated rank or agent."""
-        groups = (self._ranks, self._agents, self._exiting, self._previous_attempt)
+        """Whether this is the connection of an authenticated rank, agent or supervisor."""
+        groups = (self._ranks, self._agents, self.supervisors, self._exiting, self._previous_attempt)
         return any(route in group for group in groups)
 
     def has_finished(self, worker: int) -> bool:
@@ -144,9 +146,15 @@ class RankServer:
             for route in list(self._ranks):
                 self._remove(route, "released", now)
             self._attempts = dict(attempts)
+            self.supervisors.attempt = attempts.get(0, 0)
             self._hangs = HangDetector(len(attempts) * self._processes, self._processes, self._timeout)
             self._decider = Decider(len(attempts), 0, self._processes, self._policy)
         self._decider.backups = max(0, min(backups, len(attempts) - 1))
+
+    def command_supervisors(self) -> None:
+        """Tell all supervisors what to do, without waiting for their next reports."""
+        for route in self.supervisors.routes:
+            self._command(route)
 
     def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
         """Handle one message. Raises Rejected, after telling the peer, if the message is refused."""
@@ -158,6 +166,10 @@ class RankServer:
                 self._on_message(rank, message, now)
             elif (worker := self._agents.get(route)) is not None:
                 self._on_agent(worker, message, now)
+            elif route in self.supervisors:
+                if isinstance(message, wire.SupervisorState):
+                    self.supervisors.take(route, message, now)
+                    self._command(route)
             elif (rank := self._exiting.get(route)) is not None:
                 if isinstance(message, wire.Heartbeat):
                     self._hangs.on_heartbeat_at_exit(rank, message, now)
@@ -183,6 +195,16 @@ class RankServer:
                 if not is_open:
                     self._closed_routes.append(route)
             self._check_hangs(now)
+            self.supervisors.drop_silent(now)
+
+    @property
+    def _iteration_seconds(self) -> float:
+        """The usual time of an iteration in the current attempt; 0 before the first."""
+        return median(self._decider.history.seconds or [0.0])
+
+    def _command(self, route: bytes) -> None:
+        if (command := self.supervisors.command(route, self._iteration_seconds)) is not None:
+            self._send(route, encode(command))
 
     def _check_hangs(self, now: float) -> None:
         previously_silent = self.silent
@@ -190,7 +212,7 @@ class RankServer:
         changed_workers = previously_silent.keys() ^ self.silent.keys()
         for worker in sorted(changed_workers & self.live.keys()):
             self._record_membership(worker, "lost" if worker in self.silent else "joined", now)
-        iteration_seconds = median(self._decider.history.seconds or [0.0])
+        iteration_seconds = self._iteration_seconds
         standstill = self._hangs.standstill()
         note = None if standstill else self._hangs.note(iteration_seconds)
         self.standstill = standstill
@@ -253,6 +275,10 @@ class RankServer:
     def _admit(self, route: bytes, proof: wire.FromRank, now: float) -> None:
         hello, _, mac = self._auth.verify(route, proof if isinstance(proof, wire.RankProof) else None)
         worker = hello.rank // self._processes
+        if isinstance(proof, wire.SupervisorProof):  # its pod may be older or newer than the current attempt
+            self.supervisors.admit(route, worker, hello.attempt, now)
+            self._send(route, encode(wire.RankWelcome(mac)))
+            return
         if self._attempts.get(worker) != hello.attempt or worker >= len(self._attempts):
             detail = f"worker {worker} (attempt {hello.attempt}) is not a worker of this job"
             raise Rejected(RefusalCode.NOT_A_MEMBER, detail)

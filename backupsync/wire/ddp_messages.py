@@ -11,8 +11,8 @@ from msgspec.msgpack import Decoder
 
 from backupsync.wire.messages import Challenge, Detail, Index, Mac, Message, Nonce, Refused, Short
 
-DDP_PROTOCOL: Final = 4
-SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4)
+DDP_PROTOCOL: Final = 5
+SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4, 5)
 IDLE_SECONDS: Final = 4.0
 """How long a rank must have made no progress before its heartbeats have its position."""
 M = TypeVar("M", bound=Message)
@@ -38,6 +38,10 @@ class RankProof(Message, tag="rank-proof", frozen=True):
 
 class AgentProof(RankProof, tag="agent-proof", frozen=True):
     """The proof of a worker's agent, whose `RankHello` names the worker's first rank."""
+
+
+class SupervisorProof(RankProof, tag="supervisor-proof", frozen=True):
+    """The proof of a worker's supervisor, whose `RankHello` has its pod's attempt. Since protocol 5."""
 
 
 class ReadyV1(Message, tag="ready", frozen=True):
@@ -218,6 +222,17 @@ class Goodbye(Message, tag="goodbye", frozen=True):
     """The rank's script has finished, or the agent exits."""
 
 
+class SupervisorState(Message, tag="supervisor-state", frozen=True, kw_only=True):
+    """Sent by a supervisor every second, and after each change. `SupervisorStatus` explains the fields."""
+
+    attempt: Index
+    phase: Literal["Running", "Stopping", "Waiting"]
+    exit_code: Index | None = None
+    message: Detail = ""
+    was_stopped: bool = False
+    called_off: Index = 0
+
+
 class RankWelcome(Message, tag="rank-welcome", frozen=True):
     """The rank is admitted; `mac` proves that the aggregator also has the key."""
 
@@ -247,10 +262,43 @@ class Pace(PaceV1, tag="pace-2", frozen=True):
     """False without backup workers, where late data only goes into the prediction."""
 
 
+class Continue(Message, tag="continue", frozen=True):
+    """The supervisor keeps running its ranks, or keeps waiting. This withdraws a `StopAfterStep`."""
+
+
+class StartRanks(Message, tag="start-ranks", frozen=True):
+    """The supervisor starts the ranks of this attempt."""
+
+    attempt: Index
+    first_pod: Index
+    """The attempt in which the pod of worker 0 was created, which is part of its host name."""
+
+
+class StopRanks(Message, tag="stop-ranks", frozen=True):
+    """The supervisor stops its ranks as after SIGTERM, and kills them after the grace period."""
+
+    grace_seconds: Seconds
+
+
+class StopAfterStep(Message, tag="stop-after-step", frozen=True):
+    """Worker 0 stops the ranks of all workers if a step ends within `seconds`, and otherwise none."""
+
+    request: Index
+    seconds: Seconds
+
+
+class Dismiss(Message, tag="dismiss", frozen=True):
+    """The job has ended, so the supervisor exits as soon as it has no ranks."""
+
+
+Command = Continue | StartRanks | StopRanks | StopAfterStep | Dismiss
+"""The answer to each `SupervisorState`."""
 FromRank = (
     RankHello
     | RankProof
     | AgentProof
+    | SupervisorProof
+    | SupervisorState
     | Ready
     | ReadyV1
     | Done
@@ -263,7 +311,7 @@ FromRank = (
     | RankNotice
     | Goodbye
 )
-ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1 | Stack
+ToRank = Challenge | RankWelcome | Refused | Decision | Pace | PaceV1 | Stack | Command
 FROM_RANK: Final[Decoder[FromRank]] = Decoder(FromRank)
 TO_RANK: Final[Decoder[ToRank]] = Decoder(ToRank)
 _OLDER: Final[dict[int, dict[type[Message], type[Message]]]] = {

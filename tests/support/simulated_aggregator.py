@@ -24,6 +24,7 @@ class Aggregator:
         self.iteration = iteration
         self.total: int | None = None
         self.hang = self.standstill = None
+        self.supervisors = ()
         self.left_out = 0
         self.timing: AggregatorTiming | None = None
         self.eta_seconds: float | None = None
@@ -179,5 +180,6 @@ class Aggregator:
             standstill=self.standstill,
             checkpoint_iteration=self.iteration if self.saved is None else self.saved,
             members=tuple(self.members.values()),
+            supervisors=self.supervisors,
             shards=tuple(self.shards.values()),
         )

@@ -44,4 +44,4 @@ def test_the_desired_state_of_a_version_1_backend_is_understood():
 def test_an_aggregator_that_reports_no_version_has_version_1():
     message = {"job": "digits", "uid": "u", "epoch": 1, "phase": "Training"}
     assert msgspec.convert(message, AggregatorStatus).speaks == 1
-    assert CONTROL_VERSION == 6
+    assert CONTROL_VERSION == 7

@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 
 def serve_ddp_job(launch: AggregatorLaunch, spec: JobSpec) -> int:
     """Serve a DDP job until the backend ends it; return the exit code. Raises BackupSyncError."""
-    require_open_files(spec.aggregation.total, per_worker=spec.worker.process_count + 1)
+    require_open_files(spec.aggregation.total, per_worker=spec.worker.process_count + 2)
     with ExitStack() as opened:
         return DdpService(launch, spec, opened).run()
 
@@ -112,7 +112,9 @@ class DdpService:
             self._http.announce(Path(self._launch.http_file), self._launch.epoch)
         while (finish := self._finish()) is None:
             self._serve_once()
+        self._server.supervisors.job_has_ended = self._desired.outcome is not None
         self._receive(_LAST_BURST)
+        self._server.command_supervisors()
         self._end(finish)
         if finish.reason == reasons.TERMINATED:
             return int(Exit.RESTART)
@@ -161,6 +163,8 @@ class DdpService:
         if self._finish() is None:  # else the last reports of the present members are still needed
             attempts = {member.rank: member.attempt for member in desired.members}
             self._server.set_members(attempts, desired.backup_workers, self._clock.now())
+            self._server.supervisors.desired = desired.group
+            self._server.command_supervisors()
 
     def _receive(self, max_messages: int) -> None:
         for _ in range(max_messages):

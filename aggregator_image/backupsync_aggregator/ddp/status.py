@@ -83,6 +83,7 @@ class DdpStatus:
             saved_seconds=round(counters.saving(desired.backup_workers), 1),
             time_breakdown=counters.breakdown(),
             members=tuple(self._member(self._latest[rank], server) for rank in sorted(self._latest)),
+            supervisors=server.supervisors.statuses(),
             refusals=self.refusals.all(),
             remarks=self._warnings(over=over),
         )

@@ -40,6 +40,13 @@ DDP_MESSAGES = (
     ddp.Stack(3, ddp.Position(line="train.py, line 3", stack="frames", in_loader=True)),
     ddp.Done(iteration=7, batches=8, can_balance=True),
     ddp.Heartbeat("node", 3, counts=ddp.Counts(batches=8, backward_passes=7)),
+    ddp.SupervisorProof(KEY),
+    ddp.SupervisorState(attempt=2, phase="Waiting", exit_code=1, message="failed", called_off=1),
+    ddp.Continue(),
+    ddp.StartRanks(3, 1),
+    ddp.StopRanks(60.0),
+    ddp.StopAfterStep(1, 45.0),
+    ddp.Dismiss(),
 )
 
 

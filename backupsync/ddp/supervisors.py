@@ -1,0 +1,104 @@
+"""Relays between the planner and the supervisors, which restart a DDP job's ranks inside their pods. Pure.
+
+Both directions are level-triggered: a supervisor repeats its state, and each command follows from that state
+and the desired one. A new aggregator therefore continues a restart where the last one stopped.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import structs
+
+from backupsync.control_api import DesiredGroup, SupervisorStatus
+from backupsync.wire import ddp_messages as wire
+
+STEP_WAIT_ITERATIONS: Final = 10
+"""A step that takes longer than this many usual iterations is an evaluation or a hang. A stop that can wait
+is then called off, because the script could not save in time."""
+SHORTEST_STEP_WAIT_SECONDS: Final = 5.0
+"""With short iterations, the agents need longer than that to agree on a step."""
+
+
+@dataclass
+class _Supervisor:
+    rank: int
+    pod_attempt: int
+    heard_at: float
+    state: wire.SupervisorState | None = None
+
+
+class Supervisors:
+    """The supervisors that are connected to one aggregator, by their routes."""
+
+    def __init__(self, timeout_seconds: float) -> None:
+        self.attempt = 0
+        """The attempt that the ranks of all workers should have."""
+        self.desired: DesiredGroup | None = None
+        self.job_has_ended = False
+        self._timeout_seconds = timeout_seconds
+        self._by_route: dict[bytes, _Supervisor] = {}
+
+    @property
+    def routes(self) -> list[bytes]:
+        """The connections of all supervisors."""
+        return list(self._by_route)
+
+    def __contains__(self, route: bytes) -> bool:
+        return route in self._by_route
+
+    def admit(self, route: bytes, rank: int, pod_attempt: int, now: float) -> None:
+        """Add a connection in place of any earlier one from the same pod."""
+        supervisor = _Supervisor(rank, pod_attempt, now)
+        for old_route, old in list(self._by_route.items()):
+            if (old.rank, old.pod_attempt) == (rank, pod_attempt):
+                supervisor.state = old.state
+                del self._by_route[old_route]
+        self._by_route[route] = supervisor
+
+    def take(self, route: bytes, state: wire.SupervisorState, now: float) -> None:
+        """Note a supervisor's report."""
+        self._by_route[route].state = state
+        self._by_route[route].heard_at = now
+
+    def drop_silent(self, now: float) -> None:
+        """Forget the supervisors that have not been heard for the timeout."""
+        since = now - self._timeout_seconds
+        self._by_route = {route: one for route, one in self._by_route.items() if one.heard_at > since}
+
+    def statuses(self) -> tuple[SupervisorStatus, ...]:
+        """Return the latest reports, ordered by rank and pod."""
+        ordered = sorted(self._by_route.values(), key=lambda one: (one.rank, one.pod_attempt))
+        return tuple(
+            SupervisorStatus(rank=one.rank, pod_attempt=one.pod_attempt, **structs.asdict(one.state))
+            for one in ordered
+            if one.state is not None
+        )
+
+    def command(self, route: bytes, iteration_seconds: float) -> wire.Command | None:
+        """Return what a supervisor should do. The usual `iteration_seconds` are 0 while they are unknown.
+
+        Without a desired state there is no answer, so that no pod waits for a backend that cannot reach it.
+        """
+        supervisor = self._by_route[route]
+        state = supervisor.state
+        desired = self.desired
+        if self.job_has_ended:
+            return wire.Dismiss()
+        if desired is None or state is None:
+            return None
+        if state.phase != "Waiting" and state.attempt < self.attempt:
+            return wire.StopRanks(desired.grace_seconds)
+        is_member = (supervisor.rank, supervisor.pod_attempt) in enumerate(desired.pods)
+        if is_member and state.attempt < self.attempt and desired.may_start and not self._has_old_ranks():
+            return wire.StartRanks(self.attempt, desired.pods[0])
+        leads = is_member and supervisor.rank == 0 and state.phase == "Running"
+        if leads and desired.stop_request and iteration_seconds:
+            seconds = max(STEP_WAIT_ITERATIONS * iteration_seconds, SHORTEST_STEP_WAIT_SECONDS)
+            return wire.StopAfterStep(desired.stop_request, seconds)
+        return wire.Continue()
+
+    def _has_old_ranks(self) -> bool:
+        """Whether a member has started an earlier attempt after the report that the planner has seen."""
+        pods = set(enumerate(self.desired.pods if self.desired else ()))
+        states = (one.state for one in self._by_route.values() if (one.rank, one.pod_attempt) in pods)
+        return any(state and state.phase != "Waiting" and state.attempt < self.attempt for state in states)
