@@ -10,10 +10,11 @@ import pytest
 from torch.distributed import HashStore
 from waiting import eventually
 
-from backupsync_worker.ddp import rank_stop
+from backupsync.wire.ddp_messages import StopAfterStep
+from backupsync_worker.ddp import rank_stop, stop_agreement
 from backupsync_worker.ddp.rank_stop import Activity, RankStop
 from backupsync_worker.ddp.stop_agreement import StopAgreement, agreed_iteration
-from backupsync_worker.ddp.stop_files import Proposal, StopFiles
+from backupsync_worker.ddp.stop_files import Proposal, Request, StopFiles
 
 SIGNAL = signal.SIGWINCH
 """It is ignored by default, so a test can send it to its own process."""
@@ -28,8 +29,8 @@ def handle():
     signal.signal(SIGNAL, before)
 
 
-def workers_in(directory, count, processes=1):
-    store = HashStore()
+def workers_in(directory, count, processes=1, store=None):
+    store = store or HashStore()
     files = []
     agreements = []
     for worker in range(count):
@@ -63,6 +64,85 @@ def test_all_ranks_are_signalled_after_the_same_step(tmp_path, seed):
         assert len(set(pool.map(train, range(6)))) == 1
 
 
+class Ranks:
+    """Two workers whose ranks complete a step only when the test lets them."""
+
+    def __init__(self, directory):
+        self.store = HashStore()
+        self.files, self.agreements = workers_in(directory, 2, store=self.store)
+        self.stops = [RankStop(files, rank) for rank, files in enumerate(self.files)]
+        self.requested = []
+        self.activity = Activity(trains=True, is_idle=True)  # as in a long step
+        for stop in self.stops:
+            stop.listen(lambda: self.activity, lambda: self.requested.append(1))
+
+    def await_decision(self, number):
+        eventually(lambda: all(files.decision(number) for files in self.files))
+
+    def end_step(self, completed):
+        """Return which ranks have their signal after this step."""
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(lambda stop: stop.end_step(completed), self.stops))
+        return [files.is_signalled(rank) for rank, files in enumerate(self.files)]
+
+
+@pytest.fixture
+def ranks(tmp_path, monkeypatch):
+    monkeypatch.setattr(stop_agreement, "OPTIONAL_SIGNAL", SIGNAL)
+    ranks = Ranks(tmp_path)
+    yield ranks
+    for agreement in ranks.agreements:
+        agreement.leave(failed=True)
+
+
+def test_an_optional_stop_begins_only_when_the_step_ends(ranks):
+    ranks.files[0].set_optional_stop(StopAfterStep(1, 600))
+    ranks.await_decision(0)
+    assert [agreement.signal for agreement in ranks.agreements] == [None, None], "no deadline runs yet"
+    assert (ranks.requested, [stop.is_requested for stop in ranks.stops]) == ([], [False, False])
+    assert ranks.end_step(1) == [True, True]
+    assert [agreement.signal for agreement in ranks.agreements] == [SIGNAL, SIGNAL]
+
+
+@pytest.mark.parametrize("ending", ["timeout", "withdrawal"])
+@pytest.mark.parametrize("next_stop", ["optional", "with a deadline"])
+def test_a_stop_that_is_called_off_signals_no_rank_and_allows_another(ranks, ending, next_stop):
+    ranks.files[0].set_optional_stop(StopAfterStep(1, 0 if ending == "timeout" else 600))
+    if ending == "withdrawal":
+        ranks.await_decision(0)
+        ranks.files[0].set_optional_stop(None)
+    eventually(lambda: ranks.files[0].called_off() == 1)
+    assert (ranks.end_step(1), ranks.end_step(2), ranks.requested) == ([False, False], [False, False], [])
+    if next_stop == "optional":
+        ranks.files[0].set_optional_stop(StopAfterStep(2, 600))
+    else:
+        ranks.activity = TRAINING
+        ranks.agreements[1].signal = SIGNAL
+    ranks.await_decision(1)
+    assert ranks.end_step(3) == [True, True]
+
+
+@pytest.mark.parametrize("fast_rank", [0, 1])
+def test_a_rank_that_waits_for_a_slower_one_goes_on_when_the_stop_is_called_off(ranks, fast_rank):
+    ranks.files[0].set_optional_stop(StopAfterStep(1, 600))
+    ranks.await_decision(0)
+    with ThreadPoolExecutor(1) as pool:
+        held = pool.submit(ranks.stops[fast_rank].end_step, 1)
+        eventually(lambda: ranks.store.check([f"backupsync/stop/0/reached/{fast_rank}"]))
+        assert not held.done()
+        ranks.files[0].set_optional_stop(None)
+    eventually(lambda: ranks.files[0].called_off() == 1)
+    assert not ranks.files[fast_rank].is_signalled(fast_rank)
+
+
+def test_a_stop_with_a_deadline_confirms_an_optional_one(ranks):
+    ranks.files[0].set_optional_stop(StopAfterStep(1, 600))
+    ranks.await_decision(0)
+    ranks.agreements[1].signal = SIGNAL
+    eventually(lambda: ranks.agreements[0].signal)
+    assert (ranks.end_step(1), ranks.files[0].called_off()) == ([True, True], 0)
+
+
 def test_the_highest_proposal_is_taken_if_any_rank_gains_from_waiting():
     assert agreed_iteration([Proposal(7, should_wait=True), Proposal(8)]) == 8
     assert agreed_iteration([Proposal(7), Proposal(8)]) is None
@@ -80,7 +160,7 @@ def test_a_script_without_a_handler_is_only_awaited_while_it_trains(
     files = StopFiles(tmp_path)
     stop = RankStop(files, 0)
     stop.end_step(completed)
-    files.request(SIGNAL)
+    files.request(Request(SIGNAL))
     stop.listen(lambda: Activity(trains=True, is_idle=is_idle))
     eventually(lambda: files.proposal(0))
     assert files.proposal(0) == Proposal(completed + 1, should_wait)
@@ -88,7 +168,7 @@ def test_a_script_without_a_handler_is_only_awaited_while_it_trains(
 
 def test_a_rank_that_begins_to_load_data_during_a_stop_tells_its_agent(tmp_path):
     files = StopFiles(tmp_path)
-    files.request(SIGNAL)
+    files.request(Request(SIGNAL))
     loads = threading.Event()
     RankStop(files, 0).listen(lambda: Activity(trains=loads.is_set(), is_idle=False))
     assert not eventually(lambda: files.proposal(0)).trains
@@ -118,7 +198,7 @@ def test_a_full_disk_does_not_keep_the_signal_from_the_script(tmp_path):
 def stop_at_step_one(directory):
     files = StopFiles(directory)
     stop = RankStop(files, 0)
-    files.request(SIGNAL)
+    files.request(Request(SIGNAL))
     stop.listen(lambda: TRAINING)
     eventually(lambda: files.proposal(0))
     return files, stop

@@ -156,15 +156,17 @@ class Agent(LocalElasticAgent):
             if None not in codes:
                 return
             # A rank may be slower than one that has already stopped after the agreed step.
-            has_crashed = any(codes) and self._files.stop.decision() is None
+            has_crashed = any(codes) and self._files.stop.decision(agreement.number) is None
             is_late = time.monotonic() > deadline
             if not has_signalled and (is_late or has_crashed or agreement.is_impossible):
                 has_signalled = True
-                self._signal_all(pids, number, is_late=is_late)
+                self._signal_all(pids, number, agreement.number, is_late=is_late)
             time.sleep(POLL_SECONDS)
 
-    def _signal_all(self, pids: dict[int, int], number: signal.Signals, *, is_late: bool) -> None:
-        were_signalled = [self._signal(rank, pid, number) for rank, pid in pids.items()]
+    def _signal_all(
+        self, pids: dict[int, int], number: signal.Signals, request: int, *, is_late: bool
+    ) -> None:
+        were_signalled = [self._signal(rank, pid, number, request) for rank, pid in pids.items()]
         if is_late and any(were_signalled):
             _log.warning(
                 "no step ended within %g s, so the script gets %s now; if its steps take longer, "
@@ -173,11 +175,11 @@ class Agent(LocalElasticAgent):
                 number.name,
             )
 
-    def _signal(self, rank: int, pid: int, number: signal.Signals) -> bool:
+    def _signal(self, rank: int, pid: int, number: signal.Signals, request: int) -> bool:
         """Signal a rank, but not the processes of its loaders. Returns False if it already has its signal."""
         if _exit_code_of(pid) is not None or not self._files.stop.claim_signal(rank):
             return False
-        proposal = self._files.stop.proposal(rank)
+        proposal = self._files.stop.proposal(rank, request)
         if proposal is None or proposal.trains:
             os.kill(pid, number)
         else:  # the training may be in a process that it has started

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from backupsync_worker.ddp.stop_files import Proposal, StopFiles
+from backupsync_worker.ddp.stop_files import Proposal, Request, StopFiles
 
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.01
@@ -43,11 +43,11 @@ class RankStop:
     def __init__(self, files: StopFiles, rank: int) -> None:
         self._files = files
         self._rank = rank
-        self._signal = signal.SIGTERM
         self._lock = threading.Lock()
         self._completed = 0
         """The iterations that were complete at the end of the last step."""
-        self._proposed: int | None = None
+        self._proposed: tuple[int, int] | None = None
+        """The number of the request that this rank has answered, and the iteration that it has proposed."""
 
     @property
     def is_requested(self) -> bool:
@@ -57,7 +57,7 @@ class RankStop:
     def listen(self, activity: Callable[[], Activity], on_request: Callable[[], None] = lambda: None) -> None:
         """Answer the agent in a thread, as the script may be waiting for a rank that needs this answer.
 
-        When a stop begins, that thread calls `on_request` once, and then `activity` as often as it needs to.
+        That thread calls `activity` as often as it needs to, and `on_request` once a stop is confirmed.
         """
         arguments = (activity, on_request)
         threading.Thread(target=self._answer, args=arguments, name="backupsync-stop", daemon=True).start()
@@ -67,45 +67,70 @@ class RankStop:
         with self._lock:
             self._completed = completed
             proposed = self._proposed
-        if proposed is None or completed < proposed:
+        if proposed is None:
             return
-        while (agreed := self._files.decision()) is None:
-            if self._files.is_signalled(self._rank):
-                return
+        number, iteration = proposed
+        if completed < iteration:
+            return
+        request = self._await_signal(number, completed)
+        if request is not None and self._files.claim_signal(self._rank):
+            self._signal_script(request.signal)
+
+    def _await_signal(self, number: int, completed: int) -> Request | None:
+        """Hold the rank until it is known whether it stops after this step. Return the request if it does."""
+        while not self._files.is_signalled(self._rank):
+            request = self._files.current_request()
+            if request is None or request.number != number:
+                break
+            if (agreed := self._files.decision(number)) is not None:
+                if completed < agreed:
+                    break
+                if request.is_confirmed:
+                    return request
+                with suppress(OSError):  # the stop is then called off
+                    self._files.mark_reached(self._rank, number)
             time.sleep(_FAST_POLL_SECONDS)
-        if completed >= agreed and self._files.claim_signal(self._rank):
-            self._signal_script()
+        return None
 
     def _answer(self, activity: Callable[[], Activity], on_request: Callable[[], None]) -> None:
-        while (number := self._files.requested_signal()) is None:
+        answered: int | None = None
+        proposal = Proposal()
+        while True:
+            request = self._files.current_request()
+            if request is None:
+                self._proposed = None
+            elif request.number != answered:
+                answered = request.number
+                proposal = self._propose(request, activity())
+            if request is not None and request.is_confirmed:
+                break
             time.sleep(_POLL_SECONDS)
-        self._signal = number
         on_request()
-        with suppress(OSError):  # without an answer, the agent sends the signal
-            proposal = self._propose(activity())
-            if not proposal.trains:  # a script that is starting may get its loaders before its signal
-                while not activity().trains:
-                    time.sleep(_POLL_SECONDS)
-                self._files.propose(self._rank, structs.replace(proposal, trains=True))
+        if not proposal.trains:  # a script that is starting may get its loaders before its signal
+            while not activity().trains:
+                time.sleep(_POLL_SECONDS)
+            with suppress(OSError):
+                self._files.propose(self._rank, structs.replace(proposal, trains=True), request.number)
 
-    def _propose(self, activity: Activity) -> Proposal:
+    def _propose(self, request: Request, activity: Activity) -> Proposal:
         with self._lock:
             # A script without a handler may be in the middle of a periodic save.
             is_training = self._completed > 0 and not activity.is_idle
-            should_wait = is_training or has_handler(self._signal)
+            should_wait = is_training or has_handler(request.signal) or not request.is_confirmed
             proposal = Proposal(self._completed + 1, should_wait, activity.trains)
-            self._files.propose(self._rank, proposal)
-            self._proposed = proposal.iteration
+            with suppress(OSError):  # without an answer, the agent sends the signal
+                self._files.propose(self._rank, proposal, request.number)
+                self._proposed = request.number, proposal.iteration
         return proposal
 
-    def _signal_script(self) -> None:
+    def _signal_script(self, number: signal.Signals) -> None:
         """Send the signal, and hold the rank until the handler has had its effect.
 
         A handler may only start a timer or a thread. If the ranks went on, it would catch them in different
         steps.
         """
         earlier_threads = set(threading.enumerate())
-        os.kill(os.getpid(), self._signal)
+        os.kill(os.getpid(), number)
         time.sleep(_HANDLER_SECONDS)
         deadline = time.monotonic() + HOLD_SECONDS
         for thread in set(threading.enumerate()) - earlier_threads:

@@ -2,6 +2,9 @@
 
 The agents use the store that worker 0 hosts for the rendezvous. The aggregator would not do: a drain often
 evicts it at the same time, and it stops serving the ranks as soon as their restart is decided.
+
+Each request has one verdict, which the first agent to write it decides: the signal, or that the stop is
+called off. A pod may share the store with pods of the previous version, so the keys must keep their meaning.
 """
 
 import signal
@@ -13,8 +16,11 @@ from typing import Any, Final
 
 import msgspec
 
-from backupsync_worker.ddp.stop_files import Proposal, StopFiles
+from backupsync.wire.ddp_messages import StopAfterStep
+from backupsync_worker.ddp.stop_files import Proposal, Request, StopFiles
 
+OPTIONAL_SIGNAL = signal.SIGTERM
+"""What the script gets from an optional stop."""
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.02
 """During a stop, the ranks may be waiting for the decision."""
@@ -23,12 +29,16 @@ _LEAVE_SECONDS: Final = 2.0
 _NOTICE_FAILURE_SECONDS: Final = 3 * _POLL_SECONDS
 """How long a failed worker 0 keeps the store open, so that the other agents see the failure in one of their
 next polls. torch logs a stack trace in each agent that still polls a closed store."""
-_SIGNAL_KEY: Final = "backupsync/stop/signal"
+_CALLED_OFF: Final = "called off"
 _FAILED_KEY: Final = "backupsync/stop/failed"
 
 
 class _AbandonedError(Exception):
     """The ranks of this worker have ended, or another worker has failed."""
+
+
+class _CalledOffError(Exception):
+    """An optional stop does not take place."""
 
 
 def agreed_iteration(proposals: Iterable[Proposal]) -> int | None:
@@ -47,6 +57,12 @@ class StopAgreement:
         """The signal with which this worker or another one is being stopped."""
         self.is_impossible = False
         """Whether no step will be agreed on, so that the ranks should get their signal at once."""
+        self.number = 0
+        """That of the current or the next request."""
+        self._optional_stop: StopAfterStep | None = None
+        """In worker 0, the command from which the current request came, if it is optional."""
+        self._call_off_at = 0.0
+        self._is_confirmed = False
         self._store = store
         self._files = files
         self._worker = worker
@@ -70,32 +86,103 @@ class StopAgreement:
                 iteration = self._agree()
             except _AbandonedError:
                 self._withdraw()
+        if not self._is_confirmed:
+            with suppress(OSError):
+                self._files.request(None)  # so that no rank is held for an optional stop
         self.is_impossible = iteration is None
 
     def _agree(self) -> int | None:
-        """Wait for a stop, and return the iteration that the ranks have been given, if any."""
-        self._wait_until(lambda: self.signal is not None or self._store.check([_SIGNAL_KEY]), _POLL_SECONDS)
-        number = self.signal or signal.Signals(int(self._store.get(_SIGNAL_KEY)))
-        self.signal = number
-        self._store.set(_SIGNAL_KEY, str(int(number)))
-        self._files.request(number)
+        """Wait for a stop that is not called off, and return the iteration that the ranks have been given."""
+        while True:
+            self._wait_until(self._is_requested, _POLL_SECONDS)
+            try:
+                return self._agree_on_request()
+            except _CalledOffError:
+                self._files.request(None)
+                if self._optional_stop is not None:
+                    self._files.call_off(self._optional_stop)
+                self._optional_stop = None
+                self.number += 1
 
-        self._wait_until(lambda: None not in map(self._files.proposal, self._ranks))
-        proposals = [self._files.proposal(rank) for rank in self._ranks]
-        self._store.set(self._keys("proposals")[self._worker], msgspec.json.encode(proposals))
-        self._wait_until(lambda: self._store.check(self._keys("proposals")))
+    def _is_requested(self) -> bool:
+        """Whether any agent has requested a stop. This one does so if it has been told to."""
+        self._optional_stop = self._files.optional_stop()
+        if self._optional_stop is not None:
+            self._call_off_at = time.monotonic() + self._optional_stop.seconds
+        elif self.signal is None:
+            return bool(self._store.check([self._key("request")]))
+        self._propose_verdict()  # first, so that no agent takes a stop with a deadline for an optional one
+        self._store.set(self._key("request"), "1")
+        return True
+
+    def _agree_on_request(self) -> int | None:
+        if not self._check_verdict():
+            self._files.request(Request(OPTIONAL_SIGNAL, self.number, is_confirmed=False))
+
+        self._wait_during_request(lambda: None not in self._own_proposals())
+        self._store.set(self._keys("proposals")[self._worker], msgspec.json.encode(self._own_proposals()))
+        self._wait_during_request(lambda: self._store.check(self._keys("proposals")))
         all_proposals = []
         for encoded in self._store.multi_get(self._keys("proposals")):
             all_proposals += msgspec.json.decode(encoded, type=list[Proposal])
         iteration = agreed_iteration(all_proposals)
 
+        if not self._is_confirmed and iteration is not None:
+            self._files.decide(iteration, self.number)
+        self._wait_until(self._check_verdict)
         self._store.set(self._keys("decided")[self._worker], "1")
         if self._worker == 0:
             # The store ends with this worker, whose script may exit as soon as it has the decision.
             self._wait_until(lambda: self._store.check(self._keys("decided")))
         if iteration is not None:
-            self._files.decide(iteration)
+            self._files.decide(iteration, self.number)
         return iteration
+
+    def _own_proposals(self) -> list[Proposal | None]:
+        return [self._files.proposal(rank, self.number) for rank in self._ranks]
+
+    def _propose_verdict(self) -> None:
+        """Write the verdict if this agent has a reason to, and no other has been faster."""
+        command = self._optional_stop
+        if self.signal is not None:
+            verdict = str(int(self.signal))
+        elif command is None:
+            return
+        elif self._store.check(self._keys("reached")):
+            verdict = str(int(OPTIONAL_SIGNAL))
+        elif time.monotonic() >= self._call_off_at or self._is_withdrawn(command):
+            verdict = _CALLED_OFF
+        else:
+            return
+        self._store.compare_set(self._key("verdict"), "", verdict)
+
+    def _is_withdrawn(self, command: StopAfterStep) -> bool:
+        latest = self._files.optional_stop()
+        return latest is None or latest.request != command.request
+
+    def _check_verdict(self) -> bool:
+        """Return whether the stop is confirmed, and pass that on to the ranks. Raises _CalledOffError."""
+        if self._is_confirmed:
+            return True
+        if all(self._files.has_reached(rank, self.number) for rank in self._ranks):
+            self._store.set(self._keys("reached")[self._worker], "1")
+        self._propose_verdict()
+        if not self._store.check([self._key("verdict")]):
+            return False
+        verdict = self._store.get(self._key("verdict")).decode()
+        if verdict == _CALLED_OFF:
+            raise _CalledOffError
+        self._is_confirmed = True
+        self.signal = self.signal or signal.Signals(int(verdict))
+        self._files.request(Request(self.signal, self.number))
+        return True
+
+    def _wait_during_request(self, condition: Callable[[], bool]) -> None:
+        def is_met() -> bool:
+            self._check_verdict()
+            return condition()
+
+        self._wait_until(is_met)
 
     def _wait_until(self, condition: Callable[[], bool], poll_seconds: float = _FAST_POLL_SECONDS) -> None:
         while not condition():
@@ -109,8 +196,16 @@ class StopAgreement:
             if self._worker == 0:
                 time.sleep(_NOTICE_FAILURE_SECONDS)
         elif self._leaving.is_set() and self.signal is None:
-            self._store.set(self._keys("proposals")[self._worker], "[]")
-            self._store.set(self._keys("decided")[self._worker], "1")
+            self._abstain()
+            self.number += 1  # the current request may be called off
+            self._abstain()
+
+    def _abstain(self) -> None:
+        self._store.compare_set(self._keys("proposals")[self._worker], "", "[]")
+        self._store.set(self._keys("decided")[self._worker], "1")
+
+    def _key(self, name: str) -> str:
+        return f"backupsync/stop/{self.number}/{name}"
 
     def _keys(self, name: str) -> list[str]:
-        return [f"backupsync/stop/{name}/{worker}" for worker in range(self._workers)]
+        return [self._key(f"{name}/{worker}") for worker in range(self._workers)]
