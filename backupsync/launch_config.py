@@ -100,6 +100,12 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     """Identifies the upload in `program_directory`. The script runs from a copy in `working_directory`."""
     rendezvous: str | UnsetType = UNSET
     """In a DDP job, HOST:PORT of worker 0 of this attempt: the script's MASTER_ADDR and MASTER_PORT."""
+    rendezvous_host: str | UnsetType = UNSET
+    """In a pod, that HOST with `{attempt}` in place of the attempt in which worker 0's pod was created."""
+    supervised: bool | UnsetType = UNSET
+    """In a DDP job, the worker outlives its ranks, and starts new ones when the aggregator says so."""
+    standby: bool | UnsetType = UNSET
+    """Such a worker also waits for the aggregator before it starts its first ranks."""
     run_directory: str | UnsetType = UNSET
     """In a local job with a chief, a directory that its processes share and that is removed after the run."""
     gpus: int | UnsetType = UNSET

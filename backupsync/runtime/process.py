@@ -100,6 +100,12 @@ def begin(on_sigterm: Exit = Exit.SUCCESS, *, tune_allocator: bool = True) -> No
         prepare_for_torch()
 
 
+def adopt_orphans() -> None:
+    """Become the parent of all descendants whose own parent has exited. Only Linux can do that."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
 def _continue_as_child() -> None:
     """Fork, and return in the child. The parent forwards signals to it and exits with its exit code.
 
@@ -112,7 +118,7 @@ def _continue_as_child() -> None:
     child = os.fork()
     if not child:
         # Orphans go to the child, as they would to PID 1: a restart in place has to find and end them.
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        adopt_orphans()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask_before | {signal.SIGTERM})
         return
     while True:

@@ -17,8 +17,10 @@ from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.working_directory import saved_output_paths
 from backupsync.spec import BackupSyncJob
+from backupsync.wire.ddp_messages import StartRanks
 from backupsync_client.local.sockets import reserved_free_port
 from backupsync_worker.ddp.launcher import threads_for
+from backupsync_worker.ddp.supervisor import launch_of_attempt
 
 
 @pytest.fixture
@@ -116,3 +118,20 @@ def test_threads_follow_torchrun_unless_the_manifest_sets_them(processes, traini
     spec = {"program": {"ddp": True, "script": "x"}, "training": training, "worker": {"processes": processes}}
     job = BackupSyncJob.model_validate(job_document({}, spec))
     assert threads_for(job.spec, 4, {"OMP_NUM_THREADS": variable}) == threads
+
+
+@pytest.mark.parametrize(
+    ("start_ranks", "rendezvous"),
+    [
+        (StartRanks(5, 3), "w-0-3:29502"),
+        (StartRanks(6, 6), "w-0-6:29500"),
+        (StartRanks(104, 3), "w-0-3:29501"),
+    ],
+)
+def test_each_attempt_in_one_pod_of_worker_0_has_a_port_of_its_own(start_ranks, rendezvous):
+    common = {"job": "j", "uid": "u", "manifest": {}, "key_file": "", "endpoint": ""}
+    launch = WorkerLaunch(
+        **common, rank=1, attempt=1, rendezvous="w-0-1:29500", rendezvous_host="w-0-{attempt}"
+    )
+    later = launch_of_attempt(launch, start_ranks)
+    assert (later.attempt, later.rendezvous) == (start_ranks.attempt, rendezvous)

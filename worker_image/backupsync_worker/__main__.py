@@ -14,15 +14,11 @@ if __name__ == "__main__":
 
     try:
         launch = from_environment(WorkerLaunch)
-        if launch.rendezvous:  # a DDP job, whose workers never restart in place
+        if launch.rendezvous:  # a DDP job
             process.begin(Exit.RESTART, tune_allocator=False)
             from backupsync_worker.ddp import launcher
-            from backupsync_worker.ddp.saved_output import saved_output
 
-            launch = enter_working_directory(launch)
-            with saved_output(launch):
-                code = launcher.main(launch)
-            process.end(code)
+            process.end(launcher.main(enter_working_directory(launch)))
         process.begin(Exit.RESTART if launch.chief else Exit.SUCCESS)  # a chief's 0 would end the job
         origin = StartupState.here()
         launch = enter_working_directory(with_next_start(launch))

@@ -21,7 +21,7 @@ from typing import Final
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.crash_output import parse_frames
 from backupsync.spec import JobSpec
-from backupsync.wire.ddp_messages import Heartbeat, Position
+from backupsync.wire.ddp_messages import AgentProof, Heartbeat, Position, RankProof
 from backupsync_worker.ddp.connection import Connection, Credentials
 from backupsync_worker.ddp.heartbeat import position_of
 from backupsync_worker.runtime.stacks import Frame
@@ -34,17 +34,20 @@ _BLOCKED_SECONDS: Final = 3 * _TOUCH_SECONDS
 """Python code hands over the GIL within milliseconds, so none has run if the file is this old."""
 
 
+def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProof]) -> Credentials:
+    """Return the credentials of a worker's agent or supervisor, which name the worker's first rank."""
+    rank = launch.rank * spec.worker.process_count
+    wire = spec.aggregation.wire
+    return Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, wire, proof)
+
+
 @contextmanager
 def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[None]:
     """Send heartbeats during the block."""
     connection = Connection()
-    rank = launch.rank * spec.worker.process_count
     connection.heartbeat = Heartbeat
     connection.read_stack = partial(_read_stack, directory)
-    credentials = Credentials(
-        launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, spec.aggregation.wire
-    )
-    connection.start(credentials._replace(agent=True))
+    connection.start(worker_credentials(launch, spec, AgentProof))
     try:
         yield
     finally:

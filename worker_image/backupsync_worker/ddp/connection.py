@@ -15,6 +15,7 @@ from backupsync.errors import Refused
 from backupsync.reasons import Remark
 from backupsync.spec import WireSpec
 from backupsync.wire import ddp_messages as wire
+from backupsync.wire.ddp_messages import RankProof
 from backupsync.wire.messages import RefusalCode
 from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
@@ -31,6 +32,13 @@ _HEARTBEATS: Final = 3
 """The first protocol version that has heartbeats and agents."""
 _HEARTBEATS_AT_EXIT: Final = 4
 """The first protocol version in which heartbeats may follow a `Goodbye`."""
+_SUPERVISORS: Final = 5
+"""The first protocol version that has supervisors."""
+_FIRST_PROTOCOLS: Final = {
+    wire.RankProof: 1,
+    wire.AgentProof: _HEARTBEATS,
+    wire.SupervisorProof: _SUPERVISORS,
+}
 _NEVER_ASKS: Final = wire.Pace(slow=False)
 
 
@@ -43,8 +51,8 @@ class Credentials(NamedTuple):
     rank: int
     attempt: int = 1
     wire: WireSpec = WireSpec()
-    agent: bool = False
-    """Whether this is the agent of that rank's worker."""
+    proof: type[RankProof] = RankProof
+    """Says whether this is the rank itself, or the agent or the supervisor of its worker."""
 
 
 def say(message: str) -> None:
@@ -96,6 +104,10 @@ class Connection:
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
         """Called in the background a few times per second, also without a connection."""
         self.read_stack: Callable[[int], wire.Position | None] = lambda _: None
+        self.on_command: Callable[[wire.Command], None] = lambda _: None
+        """Called in the background with each command for a supervisor."""
+        self.is_incompatible = False
+        """Whether the aggregator is too old for this agent or supervisor."""
         self._credentials: Credentials | None = None
         self._heartbeat_due = 0.0
         self._leaving = False
@@ -204,6 +216,8 @@ class Connection:
                         self.has_backups |= self.pace.slow or self.pace.asks_if_late
                     case wire.Stack(rank):
                         self.send(wire.Stack(rank, self.read_stack(rank)))
+                    case command if isinstance(command, wire.Command):
+                        self.on_command(command)
                     case _:
                         self._disconnect()
         except ConnectionLost:
@@ -249,9 +263,10 @@ class Connection:
         try:
             self._connect(connector, credentials)
         except (ConnectionLost, Refused, zmq.ZMQError) as error:
-            if credentials.agent:  # its ranks report the problem
+            if credentials.proof is not wire.RankProof:  # the ranks report the problem
                 if isinstance(error, Refused) and error.code == RefusalCode.PROTOCOL:
-                    self._closing.wait()  # it shares no protocol version with this aggregator
+                    self.is_incompatible = True
+                    self._closing.wait()
                 return
             affects_training = outage.affects_training(self._progress, time.monotonic())
             if affects_training and not outage.is_reported and not self._leaving:
@@ -278,10 +293,8 @@ class Connection:
             self.send(beat)
 
     def _connect(self, connector: Connector[wire.ToRank], credentials: Credentials) -> None:
-        proof = wire.AgentProof if credentials.agent else wire.RankProof
-        protocols = list(wire.SUPPORTED_DDP_PROTOCOLS)
-        if credentials.agent:
-            protocols = [version for version in protocols if version >= _HEARTBEATS]
+        proof = credentials.proof
+        protocols = [number for number in wire.SUPPORTED_DDP_PROTOCOLS if number >= _FIRST_PROTOCOLS[proof]]
         for protocol in reversed(protocols):
             hello = wire.RankHello(
                 credentials.job, credentials.rank, credentials.attempt, protocol, secrets.token_bytes(32)

@@ -4,11 +4,11 @@ import logging
 import os
 import signal
 import socket
-import tempfile
 import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
+from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,7 +24,9 @@ from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, ProgramSpec
 from backupsync_worker.ddp.agent import POLL_SECONDS, Agent
 from backupsync_worker.ddp.agent_link import agent_connected
-from backupsync_worker.ddp.rank_files import RankFiles
+from backupsync_worker.ddp.rank_files import RankFiles, temporary_rank_files
+from backupsync_worker.ddp.saved_output import SavedOutput, saved_output
+from backupsync_worker.ddp.supervisor import Supervisor
 from backupsync_worker.tensors.gpu_check import find_gpu_problem
 
 _RETRY_SECONDS: Final = 0.2
@@ -36,6 +38,14 @@ _log = logging.getLogger(__name__)
 
 def main(launch: WorkerLaunch) -> int:
     """Run the worker's processes and return its exit code, which is never the script's own."""
+    with saved_output(launch) as output:
+        code = _run_worker(launch, output)
+    if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
+        signal.raise_signal(signal.SIGKILL)
+    return code
+
+
+def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
     logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
     setproctitle(f"backupsync worker {launch.job} {launch.rank}")
     spec = BackupSyncJob.model_validate(launch.manifest).spec
@@ -48,15 +58,18 @@ def main(launch: WorkerLaunch) -> int:
     os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ, bool(launch.standalone))
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
-    with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
-        files = RankFiles(Path(directory))
-        files.launch.write_bytes(msgspec.json.encode(launch))
-        with agent_connected(launch, spec, files.directory):
-            interrupts = bool(launch.standalone) and not spec.program.saves_on_sigterm
-            code = _supervise(Agent(launch, spec, files), launch, interrupts=interrupts)
-    if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
-        signal.raise_signal(signal.SIGKILL)
-    return code
+    if launch.supervised:
+        return Supervisor(launch, spec, output, partial(_run_attempt, spec)).run()
+    with temporary_rank_files() as files:
+        return _run_attempt(spec, launch, files)
+
+
+def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
+    """Run the ranks of one attempt, and return the exit code with which it ends."""
+    files.launch.write_bytes(msgspec.json.encode(launch))
+    with agent_connected(launch, spec, files.directory):
+        interrupts = bool(launch.standalone) and not spec.program.saves_on_sigterm
+        return _run_agent(Agent(launch, spec, files), launch, interrupts=interrupts)
 
 
 def _missing_program(program: ProgramSpec, directory: Path) -> str:
@@ -80,7 +93,7 @@ def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str], standa
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
 
 
-def _supervise(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
+def _run_agent(agent: Agent, launch: WorkerLaunch, *, interrupts: bool) -> int:
     """Run the agent in a thread, where it handles no signals: it would give a script only 30 s to save.
 
     With `interrupts`, Ctrl-C reaches the script as SIGINT.

@@ -2,9 +2,11 @@
 
 import argparse
 import re
+import tempfile
 import time
 import traceback
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +29,7 @@ _SHORT_TRACEBACK: Final = 600
 
 
 class RankFiles:
-    """A temporary directory of one worker."""
+    """A temporary directory of one worker, for one attempt."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -59,6 +61,13 @@ class RankFiles:
         stack = strip_module_list(_read(self.crash_output(rank)))
         cause += _script_line([(file, line) for file, line, _ in parse_frames(stack)])
         return RankFailure(rank, time.time(), cause, f"{stack}\n{summarize_crash(stack)}")
+
+
+@contextmanager
+def temporary_rank_files() -> Iterator[RankFiles]:
+    """Create the directory, and remove it afterwards."""
+    with tempfile.TemporaryDirectory(prefix="backupsync-", ignore_cleanup_errors=True) as directory:
+        yield RankFiles(Path(directory))
 
 
 def _read(path: Path) -> str:

@@ -19,26 +19,34 @@ _DRAIN_SECONDS: Final = 2.0
 """A process that the script has left behind may keep a pipe open."""
 
 
-class _RotatingFile:
-    """Keeps at least the last `limit` bytes, and about twice as many at most."""
+class SavedOutput:
+    """A file for each attempt. It keeps the end of the output: at least the limit, and at most twice that."""
 
-    def __init__(self, older: str, newer: str, limit: int) -> None:
-        self._older = Path(older)
-        self._newer = Path(newer)
-        self._limit = limit
+    def __init__(self, launch: WorkerLaunch) -> None:
+        self.attempt = launch.attempt
+        """The attempt to which the output from now on belongs."""
+        self._launch = launch
+        self._limit = _OTHER_WORKER_BYTES if launch.rank else _FIRST_WORKER_BYTES
         self._file: BinaryIO | None = None
 
     def write(self, data: bytes) -> None:
+        """Append to the file of the current attempt."""
+        launch = self._launch
+        older, newer = saved_output_paths(
+            launch.working_directory or ".", launch.uid, launch.rank, self.attempt
+        )
         with suppress(OSError):  # a full volume must not stop the script
-            if self._file is None:
-                self._newer.parent.mkdir(parents=True, exist_ok=True)
-                self._file = self._newer.open("ab", buffering=0)
+            if self._file is None or self._file.name != str(Path(newer)):
+                self.close()
+                Path(newer).parent.mkdir(parents=True, exist_ok=True)
+                self._file = Path(newer).open("ab", buffering=0)  # noqa: SIM115 -- `close` closes it
             self._file.write(data)
             if self._file.tell() >= self._limit:
                 self.close()
-                self._newer.replace(self._older)
+                Path(newer).replace(older)
 
     def close(self) -> None:
+        """Close the current file."""
         file = self._file
         self._file = None
         if file is not None:
@@ -46,7 +54,7 @@ class _RotatingFile:
 
 
 @contextmanager
-def saved_output(launch: WorkerLaunch) -> Iterator[None]:
+def saved_output(launch: WorkerLaunch) -> Iterator[SavedOutput]:
     """Also write the stdout and stderr of this process and its children to a file, except a terminal."""
     streams = [fd for fd in (1, 2) if launch.working_directory and not os.isatty(fd)]
     originals = {fd: os.dup(fd) for fd in streams}
@@ -56,12 +64,11 @@ def saved_output(launch: WorkerLaunch) -> Iterator[None]:
         os.dup2(sink, fd)
         os.close(sink)
         targets[source] = originals[fd]
-    paths = saved_output_paths(launch.working_directory or ".", launch.uid, launch.rank, launch.attempt)
-    file = _RotatingFile(*paths, _OTHER_WORKER_BYTES if launch.rank else _FIRST_WORKER_BYTES)
+    file = SavedOutput(launch)
     copier = threading.Thread(target=_copy, args=(targets, file), name="saved-output", daemon=True)
     copier.start()
     try:
-        yield
+        yield file
     finally:
         sys.stdout.flush()
         for fd, original in originals.items():
@@ -75,7 +82,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
         data = data[written:]
 
 
-def _copy(targets: dict[int, int], file: _RotatingFile) -> None:
+def _copy(targets: dict[int, int], file: SavedOutput) -> None:
     """Copy each pipe to its original stream, which `targets` gives, and to the file, until all have ended."""
     while targets:
         readable, _, _ = select.select(list(targets), [], [])

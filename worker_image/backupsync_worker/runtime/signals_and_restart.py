@@ -142,7 +142,7 @@ class StartupState(NamedTuple):
 
 def kill_children() -> None:
     """Kill and reap all children, including orphans that this process adopts as the container's pid 1."""
-    while children := list(_children()):
+    while children := list(child_pids()):
         for pid in children:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -151,7 +151,7 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def _children() -> Iterator[int]:
+def child_pids() -> Iterator[int]:
     """Yield the direct children of this process, including zombies."""
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError, IndexError):

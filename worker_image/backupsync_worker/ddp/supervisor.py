@@ -1,0 +1,264 @@
+"""Keeps a DDP worker's pod running while its ranks restart.
+
+Each attempt runs in a forked process, which does what a whole pod does in a job that cannot resume. Its exit
+code and termination message go to the planner through the aggregator. A new process also gives each attempt
+a new store, and the fork spares it the import of torch.
+"""
+
+import logging
+import os
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from types import FrameType
+from typing import Final, NoReturn
+
+from msgspec import structs
+from setproctitle import setproctitle
+
+from backupsync.control_api import SUPERVISOR_WAIT_SECONDS
+from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime import logs, termination_message
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.oom_counter import oom_kills
+from backupsync.runtime.process import adopt_orphans
+from backupsync.runtime.working_directory import NEW_ATTEMPT
+from backupsync.silence import SilenceTimer
+from backupsync.spec import JobSpec
+from backupsync.wire import ddp_messages as wire
+from backupsync_worker.ddp.agent_link import worker_credentials
+from backupsync_worker.ddp.connection import Connection
+from backupsync_worker.ddp.rank_files import RankFiles, temporary_rank_files
+from backupsync_worker.ddp.saved_output import SavedOutput
+from backupsync_worker.runtime.signals_and_restart import child_pids, kill_children
+
+RENDEZVOUS_PORTS: Final = 100
+"""The attempts in one pod of worker 0 take turns on this many ports. A rank on a node that was cut off may
+still be running, and must not find the store of a later attempt."""
+_POLL_SECONDS: Final = 0.05
+_REPORT_SECONDS: Final = 1.0
+_CLEAN_UP_SECONDS: Final = 0.2
+"""The time in which torch's shared memory manager removes the files of dead ranks, before it is killed."""
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+
+_log = logging.getLogger(__name__)
+
+
+def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLaunch:
+    """Return the launch configuration for a later attempt in the pod that was created with `launch`."""
+    launch = structs.replace(launch, attempt=start.attempt)
+    if not launch.rendezvous_host:  # on one machine, no process of an earlier attempt can be left
+        return launch
+    host = launch.rendezvous_host.replace("{attempt}", str(start.first_pod))
+    first_port = int(str(launch.rendezvous).rpartition(":")[2])
+    port = first_port + (start.attempt - start.first_pod) % RENDEZVOUS_PORTS
+    return structs.replace(launch, rendezvous=f"{host}:{port}")
+
+
+class _Link:
+    """Reports the supervisor's state to the aggregator, and holds the latest command."""
+
+    def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
+        self.command: wire.Command | None = None
+        self.silence = SilenceTimer()
+        """The time since the latest command."""
+        self.connection = Connection()
+        self.connection.on_command = self._take
+        self.connection.start(worker_credentials(launch, spec, wire.SupervisorProof))
+        self._interval = min(_REPORT_SECONDS, spec.aggregation.wire.heartbeat_seconds)
+        self._reported: wire.SupervisorState | None = None
+        self._reported_at = 0.0
+
+    def report(self, state: wire.SupervisorState) -> None:
+        """Send the state if it has changed or is due again."""
+        now = time.monotonic()
+        self.silence.advance(now, longest_gap=_REPORT_SECONDS)
+        if self.connection.is_open and (state != self._reported or now >= self._reported_at + self._interval):
+            self._reported = state
+            self._reported_at = now
+            self.connection.send(state)
+
+    def _take(self, command: wire.Command) -> None:
+        self.command = command
+        self.silence.reset()
+
+
+class Supervisor:
+    """Runs one attempt after the other. `run_attempt` is called in the forked process."""
+
+    def __init__(
+        self,
+        launch: WorkerLaunch,
+        spec: JobSpec,
+        output: SavedOutput,
+        run_attempt: Callable[[WorkerLaunch, RankFiles], int],
+    ) -> None:
+        self._launch = launch
+        self._spec = spec
+        self._output = output
+        self._run_attempt = run_attempt
+        self._state = wire.SupervisorState(attempt=0, phase="Waiting")
+        self._agent_pid: int | None = None
+        self._is_terminated = False
+        self._oom_kills = oom_kills()
+
+    def run(self) -> int:
+        """Return the exit code of the last attempt, once the pod has to end."""
+        adopt_orphans()
+        for number in _STOP_SIGNALS:
+            signal.signal(number, self._forward_signal)
+        if self._launch.standby:
+            _log.info("this worker is ready, and waits until the job starts its ranks")
+            with self._connected() as link:
+                launch = self._await_next_attempt(link)
+        else:
+            launch = self._launch
+        while launch is not None:
+            launch = self._supervise(launch)
+        if self._state.message:
+            termination_message.write_termination_message(self._state.message)
+        return Exit.RESTART if self._state.exit_code is None else self._state.exit_code
+
+    def _forward_signal(self, number: int, _frame: FrameType | None) -> None:
+        self._is_terminated = True
+        self._signal_agent(number)
+
+    def _signal_agent(self, number: int) -> None:
+        if self._agent_pid is not None:
+            with suppress(ProcessLookupError):
+                os.kill(self._agent_pid, number)
+                os.kill(self._agent_pid, signal.SIGCONT)
+
+    @contextmanager
+    def _connected(self) -> Iterator[_Link]:
+        """Connect for the block. No fork may happen in it, as the connection's threads may hold locks."""
+        link = _Link(self._launch, self._spec)
+        try:
+            yield link
+        finally:
+            link.connection.close()
+
+    def _supervise(self, launch: WorkerLaunch) -> WorkerLaunch | None:
+        """Run one attempt. Return the next one, or None if the pod has to end."""
+        if launch is not self._launch:
+            self._output.attempt = launch.attempt
+            logs.configure(
+                launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt
+            )
+            _log.info(NEW_ATTEMPT, launch.attempt)
+        self._state = wire.SupervisorState(attempt=launch.attempt, phase="Running")
+        with ExitStack() as stack:
+            with temporary_rank_files() as files:
+                self._start_agent(launch, files)
+                link = stack.enter_context(self._connected())
+                code = self._await_agent(link, files)
+                message = _read_message(files)
+            self._state = structs.replace(self._state, phase="Waiting", exit_code=code, message=message)
+            _kill_leftover_processes()
+            # After an out-of-memory kill, the container runtime reports one however the container ends.
+            if code == Exit.SUCCESS or self._is_terminated or self._has_run_out_of_memory():
+                return None
+            _log.info("the ranks have ended; this worker waits until the job restarts them")
+            return self._await_next_attempt(link)
+
+    def _has_run_out_of_memory(self) -> bool:
+        return oom_kills() != self._oom_kills
+
+    def _start_agent(self, launch: WorkerLaunch, files: RankFiles) -> None:
+        _message_file(files).touch()
+        sys.stdout.flush()
+        sys.stderr.flush()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+        pid = os.fork()
+        if not pid:
+            self._run_agent(launch, files)
+        self._agent_pid = pid
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+        if self._is_terminated:
+            self._signal_agent(signal.SIGTERM)
+
+    def _run_agent(self, launch: WorkerLaunch, files: RankFiles) -> NoReturn:
+        code: int = Exit.CRASHED
+        try:
+            for number in _STOP_SIGNALS:  # until the agent handles them
+                signal.signal(number, lambda *_: os._exit(Exit.RESTART))
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+            setproctitle(f"backupsync agent {launch.job} {launch.rank}")
+            os.environ[termination_message.VARIABLE] = str(_message_file(files))
+            code = self._run_attempt(launch, files)
+            sys.stdout.flush()
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(code)
+
+    def _await_agent(self, link: _Link, files: RankFiles) -> int:
+        """Carry out the aggregator's commands until the agent has exited, and return its exit code."""
+        kill_at: float | None = None
+        requested_stop: wire.StopAfterStep | None = None
+        while (code := self._reap()) is None:
+            command = link.command
+            if isinstance(command, wire.StopRanks) and kill_at is None:
+                kill_at = time.monotonic() + command.grace_seconds
+                self._state = structs.replace(self._state, was_stopped=True)
+                self._signal_agent(signal.SIGTERM)
+            if kill_at is not None and time.monotonic() >= kill_at:
+                self._signal_agent(signal.SIGKILL)
+            wanted_stop = command if isinstance(command, wire.StopAfterStep) else None
+            if wanted_stop != requested_stop:
+                requested_stop = wanted_stop
+                with suppress(OSError):  # with a full disk, the ranks train on
+                    files.stop.set_optional_stop(wanted_stop)
+            phase = "Running" if files.stop.requested_signal() is None else "Stopping"
+            self._state = structs.replace(self._state, phase=phase, called_off=files.stop.called_off())
+            link.report(self._state)
+            time.sleep(_POLL_SECONDS)
+        return code
+
+    def _reap(self) -> int | None:
+        """Reap all children that have exited, and return the agent's exit code if it is one of them."""
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return None
+            if pid == self._agent_pid:
+                self._agent_pid = None
+                code = os.waitstatus_to_exitcode(status)
+                return 128 - code if code < 0 else code
+
+    def _await_next_attempt(self, link: _Link) -> WorkerLaunch | None:
+        """Return the attempt that the aggregator starts; None if there will be none."""
+        link.silence.reset()
+        while not (self._is_terminated or link.connection.is_incompatible):
+            link.report(self._state)
+            command = link.command
+            if isinstance(command, wire.StartRanks) and command.attempt > self._state.attempt:
+                return launch_of_attempt(self._launch, command)
+            if isinstance(command, wire.Dismiss):
+                break
+            if link.silence.seconds >= SUPERVISOR_WAIT_SECONDS:
+                _log.warning("the aggregator has not answered for %g s", SUPERVISOR_WAIT_SECONDS)
+                break
+            time.sleep(_POLL_SECONDS)
+        return None
+
+
+def _message_file(files: RankFiles) -> Path:
+    return files.directory / "termination-message"
+
+
+def _read_message(files: RankFiles) -> str:
+    with suppress(OSError):  # the directory is removed if the agent is killed
+        return _message_file(files).read_text(encoding="utf-8", errors="replace")
+    return ""
+
+
+def _kill_leftover_processes() -> None:
+    """Kill and reap what the ranks have started, also in sessions of their own."""
+    if any(child_pids()):
+        time.sleep(_CLEAN_UP_SECONDS)
+        kill_children()
