@@ -120,10 +120,18 @@ def service_name(job: str, role: Role = "aggregator") -> str:
     return f"{job}-{role}"
 
 
+def rendezvous_host(namespace: str, job: str) -> str:
+    """Return the host name of a DDP job's worker 0, with `{attempt}` for that in the name of its pod.
+
+    Each pod has its own name, so no DNS cache is stale.
+    """
+    pod_prefix = pod_name(job, ReplicaId("worker", 0, 0)).removesuffix("0")
+    return f"{pod_prefix}{{attempt}}.{service_name(job, 'worker')}.{namespace}.svc"
+
+
 def rendezvous(namespace: str, job: str, attempt: int) -> str:
-    """Return HOST:PORT of a DDP job's worker 0. Each attempt has its own name, so no DNS cache is stale."""
-    first = pod_name(job, ReplicaId("worker", 0, attempt))
-    return f"{first}.{service_name(job, 'worker')}.{namespace}.svc:{RENDEZVOUS_PORT}"
+    """Return HOST:PORT of a DDP job's worker 0, in an attempt for which all pods were created."""
+    return f"{rendezvous_host(namespace, job).format(attempt=attempt)}:{RENDEZVOUS_PORT}"
 
 
 def secret_name(job: str, uid: str, renewed_id: str = "") -> str:

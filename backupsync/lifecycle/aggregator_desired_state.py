@@ -4,6 +4,7 @@ from typing import Final
 
 from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome, LiveSettings
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.ddp.supervisors import desired_group
 from backupsync.lifecycle.pending_pods import list_pending
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import SendDesired
@@ -33,6 +34,7 @@ _FIELD_NAMES = {
     "shards": "the set of shards",
     "chief": "the chief",
     "outcome": "the job's outcome",
+    "group": "the request to start or stop the ranks",
     "continues_from": "the iteration from which it counts",
     "settings": "stragglers.window or runPolicy.suspendGraceSeconds",
 }
@@ -60,6 +62,7 @@ def update_desired(draft: PlanBuilder) -> None:
         notice=_termination_notice(draft),
         hand_over=draft.status.handover is not None,
         settings=_edited_settings(draft),
+        group=desired_group(draft),
     )
     _set_desired(draft, wanted)
 

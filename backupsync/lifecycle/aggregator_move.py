@@ -66,7 +66,7 @@ def _can_hand_over(draft: PlanBuilder) -> bool:
         return False
     if agg.phase != "Training" or agg.reason == reasons.CHECKPOINT_FAILED:
         return False
-    if draft.status.group.exited_at is not None:
+    if draft.status.group.exited_at is not None or draft.status.group.awaits_start:
         return False
     intended = draft.intended()
     roles: tuple[Role, ...] = ("aggregator", "shard", draft.kind.checkpoint_owner)

@@ -5,7 +5,7 @@ A new timer in `JobStatus` must be added here, or it waits until the clock has c
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import map_histories
-from backupsync.lifecycle.types import JobStatus, RankHistory
+from backupsync.lifecycle.types import JobStatus, RankHistory, WorkerGroup
 from backupsync.stragglers import shift_back
 
 
@@ -42,14 +42,24 @@ def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
         moves=tuple(structs.replace(move, at=move.at - seconds) for move in status.moves),
         relocations=tuple(structs.replace(move, since=move.since - seconds) for move in status.relocations),
         scripts=scripts,
-        group=structs.replace(
-            status.group,
-            retry_at=max(0.0, status.group.retry_at - seconds),
-            exited_at=None,
-            closing_since=None,
-        ),
+        group=_shift_group(status.group, seconds),
         stragglers=shift_back(status.stragglers, seconds),
         start_timer=structs.replace(status.start_timer, since=_shifted(status.start_timer.since, seconds)),
+    )
+
+
+def _shift_group(group: WorkerGroup, seconds: float) -> WorkerGroup:
+    replacement = group.replacement
+    downtime = group.downtime
+    return structs.replace(
+        group,
+        retry_at=max(0.0, group.retry_at - seconds),
+        exited_at=None,
+        closing_since=None,
+        started_at=_shifted(group.started_at, seconds),
+        unreachable_since=None,
+        replacement=replacement and structs.replace(replacement, since=replacement.since - seconds),
+        downtime=downtime and structs.replace(downtime, since=downtime.since - seconds),
     )
 
 

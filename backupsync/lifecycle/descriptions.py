@@ -75,6 +75,11 @@ def truncate_middle(text: str, longest: int) -> str:
     return f"{text[:head]}…{text[len(text) - tail :]}"
 
 
+def on_node(node: str) -> str:
+    """Return " on node NODE", or nothing for a replica without a node."""
+    return f" on node {node}" if node else ""
+
+
 def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     """Return the end of a replica's termination message, prefixed with the signal or OOM kill, if any."""
     text = replica.message.strip()[-MESSAGE_LIMIT:]
@@ -157,6 +162,8 @@ def _describe_desired(desired: Desired, shutdown_request: str) -> str:
             parts.append(f"hand shard {moving} over to its replacement")
     if desired.restart:
         parts.append(f"restart worker {format_ranks(rank for rank, _ in desired.restart)} in place")
+    if desired.group is not None and desired.group.stop_request:
+        parts.append("stop the ranks once their step has ended")
     if desired.waiting:
         parts.append("keep waiting, because the missing workers cannot start yet")
     if desired.notice and not desired.chief:

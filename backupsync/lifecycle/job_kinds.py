@@ -19,8 +19,12 @@ from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregat
 from backupsync.lifecycle.ddp import failures as ddp_failures
 from backupsync.lifecycle.ddp import hangs as ddp_hangs
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
+from backupsync.lifecycle.ddp import stragglers as ddp_stragglers
 from backupsync.lifecycle.ddp import workers as ddp_workers
 from backupsync.lifecycle.ddp.failed_saves import report_failed_saves
+from backupsync.lifecycle.ddp.in_place import complete_restart
+from backupsync.lifecycle.ddp.moves import settle_move_during_restart
+from backupsync.lifecycle.ddp.supervisors import record_supervisors
 from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH
 from backupsync.lifecycle.gpus import warn_of_idle_gpus, warn_of_shared_nodes
 from backupsync.lifecycle.job_key import membership_is_frozen, restarts_with_new_key, start_assigned_replicas
@@ -69,10 +73,13 @@ def _reconcile_with_chief(draft: PlanBuilder) -> None:
 
 
 def _reconcile_ddp(draft: PlanBuilder) -> None:
+    record_supervisors(draft)
     report_failed_saves(draft)
+    ddp_workers.report_downtime(draft)
     outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
     if not draft.finished and outcome is None and not _is_stopping(draft):
         ddp_shutdown.resume(draft)
+        ddp_stragglers.restart_after_step(draft)
         outcome = ddp_failures.check_failures(draft)
         if outcome is None:
             _run(draft, *_DDP_STEPS)
@@ -212,9 +219,11 @@ _DDP_STEPS: Final = (
     _set_start_time,
     aggregator.check_aggregator,
     ddp_workers.allocate_workers,
-    ddp_workers.replace_straggler,
+    ddp_stragglers.replace_straggler,
     wait_for_quota,
     termination_notices.evacuate_ddp_workers,  # first, because losing them costs more
+    settle_move_during_restart,
+    complete_restart,
     termination_notices.evacuate_aggregator,
     pending_pods.watch_pending,
     warn_of_idle_gpus,

@@ -95,7 +95,8 @@ def _is_uncounted(draft: PlanBuilder) -> bool:
 def _stands_still(draft: PlanBuilder) -> bool:
     """Whether training waits for a replica."""
     if not draft.kind.needs_aggregator:
-        return not all(member.seen for member in draft.status.members)  # all workers are being replaced
+        has_new_pods = not all(member.seen for member in draft.status.members)
+        return has_new_pods or draft.status.group.downtime is not None
     if draft.aggregator is None:
         return not _runs_without_response(draft) or draft.replicas[draft.aggregator_id].ready is False
     trains = draft.aggregator.phase in ("Training", "Evaluating")

@@ -16,7 +16,7 @@ from backupsync.stragglers.remediation_history import suspect_nodes
 
 def id_of(intent: MemberIntent) -> ReplicaId:
     """Return a worker's replica ID."""
-    return ReplicaId("worker", intent.rank, intent.attempt)
+    return intent.id
 
 
 def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) -> JobStatus:

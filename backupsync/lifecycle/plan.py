@@ -191,4 +191,4 @@ def strip_metrics(answer: AggregatorStatus) -> AggregatorStatus:
         MemberStatus(**values_of(WorkerMetrics, m), attempt=m.attempt, start=m.start, state=m.state, phase="")
         for m in answer.members
     )
-    return structs.replace(answer, members=tuple(members), refusals=(), remarks=())
+    return structs.replace(answer, members=tuple(members), supervisors=(), refusals=(), remarks=())

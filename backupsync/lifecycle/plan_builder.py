@@ -220,8 +220,7 @@ class PlanBuilder:
         """Return the replicas that should exist: the aggregator, the chief, the shards and the workers."""
         chief = () if self.status.chief is None else (self.status.chief.id,)
         shards = (s.id for s in self.status.shards if candidates or not s.candidate)
-        members = (m for m in self.status.members if candidates or not m.candidate)
-        workers = (ReplicaId("worker", m.rank, m.attempt) for m in members)
+        workers = (m.id for m in self.status.workers if candidates or not m.candidate)
         return [self.aggregator_id, *chief, *shards, *workers]
 
     def needed(self) -> list[ReplicaId]:
@@ -392,6 +391,7 @@ class PlanBuilder:
         history = structs.replace(self.status.stragglers, under_way=None)
         self.update(members=(), shards=(), restarts=(), moves=(), stragglers=history)
         self.update(pending_since=None, quota_wait=None)  # the job no longer waits for them
+        self.update(group=structs.replace(self.status.group, replacement=None, downtime=None))
 
     def plan(self) -> Plan:
         """Return the plan, with its actions in execution order."""

@@ -36,7 +36,7 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
         return False
     if request is None:
         if relocation is not None and relocation.stage == "Reserving":
-            _report_cancellation(draft, role, "it is no longer needed", needed=False)
+            report_cancellation(draft, role, "it is no longer needed", needed=False)
         _store(draft, role, None)
         return False
     can_stop = can_stop and not _has_stopped_replicas(draft)
@@ -54,7 +54,7 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
 
 def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
     """Give up the placeholders of replicas that keep running, and try again after a backoff."""
-    _report_cancellation(draft, relocation.role, why, needed=True)
+    report_cancellation(draft, relocation.role, why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholders=()), "Backoff")
     draft.requeue_at(draft.now + retry_delay(relocation.tries))
 
@@ -68,13 +68,13 @@ def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
 
 
 def release_placeholders(draft: PlanBuilder) -> None:
-    """Give up the placeholders whose successors this plan starts, and all of them once training ends."""
+    """Give up the placeholders whose successors this plan starts, and all moves once training ends."""
     status = draft.status
     has_outcome = status.desired is not None and status.desired.outcome is not None
     ending = has_outcome or status.scripts is not None or draft.script_finished
     stopping = status.halting_since is not None or status.key.restarts_from is not None
     if ending or stopping or not status.active:
-        draft.update(relocations=())
+        draft.update(relocations=(), group=structs.replace(status.group, replacement=None))
     for relocation in draft.status.relocations:
         if relocation.stage == "Stopping" and draft.starts(relocation.role):
             attempt = _intended_ids(draft, relocation.role)[0].attempt
@@ -171,7 +171,8 @@ def _subject(role: Role) -> str:
     return "the workers" if role == "worker" else f"the {role}"
 
 
-def _report_cancellation(draft: PlanBuilder, role: Role, why: str, *, needed: bool) -> None:
+def report_cancellation(draft: PlanBuilder, role: Role, why: str, *, needed: bool) -> None:
+    """Say why the replicas of a role stay. That is a warning if they still `needed` to move."""
     message = f"the move of {_subject(role)} is cancelled because {why}"
     draft.emit_event("Warning" if needed else "Normal", reasons.MOVE_CANCELLED, message)
 

@@ -194,7 +194,8 @@ STRAGGLER_REPLACED = groups.STRAGGLER_EVENTS.declare(
 SURGE_CANCELLED = groups.STRAGGLER_EVENTS.declare(
     "SurgeCancelled",
     "The replacement could not be scheduled within `surge.pendingSeconds` and was cancelled; the slow "
-    "worker stays.",
+    "worker stays. A DDP job also cancels it if the new pod fails, or if [no step ends in "
+    "time](ddp.md#replacing-a-slow-worker).",
     remedy="Free capacity on another node.",
 )
 STRAGGLER_DRY_RUN = groups.STRAGGLER_EVENTS.declare(

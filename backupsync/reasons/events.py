@@ -148,8 +148,21 @@ CHIEF_REPLACED = groups.EVENTS.declare(
 WORKERS_RESTARTED = groups.EVENTS.declare(
     "WorkersRestarted",
     "All workers of a [DDP job](../guide/ddp.md#on-a-cluster) restart, because one failed, hung, was lost "
-    "or is a straggler.",
+    "or is a straggler. The message gives the cause and its node, and says [which pods "
+    "stay](ddp.md#which-pods-stay).",
     remedy="Check in the log that the script has resumed from its checkpoint.",
+)
+PODS_REPLACED = groups.EVENTS.declare(
+    "PodsReplaced",
+    "During a restart of a DDP job, [a worker gets a new pod](ddp.md#which-pods-stay) although it was going "
+    "to keep its own. The event is a `Warning` if all pods are replaced because they could not be told to "
+    "start their ranks. This does not count against `backoffLimit`.",
+    remedy="After a `Warning`, check that the workers and the operator can reach the aggregator.",
+)
+TRAINING_RESUMED = groups.EVENTS.declare(
+    "TrainingResumed",
+    "A DDP job has completed its first iteration after a [restart](#workersrestarted). The message says how "
+    "long training stood still, and repeats the cause.",
 )
 SAVE_FAILED = groups.EVENTS.declare(
     "SaveFailed",

@@ -44,8 +44,8 @@ class ProgramSpec(SpecModel):
     """Runs a DistributedDataParallel script unchanged, as torchrun would on N + b nodes. Up to b late workers
     skip their backward pass, and there is no parameter server."""
     resumes: bool | None = None
-    """With ddp, declares that the script resumes from its own checkpoints when it is started again. A lost or
-    slow worker can then be replaced, which restarts all workers. On a cluster, they must share a volume."""
+    """With ddp, declares that the script resumes from its own checkpoints when it is started again. The ranks
+    then restart after a failure, and to replace a slow worker. On a cluster, they must share a volume."""
     saves_on_sigterm: bool | None = None
     """With resumes, declares that the script saves a checkpoint when it gets SIGTERM, so that stopping it
     loses nothing. The job then leaves a node that has a termination notice, and Karpenter may evict it."""

@@ -58,6 +58,8 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
         return Outcome(
             history=finished, notice=_replaced_event(under_way, member) if under_way.kind == "Surge" else None
         )
+    if job.restarts_all:  # the planner ends it if it is cancelled
+        return Outcome(history=history)
     if under_way.kind == "Restart":
         has_restarted = member is not None and member.start > under_way.start and member.ready
         is_overdue = now - under_way.at >= spec.surge.pending_seconds

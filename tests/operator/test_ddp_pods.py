@@ -1,5 +1,7 @@
 """The pods of a DDP job: rendezvous, working directory, shared memory and disruption budget."""
 
+from dataclasses import replace
+
 import pytest
 from documents import Object
 from pod_rendering import container, context_of, environment, render, resource
@@ -7,7 +9,7 @@ from pod_rendering import container, context_of, environment, render, resource
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.lifecycle.types import JobStatus, MemberIntent, Replacement, ReplicaId, WorkerGroup
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 from backupsync_operator.render import budgets, pod, services
@@ -96,3 +98,35 @@ def test_karpenter_may_evict_a_script_that_saves_unless_it_lacks_a_handler():
 def test_pods_get_saves_on_sigterm_only_if_it_is_true(saves):
     made = render(SECOND, with_ddp("ReadWriteMany", resumes=True, savesOnSigterm=saves))
     assert ("savesOnSigterm" in environment(made, WorkerLaunch).manifest["spec"]["program"]) == bool(saves)
+
+
+def with_workers(*members, replacement=None):
+    return JobStatus(members=members, group=WorkerGroup(replacement=replacement))
+
+
+def test_only_a_pod_that_joins_older_ones_waits_for_its_start():
+    spec = with_ddp("ReadWriteMany", resumes=True)
+    for supervised in (False, True):
+        status = with_workers(MemberIntent(rank=1, attempt=3, supervised=supervised))
+        launch = environment(pod(context_of(spec, status=status), SECOND), WorkerLaunch)
+        assert (launch.supervised, launch.standby) == (True, supervised)
+    assert not environment(render(SECOND, with_ddp()), WorkerLaunch).supervised
+
+
+def test_a_pod_can_name_worker_0_of_a_later_attempt():
+    launch = environment(render(SECOND, with_ddp()), WorkerLaunch)
+    assert f"{launch.rendezvous_host.format(attempt=3)}:29500" == launch.rendezvous
+
+
+@pytest.mark.parametrize(
+    ("tainted", "is_named"), [({}, True), ({"n1": ({"key": "spot", "effect": "NoSchedule"},)}, False)]
+)
+def test_a_replacement_must_leave_its_node_which_is_named_unless_it_is_tainted(tainted, is_named):
+    new = MemberIntent(rank=1, attempt=3, candidate=True, supervised=True, avoid=("n1", "n2"))
+    replacement = Replacement(purpose="Straggler", cause="", ranks=(1,), nodes=("n1",), pods=(new,), since=0)
+    context = context_of(
+        with_ddp("ReadWriteMany", resumes=True), status=with_workers(replacement=replacement)
+    )
+    affinity = pod(replace(context, leaving=tainted), SECOND)["spec"]["affinity"]["nodeAffinity"]
+    assert ("n1" in str(affinity.get("requiredDuringSchedulingIgnoredDuringExecution"))) == is_named
+    assert "n2" in str(affinity["preferredDuringSchedulingIgnoredDuringExecution"])

@@ -21,6 +21,7 @@ from backupsync.lifecycle.types import (
     AggregatorIntent,
     AggregatorMove,
     ChiefIntent,
+    Downtime,
     JobCondition,
     JobStatus,
     MemberIntent,
@@ -28,6 +29,7 @@ from backupsync.lifecycle.types import (
     Observed,
     RankHistory,
     Relocation,
+    Replacement,
     Replica,
     ReplicaId,
     RestartIntent,
@@ -161,6 +163,7 @@ HISTORIES = some(
 )
 CONDITIONS = st.lists(some(JobCondition, last_transition_time=TIME), max_size=3, unique_by=lambda c: c.type)
 TIMINGS = some(AggregatorTiming, **times_of(AggregatorTiming))
+NEW_POD = MemberIntent(rank=1, attempt=3, candidate=True, supervised=True)
 MEMORIES = some(
     JobStatus,
     stragglers=HISTORIES,
@@ -185,7 +188,12 @@ MEMORIES = some(
     scripts=st.none() | some(ScriptWait, since=TIME, **times_of(ScriptWait)),
     aggregator=some(AggregatorIntent, history=st.builds(RankHistory, rank=st.just(0), retry_at=TIME)),
     chief=st.none() | some(ChiefIntent, history=some(RankHistory, **times_of(RankHistory))),
-    group=some(WorkerGroup, **times_of(WorkerGroup)),
+    group=some(
+        WorkerGroup,
+        replacement=st.none() | some(Replacement, since=TIME, pods=st.just((NEW_POD,))),
+        downtime=st.none() | some(Downtime, since=TIME),
+        **times_of(WorkerGroup),
+    ),
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
     pending_told=st.lists(TEXT, max_size=2).map(tuple),

@@ -4,9 +4,9 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.ddp.supervisors import attempt_id, latest_attempts
 from backupsync.lifecycle.ddp.workers import update_group
 from backupsync.lifecycle.descriptions import name_of
-from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.suspension import requested_suspension
 from backupsync.lifecycle.types import Replica
@@ -38,8 +38,7 @@ def report_failed_saves(draft: PlanBuilder) -> None:
     """Warn once for each attempt of the workers whose stop did not end well."""
     if draft.status.phase == "Succeeded":
         return
-    workers = (r for r in (*draft.observed.replicas, *draft.observed.removed) if r.id.role == "worker")
-    failed_saves = filter(None, (_find_failed_save(draft, worker) for worker in workers))
+    failed_saves = filter(None, (_find_failed_save(draft, worker) for worker in latest_attempts(draft)))
     for failed in sorted(failed_saves, key=lambda failed: (failed.attempt, failed.is_consequence)):
         _report(draft, failed)
 
@@ -89,7 +88,7 @@ def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
     """Whether a worker was told to stop, in a job that relies on a save then."""
     if not draft.status.begun or not saves_on_sigterm(draft.spec, draft.status):
         return False
-    is_current = worker.id in map(id_of, draft.status.members)
+    is_current = worker.id in map(attempt_id, draft.status.members)
     if is_current and worker.id.rank in draft.status.group.finished:
         return False
     is_suspending = draft.status.halting_since is not None or bool(requested_suspension(draft))

@@ -10,16 +10,25 @@ from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.ddp import hangs
 from backupsync.lifecycle.ddp.failed_saves import expect_no_save
+from backupsync.lifecycle.ddp.in_place import unanswering_workers, waits_in_old_pod
+from backupsync.lifecycle.ddp.moves import move_during_restart
+from backupsync.lifecycle.ddp.pods import can_stay
+from backupsync.lifecycle.ddp.supervisors import attempt_id, current_attempts, relaying_aggregator
 from backupsync.lifecycle.ddp.workers import (
-    abandon_hung_workers,
     describe_restart_limit,
+    has_trained,
     restart_workers,
     update_group,
     why_no_restart,
 )
-from backupsync.lifecycle.descriptions import SMALLER_SCRIPT_BATCH, describe_exit, format_ranks, name_of
+from backupsync.lifecycle.descriptions import (
+    SMALLER_SCRIPT_BATCH,
+    describe_exit,
+    format_ranks,
+    name_of,
+    on_node,
+)
 from backupsync.lifecycle.gpus import has_unusable_gpu, record_unusable_gpu
-from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.start_failures import describe_possible_edit
 from backupsync.lifecycle.types import Replica, ReplicaId
@@ -52,12 +61,15 @@ class _Failure(NamedTuple):
     hung: bool = False
     counts: bool = True
     """False for an interruption, which neither the script nor its pod has caused."""
+    silent: tuple[int, ...] = ()
+    """The workers whose supervisors do not answer."""
 
 
 def check_success(draft: PlanBuilder) -> JobOutcome | None:
     """Record which workers have exited with 0, and return the outcome once all of them have."""
     members = draft.status.members
-    replicas = filter(None, (draft.replicas.get(id_of(member)) for member in members))
+    has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
+    replicas = current_attempts(draft).values() if has_started else ()
     succeeded = set(draft.status.group.succeeded)
     succeeded.update(replica.id.rank for replica in replicas if replica.exit_code == Exit.SUCCESS)
     succeeded.update(_lost_after_finishing(draft))
@@ -73,10 +85,11 @@ def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
     finished = set(draft.status.group.finished)
     finished.update(rank for rank, member in running.items() if member.finished)
     update_group(draft, finished=tuple(sorted(finished)))
+    attempts = current_attempts(draft)
     for member in draft.status.members:
         if member.rank not in finished:
             continue
-        replica = draft.replicas.get(id_of(member))
+        replica = attempts.get(member.rank)
         silent_seconds = running[member.rank].silent_seconds if member.rank in running else None
         if replica is None:
             lost = True
@@ -98,7 +111,7 @@ def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
 def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     """After a failure, restart all workers, or else return the outcome with which the job fails."""
     first = min(_failures(draft), key=lambda failure: (failure.consequence, failure.time), default=None)
-    first = _overdue_hang(draft) if first is None else _root_cause(draft, first)
+    first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
     # Only the failure of a rank has a time, and may have been caused by another worker.
     if first is None or (first.time and _awaits_other_workers(draft, first)):
         return None
@@ -109,18 +122,72 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         draft.update_history(
             first.worker.rank, crashes=0, losses=0
         )  # keep only the totals; the group has the backoff
-        replica = draft.replicas.get(first.worker)
+        replica = current_attempts(draft).get(first.worker.rank)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)
     if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
         expect_no_save(draft)
     outcome = _outcome(draft, first, replica)
     if outcome is None:
-        silent = [draft.replicas[worker] for worker in hangs.silent_workers(draft)]
-        restart_workers(draft, first.message, counts=first.counts)
-        if first.hung:
-            abandon_hung_workers(draft, silent)
+        _restart(draft, first)
     return outcome
+
+
+def _restart(draft: PlanBuilder, failure: _Failure) -> None:
+    """Restart in the pods that have survived, unless the last such restart has brought no iteration."""
+    group = draft.status.group
+    attempts = current_attempts(draft)
+    silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
+    silent.update(failure.silent)
+    all_pods_run = not silent and all(can_stay(draft, member) for member in draft.status.members)
+    was_useless = group.started_at is not None and all_pods_run and not has_trained(draft)
+    culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
+    standstill = hangs.standstill_of(draft)
+    stopped_at = group.exited_at or draft.now
+    if standstill is not None:
+        stopped_at = min(stopped_at, draft.now - standstill.seconds)
+    restart_workers(
+        draft,
+        failure.message,
+        counts=failure.counts,
+        leaving=silent,
+        keeps_pods=not was_useless,
+        # Kubernetes keeps scheduling pods on a dead node until it notices.
+        avoid=tuple(filter(None, (attempts[rank].node for rank in sorted(silent)))),
+        stopped_at=stopped_at,
+    )
+    update_group(draft, follows_hang=failure.hung, abandoned=tuple(sorted(silent)))
+    if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
+        update_group(draft, failed_first=culprit)
+    move_during_restart(draft, failed_twice=culprit if culprit == group.failed_first else None)
+
+
+def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
+    """Return why ranks that were told to start inside their pods will not train, although none has failed."""
+    group = draft.status.group
+    if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
+        return None
+    if unanswering := unanswering_workers(draft):
+        worker = attempt_id(unanswering[0])
+        message = f"{_describe_worker(draft, worker)} does not answer"
+        return _Failure(worker, message, hung=True, counts=False, silent=tuple(m.rank for m in unanswering))
+    limit = draft.spec.run_policy.pending_deadline_seconds
+    if (
+        not draft.status.begun
+        or relaying_aggregator(draft) is None
+        or draft.waits_until(group.started_at + limit)
+    ):
+        return None
+    message = (
+        f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "
+        "their restart inside the pods"
+    )
+    return _Failure(None, message, hung=True, counts=False)
+
+
+def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
+    pod = draft.replicas.get(draft.status.members[worker.rank].id)
+    return name_of(worker) + on_node("" if pod is None else pod.node)
 
 
 def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
@@ -146,8 +213,8 @@ def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
 
 
 def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
-    worker = next((id_of(member) for member in draft.status.members if member.rank in hang.workers), None)
-    who = "" if worker is None else f" for {name_of(worker)}"
+    worker = next((attempt_id(m) for m in draft.status.members if m.rank in hang.workers), None)
+    who = "" if worker is None else f" for {_describe_worker(draft, worker)}"
     message = f"training waited{who} until {until}: {hang.message}"
     if hang.cause == "Silent":
         return _Failure(worker, message, hung=True, counts=False)
@@ -172,7 +239,7 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
     if not first.consequence:
         return first
     what = "timed out while it waited for" if rank_failure.timed_out else "lost its connection to"
-    running = [replica.id.rank for replica in draft.running_replicas("worker")]
+    running = [rank for rank, worker in current_attempts(draft).items() if worker.phase != "Exited"]
     parts = [f"rank {rank_failure.rank} {what} another rank"]
     if hang is not None:
         parts.append(hang.message)
@@ -188,7 +255,7 @@ def _awaits_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
     since = draft.status.group.exited_at or draft.now
     update_group(draft, exited_at=since)
     until = since + (CAUSE_SECONDS if first.consequence == _LOST_CONNECTION else SETTLE_SECONDS)
-    running = draft.running_replicas("worker")
+    running = [worker for worker in current_attempts(draft).values() if worker.phase != "Exited"]
     # A node that is not ready either recovers, or is soon declared lost and is then the cause.
     waits = any(not r.node_ready or draft.waits_until(until) for r in running)
     if waits:
@@ -222,12 +289,13 @@ def _never_ran(replica: Replica) -> bool:
 
 
 def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
+    attempts = current_attempts(draft)
     for member in draft.status.members:
-        if not member.seen or member.rank in draft.status.group.succeeded:
+        if not member.seen or member.rank in draft.status.group.succeeded or waits_in_old_pod(draft, member):
             continue
-        worker = id_of(member)
+        worker = attempt_id(member)
         who = name_of(worker)
-        replica = draft.replicas.get(worker)
+        replica = attempts.get(member.rank)
         if replica is None:
             yield _Failure(worker, f"{who} disappeared: it was deleted, or its node was lost", counts=False)
         elif replica.phase != "Exited" and replica.node_lost:
@@ -236,7 +304,7 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
             continue
         elif replica.stopping or replica.exit is ExitKind.DISRUPTED:
             cause, kind = failures.describe_disruption(replica)
-            message = f"{who} was terminated externally ({cause})"
+            message = f"{who}{on_node(replica.node)} was terminated externally ({cause})"
             yield _Failure(worker, message, kind, counts=_was_evicted_for_its_usage(replica))
         elif replica.phase == "Exited":
             yield _exit_failure(replica)
@@ -248,7 +316,7 @@ def _was_evicted_for_its_usage(replica: Replica) -> bool:
 
 def _exit_failure(replica: Replica) -> _Failure:
     worker = replica.id
-    who = name_of(replica.id)
+    who = name_of(worker) + on_node(replica.node)
     code = replica.exit_code
     if (rank_failure := parse_rank_failure(replica.message)) is not None:
         memory = ", which ran out of memory" if replica.reason == "OOMKilled" else ""

@@ -6,10 +6,10 @@ from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.lifecycle.aggregator import stopped_responding
 from backupsync.lifecycle.conditions import set_ready_with_ddp
+from backupsync.lifecycle.ddp.supervisors import current_attempts
 from backupsync.lifecycle.ddp.workers import update_group, why_no_restart
-from backupsync.lifecycle.descriptions import format_ranks
+from backupsync.lifecycle.descriptions import format_ranks, on_node
 from backupsync.lifecycle.failures import LOST_TIMEOUTS
-from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.status_fields import Hang
@@ -35,11 +35,11 @@ def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
     agg = _current_status(draft)
     if agg is None:
         return []
-    intended = set(draft.intended())
+    attempts = current_attempts(draft)
     workers = []
     for member in agg.members:
-        replica = draft.replicas.get(ReplicaId("worker", member.rank, member.attempt))
-        if replica is None or replica.id not in intended:
+        replica = attempts.get(member.rank)
+        if replica is None or replica.id.attempt != member.attempt:
             continue
         if replica.phase == "Running" and not replica.stopping:
             workers.append((replica, member))
@@ -75,10 +75,10 @@ def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
 
     Both Kubernetes and the operator have then lost the node, while another worker's node is still ready.
     """
-    if not stopped_responding(draft):
+    if not stopped_responding(draft) or draft.status.group.awaits_start:
         return []
     aggregator = draft.replicas[draft.aggregator_id]
-    workers = [draft.replicas[id_] for id_ in map(id_of, draft.status.members) if draft.is_running(id_)]
+    workers = [worker for worker in current_attempts(draft).values() if worker.phase == "Running"]
     if aggregator.node_ready or not any(worker.node_ready for worker in workers):
         return []
     return [worker.id for worker in workers if worker.node == aggregator.node]
@@ -106,8 +106,7 @@ def describe_silence(draft: PlanBuilder) -> str:
     if not silent:
         return ""
     first, *others = silent
-    node = draft.replicas[first].node
-    where = f" on node {node}" if node else ""
+    where = on_node(current_attempts(draft)[first.rank].node)
     more = f" (also silent: {format_ranks([id_.rank for id_ in others])})" if others else ""
     return f"worker {first.rank}{where} is silent{more}"
 

@@ -1,11 +1,24 @@
-"""Moves the workers of a DDP job off their nodes, by restarting all of them once there is room elsewhere."""
+"""Moves the workers of a DDP job off their nodes, by restarting all ranks once there is room elsewhere.
 
-from backupsync.lifecycle.ddp import hangs
+The new pods themselves find that room. Workers whose image is too old for that use placeholders instead.
+"""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.ddp import replacement as new_pods
+from backupsync.lifecycle.ddp import stragglers
+from backupsync.lifecycle.ddp.pods import assign_pods, has_room
 from backupsync.lifecycle.ddp.saving import why_stop_loses
-from backupsync.lifecycle.ddp.workers import restart_workers
-from backupsync.lifecycle.node_drain import BEYOND_QUOTA
+from backupsync.lifecycle.ddp.workers import restart_workers, update_group
+from backupsync.lifecycle.node_drain import BEYOND_QUOTA, notice_text, retry_delay
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.relocation import MoveRequest, reserve_room
+from backupsync.lifecycle.relocation import MoveRequest, report_cancellation, reserve_room
+from backupsync.lifecycle.types import Replacement
+
+SCHEDULING_SECONDS: Final = 30.0
+"""How long a restart waits for the scheduler's first answer about a pod that it could do without."""
 
 
 def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
@@ -14,7 +27,7 @@ def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
         return why
     if draft.observed.quota and len(request.replicas) > BEYOND_QUOTA:
         return (
-            f"the move needs {len(request.replicas)} placeholder pods, and a queued job may run only "
+            f"the move needs {len(request.replicas)} more pods, and a queued job may run only "
             f"{BEYOND_QUOTA} beyond its quota"
         )
     return ""
@@ -24,20 +37,101 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
     """Move the requested workers if that is safe. Call this in every plan; without a request they stay."""
     if request is not None and why_workers_stay(draft, request):
         request = None
-    can_stop = request is not None and _can_stop_together(draft)
-    if reserve_room(draft, "worker", request, can_stop=can_stop) and request is not None:
-        restart_workers(draft, request.cause, counts=False)
+    if request is not None:
+        stragglers.cancel_replacement(draft, request.cause)
+    if new_pods.is_supervised(draft):
+        reserve_room(draft, "worker", None, can_stop=False)
+        _move_with_new_pods(draft, request)
+    elif request is None and draft.status.group.replacement is not None:
+        stragglers.move_with_placeholders(draft, draft.status.group.replacement)
+    else:
+        can_stop = request is not None and new_pods.can_stop_together(draft)
+        if reserve_room(draft, "worker", request, can_stop=can_stop) and request is not None:
+            restart_workers(draft, request.cause, counts=False, keeps_pods=False)
 
 
-def _can_stop_together(draft: PlanBuilder) -> bool:
-    """Whether the aggregator reports that all workers train, so that they can stop after the same step.
+def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None:
+    current = draft.status.group.replacement
+    if current is not None and current.purpose != "Notice":
+        return
+    if request is None:
+        if current is not None and current.stage != "Backoff":
+            report_cancellation(draft, "worker", "it is no longer needed", needed=False)
+        update_group(draft, replacement=None)
+        return
+    if current is None or current.stage == "Backoff":
+        is_due = current is None or not draft.waits_until(current.since + retry_delay(current.tries))
+        if not is_due or not new_pods.can_stop_together(draft):
+            return
+        tries = 1 if current is None else current.tries + 1
+        current = Replacement(purpose="Notice", cause="", ranks=(), since=draft.now, tries=tries)
+    current = structs.replace(
+        current,
+        cause=request.cause,
+        ranks=tuple(replica.id.rank for replica in request.replicas),
+        nodes=tuple(sorted({replica.node for replica in request.replicas})),
+    )
+    _await_room(draft, new_pods.store(draft, new_pods.with_pods(draft, current)))
 
-    They must have completed an iteration, because only then is a missing handler reported.
-    """
-    group = draft.status.group
-    if draft.iteration <= group.iteration or group.finished or group.succeeded or group.exited_at is not None:
-        return False
-    if draft.aggregator_id not in draft.replicas or draft.replicas[draft.aggregator_id].stopping:
-        return False
-    live = [member for _, member in hangs.running_workers(draft) if member.state == "Live"]
-    return len(live) == len(draft.status.members) and hangs.standstill_of(draft) is None
+
+def _await_room(draft: PlanBuilder, move: Replacement) -> None:
+    """Stop the ranks as soon as the new pods have nodes, because their start may outlast the notice."""
+    why = next(filter(None, (new_pods.describe_problem(draft, pod) for pod in move.pods)), "")
+    if not why and all(has_room(draft, pod) for pod in move.pods) and new_pods.can_stop_together(draft):
+        restart_workers(draft, move.cause, counts=False, leaving=move.ranks)
+    elif why := why or new_pods.describe_timeout(draft, move):
+        report_cancellation(draft, "worker", why, needed=True)
+        update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
+        draft.requeue_at(draft.now + retry_delay(move.tries))
+    else:
+        draft.note("the workers move once their new pods have nodes and training can stop safely")
+
+
+def move_during_restart(draft: PlanBuilder, failed_twice: int | None) -> None:
+    """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice."""
+    if not (draft.observed.pods and draft.status.group.awaits_start) or draft.observed.single_node:
+        return
+    causes = {}
+    for member in draft.status.members:
+        pod = draft.replicas.get(member.id)
+        if pod is not None and pod.notice:
+            causes[pod] = notice_text(pod)
+        elif pod is not None and member.rank == failed_twice:
+            causes[pod] = f"worker {member.rank} has failed first twice in a row on node {pod.node}"
+    pods = list(causes)[:BEYOND_QUOTA] if draft.observed.quota else list(causes)
+    if pods:
+        move = Replacement(
+            purpose="Restart",
+            cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
+            ranks=tuple(pod.id.rank for pod in pods),
+            nodes=tuple(sorted({pod.node for pod in pods})),
+            since=draft.now,
+        )
+        new_pods.store(draft, new_pods.with_pods(draft, move))
+
+
+def settle_move_during_restart(draft: PlanBuilder) -> None:
+    """Adopt the new pods that have found a node, and withdraw the others."""
+    move = draft.status.group.replacement
+    if move is None or move.purpose != "Restart":
+        return
+    move = new_pods.store(draft, move)
+    scheduled = [pod.rank for pod in move.pods if has_room(draft, pod)]
+    refused = [
+        pod.rank
+        for pod in move.pods
+        if new_pods.is_unschedulable(draft, pod) or new_pods.describe_problem(draft, pod)
+    ]
+    is_decided = len(scheduled) + len(refused) >= len(move.pods)
+    if not is_decided and draft.waits_until(move.since + SCHEDULING_SECONDS):
+        return
+    for rank in move.ranks:
+        if rank in scheduled:
+            message = f"worker {rank} gets a new pod on another node, because {move.cause}"
+            draft.emit_event("Normal", reasons.PODS_REPLACED, message)
+        else:
+            message = f"worker {rank} keeps its pod, because no other node has room, although {move.cause}"
+            draft.emit_event("Normal", reasons.MOVE_CANCELLED, message)
+    assign_pods(draft, draft.history(0).attempts, leaving=scheduled)
+    if draft.status.group.failed_first in scheduled:
+        update_group(draft, failed_first=None)

@@ -13,6 +13,7 @@ from backupsync.lifecycle.types.status import (
     AggregatorIntent,
     AggregatorMove,
     ChiefIntent,
+    Downtime,
     Halt,
     JobCondition,
     JobKey,
@@ -21,6 +22,7 @@ from backupsync.lifecycle.types.status import (
     Migration,
     RankHistory,
     Relocation,
+    Replacement,
     RestartIntent,
     RuleChoice,
     ScriptWait,
@@ -105,6 +107,8 @@ class RankHistoryChanges(TypedDict, total=False):
     start_seconds: float
     lost_since: float | None
     left_since: float | None
+    pod_attempt: int
+    replaced_pod: tuple[int, int]
 
 
 class AggregatorIntentChanges(TypedDict, total=False):
@@ -144,6 +148,14 @@ class WorkerGroupChanges(TypedDict, total=False):
     abandoned: tuple[int, ...]
     exited_at: float | None
     closing_since: float | None
+    in_place: bool
+    started_at: float | None
+    previous_attempt: int
+    unreachable_since: float | None
+    failed_first: int | None
+    stop_requests: int
+    replacement: Replacement | None
+    downtime: Downtime | None
 
 
 class ScriptWaitChanges(TypedDict, total=False):

@@ -46,6 +46,15 @@ class MemberIntent(Struct, frozen=True, kw_only=True):
     """Training is over and its script has left the loop, so the job waits for it."""
     avoid: tuple[str, ...] = ()
     """Nodes that its pod should avoid. For a straggler's surge replica, avoiding the first is required."""
+    pod_attempt: int = 0
+    """In a DDP job, the attempt in which its pod was created, if that is not `attempt`."""
+    supervised: bool = False
+    """In a DDP job, its pod can restart its ranks. A pod that is created with this waits for their start."""
+
+    @property
+    def id(self) -> ReplicaId:
+        """The ID of its pod or process."""
+        return ReplicaId("worker", self.rank, self.pod_attempt or self.attempt)
 
 
 class ShardIntent(Struct, frozen=True, kw_only=True):
@@ -98,7 +107,10 @@ class Migration(Struct, frozen=True, kw_only=True):
 
 
 class Relocation(Struct, frozen=True, kw_only=True):
-    """A move of replicas that must stop before their successors start: the aggregator, or DDP workers."""
+    """A move of replicas that must stop before their successors start: the aggregator, or DDP workers.
+
+    DDP workers move this way only if their image is too old for a `Replacement` with pods.
+    """
 
     role: Role
     attempt: int
@@ -154,6 +166,15 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     """Since when it has not responded although its replica runs (frozen or disconnected)."""
     left_since: float | None = None
     """When it was first seen to have exited while the job was still running."""
+    pod_attempt: int = 0
+    """In a DDP job, the attempt in which the pod of its latest attempt was created; 0 for `attempts`."""
+    replaced_pod: tuple[int, int] = (0, 0)
+    """In a DDP job, the first and the last attempt that the pod before that one has run."""
+
+    @property
+    def latest_pod(self) -> int:
+        """The attempt in the name of the pod of its latest attempt."""
+        return self.pod_attempt or self.attempts
 
 
 class AggregatorIntent(Struct, frozen=True, kw_only=True):
@@ -218,6 +239,33 @@ class ChiefIntent(Struct, frozen=True, kw_only=True):
         return ReplicaId("chief", 0, self.attempt)
 
 
+class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """New pods for some workers of a DDP job, which start while the old ones still hold their nodes."""
+
+    purpose: Literal["Straggler", "Notice", "Restart"]
+    """Restart: the ranks have stopped anyway, so the workers move only if there is room at once."""
+    cause: str
+    ranks: tuple[int, ...]
+    nodes: tuple[str, ...] = ()
+    """The nodes on which the new pods must not run."""
+    avoid: tuple[str, ...] = ()
+    """Those that they should avoid if they can."""
+    pods: tuple[MemberIntent, ...] = ()
+    """A rank without one gets its new pod only after the old one has exited."""
+    stage: Literal["Starting", "Stopping", "Backoff"] = "Starting"
+    """Stopping: the ranks have been asked to stop once their step has ended."""
+    since: float
+    """When the stage began."""
+    tries: int = 1
+
+
+class Downtime(Struct, frozen=True, kw_only=True):
+    """The time for which a restart keeps a DDP job from training."""
+
+    since: float
+    cause: str
+
+
 class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state that the workers of a DDP job share.
 
@@ -249,6 +297,26 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """When the failure of a rank was first observed."""
     closing_since: float | None = None
     """Since when the job has been waiting only for the aggregator's final status."""
+    in_place: bool = False
+    """The attempt runs in supervised pods, which start their ranks only when they are told to."""
+    started_at: float | None = None
+    """When they were told to."""
+    previous_attempt: int = 0
+    """The latest earlier attempt whose ranks may have started."""
+    unreachable_since: float | None = None
+    """Since when the start has been waiting for an aggregator that can pass it on."""
+    failed_first: int | None = None
+    """The worker whose crash or hang has ended the previous attempt."""
+    stop_requests: int = 0
+    """How often the ranks were asked to stop once their step has ended."""
+    replacement: Replacement | None = None
+    downtime: Downtime | None = None
+    """Set from a restart until the next iteration."""
+
+    @property
+    def awaits_start(self) -> bool:
+        """Whether the pods have yet to be told to start the ranks of the current attempt."""
+        return self.in_place and self.started_at is None
 
 
 class ScriptWait(Struct, frozen=True, kw_only=True):
@@ -422,6 +490,12 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     def begun(self) -> bool:
         """Whether at least one iteration has been observed, so that there is progress to lose."""
         return self.progress is not None and self.progress.iteration > 0
+
+    @property
+    def workers(self) -> tuple[MemberIntent, ...]:
+        """All workers that should have a pod: the members, and in a DDP job their replacements."""
+        replacement = self.group.replacement
+        return self.members if replacement is None else (*self.members, *replacement.pods)
 
     def relocation(self, role: Role) -> Relocation | None:
         """Return the relocation of a role's replicas, if there is one."""

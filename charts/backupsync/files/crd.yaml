@@ -1260,7 +1260,7 @@ spec:
                   resumes:
                     description: >-
                       With ddp, declares that the script resumes from its own checkpoints when it is started
-                      again. A lost or slow worker can then be replaced, which restarts all workers. On
+                      again. The ranks then restart after a failure, and to replace a slow worker. On
                       a cluster, they must share a volume.
                     type: boolean
                   savesOnSigterm:

@@ -352,7 +352,7 @@ def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:
     if (port := read_port(directory.http_file(epoch), epoch)) is not None:
         targets.append(_target(directory.name, port, ReplicaId("aggregator", 0, epoch)))
     for member in current.members:
-        if (port := read_port(directory.metrics_file(member.rank, member.attempt))) is not None:
+        if (port := read_port(directory.metrics_file(member.rank, member.id.attempt))) is not None:
             replica = ReplicaId("worker", member.rank, member.attempt)
             targets.append(_target(directory.name, port, replica))
     return targets

@@ -172,7 +172,15 @@ class Engine:
             return structs.replace(result, actions=(), requeue_after=RECONCILE_SECONDS)
         self._processes.keep(self._is_planned)
         self._processes.removed.clear()
+        self._switch_logs()
         return result
+
+    def _switch_logs(self) -> None:
+        """Give each attempt its own log, also if its ranks start in a worker that has run earlier ones."""
+        if self._status.group.started_at is None:
+            return
+        for member in self._status.members:
+            self._processes.switch_log(member.id, self._directory.worker_log(member.rank, member.attempt, 0))
 
     def _is_planned(self, replica: ReplicaId) -> bool:
         if replica.role == "aggregator":
@@ -181,7 +189,7 @@ class Engine:
             return self._status.chief is not None and replica == self._status.chief.id
         if replica.role == "shard":
             return any(shard.id == replica for shard in self._status.shards)
-        return any((m.rank, m.attempt) == (replica.rank, replica.attempt) for m in self._status.members)
+        return any(worker.id == replica for worker in self._status.workers)
 
     def _aggregator_status(self) -> AggregatorStatus | None:
         if self._poller is None:
@@ -288,7 +296,7 @@ class Engine:
 
     def _prepare(self, replica: ReplicaId, starts: int) -> ProcessConfig:
         if replica.role == "worker":
-            return self._worker_config(self._job, replica, starts)
+            return self._worker_config(self._job, replica, starts, self._status)
         if replica.role == "chief":
             return self._launches.chief(self._job, replica, resume=self._status.begun)
         if replica.role == "shard":

@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # importing the planner would slow down the fork that validat
     from backupsync_client.local.processes import ProcessConfig
     from backupsync_client.local.state_directory import JobDirectory
 
-    _WorkerLauncher = Callable[[BackupSyncJob, ReplicaId, int], ProcessConfig]
+    _WorkerLauncher = Callable[[BackupSyncJob, ReplicaId, int, JobStatus], ProcessConfig]
 
 _FIRST_ON_NODE: Final = re.compile(
     r"""^[^#\n]*local_rank(["'](, *["']?-?\d["']?)?[\])]+)? *([=!<]= *["']?0|(not )?in *[\[({] *(-1|0)\b)""",
@@ -66,7 +66,7 @@ class JobKind:
     @contextmanager
     def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
         """Yield the function that configures a worker process, and hold what the workers share."""
-        yield launches.worker
+        yield lambda job, replica, starts, _: launches.worker(job, replica, starts)
 
     def script_log(self, _directory: JobDirectory, _status: JobStatus, /) -> Path | None:
         """Return the log of the process whose output the user sees, once it has started."""
@@ -104,7 +104,7 @@ class _ChiefJob(_ScriptJob):
 
     @contextmanager
     def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
-        yield launches.worker_of_chief
+        yield lambda job, replica, starts, _: launches.worker_of_chief(job, replica, starts)
 
     def script_log(self, directory: JobDirectory, status: JobStatus) -> Path | None:
         return None if status.chief is None else directory.chief_log(status.chief.attempt)

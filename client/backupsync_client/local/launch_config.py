@@ -19,7 +19,8 @@ from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
 from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.lifecycle.ddp.supervisors import with_supervision
+from backupsync.lifecycle.types import JobStatus, ReplicaId
 from backupsync.runtime import termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, Transport
 from backupsync_client.local.child_process import DDP_WORKER
@@ -176,7 +177,9 @@ class LaunchBuilder:
             launch=msgspec.structs.replace(worker.launch, run_directory=str(self._runtime))
         )
 
-    def ddp_worker(self, job: BackupSyncJob, replica: ReplicaId, starts: int, port: int) -> ProcessConfig:
+    def ddp_worker(
+        self, job: BackupSyncJob, replica: ReplicaId, starts: int, status: JobStatus, port: int
+    ) -> ProcessConfig:
         """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`."""
         launch, log, *_ = self.worker(job, replica, starts)
         message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
@@ -185,13 +188,16 @@ class LaunchBuilder:
         count = len(gpus.shared + gpus.others)
         processes = job.spec.worker.process_count
         visible = {} if self._settings.standalone else gpus.only_for_worker(replica.rank, processes)
+        assert isinstance(launch, WorkerLaunch)
+        launch = msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}", machine_gpus=count)
         return ProcessConfig(
-            msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}", machine_gpus=count),
+            with_supervision(launch, job.spec, status),
             log,
             {**os.environ, **visible, termination_message.VARIABLE: str(message)},
             role=DDP_WORKER,
             shown=replica.rank == 0,
             termination_log=message,
+            switches_log=bool(job.spec.program.resumes),
         )
 
     def chief(self, job: BackupSyncJob, replica: ReplicaId, *, resume: bool) -> ProcessConfig:

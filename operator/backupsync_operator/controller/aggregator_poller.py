@@ -263,6 +263,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
         status.applied,
         (status.required, status.backups),
         members,
+        status.supervisors,
         tuple((shard.index, shard.attempt, shard.state, shard.slow) for shard in status.shards),
         status.timing is None,
         status.timing if status.timing and status.timing.cause else None,  # a slowdown's cost decides a move

@@ -214,7 +214,7 @@ def rejection_backoff(rejected: int) -> float:
 
 def _split_starts(plan: Plan) -> tuple[list[Start], list[Start]]:
     """Return a plan's regular starts, and those of surge replicas, which run beside the pods they replace."""
-    surging = {id_of(member) for member in plan.status.members if member.candidate}
+    surging = {id_of(member) for member in plan.status.workers if member.candidate}
     surging |= {shard.id for shard in plan.status.shards if shard.candidate}
     starts = [action for action in plan.actions if isinstance(action, Start)]
     regular = [start for start in starts if start.replica not in surging]

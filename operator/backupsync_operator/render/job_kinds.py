@@ -8,6 +8,7 @@ from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, can_share
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.ddp.supervisors import with_supervision
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 
@@ -32,7 +33,7 @@ class JobKind:
         """Return defaults, which the chart's values, the job and its template override."""
         return {}
 
-    def complete_launch(self, launch: WorkerLaunch) -> WorkerLaunch:
+    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:  # noqa: ARG002
         """Return a worker's launch configuration with this kind's settings."""
         return launch
 
@@ -57,7 +58,7 @@ class _ChiefJob(JobKind):
     # These exchange the whole model twice in each iteration.
     partners: ClassVar[dict[Role, Role]] = {"aggregator": "chief", "chief": "aggregator"}
 
-    def complete_launch(self, launch: WorkerLaunch) -> WorkerLaunch:
+    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:  # noqa: ARG002
         return structs.replace(launch, working_directory=names.WORKING_DIRECTORY)
 
 
@@ -70,9 +71,15 @@ class _DdpJob(JobKind):
         """Keep Karpenter from restarting all workers, unless that loses nothing."""
         return {} if saves_on_sigterm(self._job.spec, status) else {"karpenter.sh/do-not-disrupt": "true"}
 
-    def complete_launch(self, launch: WorkerLaunch) -> WorkerLaunch:
-        rendezvous = names.rendezvous(self._namespace, self._job.metadata.name, launch.attempt)
-        return structs.replace(launch, rendezvous=rendezvous, working_directory=self._place.directory)
+    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:
+        name = self._job.metadata.name
+        launch = structs.replace(
+            launch,
+            rendezvous=names.rendezvous(self._namespace, name, launch.attempt),
+            rendezvous_host=names.rendezvous_host(self._namespace, name),
+            working_directory=self._place.directory,
+        )
+        return with_supervision(launch, self._job.spec, status)
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
         """Publish the pod under the workers' Service, and leave a claim that cannot be shared to worker 0."""

@@ -30,7 +30,7 @@ def placeholder_pod(context: JobContext, relocation: Relocation, number: int) ->
     replica = pod(context, ReplicaId(relocation.role, 0, relocation.attempt))
     spec = {key: value for key, value in replica["spec"].items() if key not in ("hostname", "subdomain")}
     _replace_containers(context, relocation.role, spec)
-    leave_nodes(context, relocation, spec)
+    leave_nodes(context, relocation.nodes, spec)
     if terms := list(_implied_anti_affinity(context, relocation.role, replica)):
         affinity = spec.get("affinity") or {}
         anti_affinity = affinity.get("podAntiAffinity") or {}

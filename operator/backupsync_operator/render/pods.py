@@ -6,12 +6,13 @@ volumes and mounts, and the BACKUPSYNC_* variables. The operator's defaults fill
 
 import copy
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from backupsync.kube import names
 from backupsync.kube.security_context import pod_security
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
-from backupsync.lifecycle.types import JobStatus, Relocation, ReplicaId, Role
+from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shards
 from backupsync_operator.render.colocation import place_beside
@@ -78,16 +79,19 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     _avoid_terminating_nodes(context, result["spec"])
     relocation = context.status.relocation(replica.role)
     if relocation is not None and (relocation.stage, relocation.attempt) == ("Starting", replica.attempt):
-        leave_nodes(context, relocation, result["spec"])
+        leave_nodes(context, relocation.nodes, result["spec"])
+    replacement = context.status.group.replacement
+    if replacement is not None and any(new.id == replica for new in replacement.pods):
+        leave_nodes(context, replacement.nodes, result["spec"])
     return result
 
 
-def leave_nodes(context: JobContext, relocation: Relocation, spec: dict[str, Any]) -> None:
+def leave_nodes(context: JobContext, left: Sequence[str], spec: dict[str, Any]) -> None:
     """Keep a placeholder or a successor off the nodes that are being left, and off others with a notice.
 
     A node is named only if no taint does that already, because Karpenter ignores pods that name nodes.
     """
-    untainted = [node for node in relocation.nodes if node not in context.leaving]
+    untainted = [node for node in left if node not in context.leaving]
     if nodes := [*untainted, *tolerated_nodes(spec.get("tolerations"), context.leaving)]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=True)
 
@@ -169,13 +173,13 @@ def _nodes_to_avoid(status: JobStatus, replica: ReplicaId) -> tuple[tuple[str, .
             forbidden = (shard.leaves,) if shard.leaves else ()
             return forbidden, shard.avoid
     pair = (replica.rank, replica.attempt)
-    intent = next((m for m in status.members if (m.rank, m.attempt) == pair), None)
-    if replica.role != "worker" or intent is None:
+    intent = next((worker for worker in status.workers if worker.id == replica), None)
+    if intent is None:
         return (), ()
     # Only a surge replica must avoid its predecessor's node: a slow worker is better than none, and a small
     # cluster may have only suspected nodes left.
     is_moving = any((move.rank, move.successor) == pair for move in status.moves)
-    if intent.candidate and not is_moving:
+    if intent.candidate and not is_moving and status.group.replacement is None:  # that lists its own nodes
         return intent.avoid[:1], intent.avoid[1:]
     return (), intent.avoid
 

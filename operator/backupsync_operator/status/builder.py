@@ -342,9 +342,10 @@ def _rank(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Member
     )
     reported = memory.progress.members if memory.progress is not None else ()
     metrics = next((m for m in reported if m.rank == rank and m.attempt == attempt), WorkerMetrics(rank=rank))
+    pod = ReplicaId("worker", rank, history.pod_attempt or attempt)
     return Member(
         **values_of(WorkerMetrics, metrics),
-        **_replica_fields(view, ReplicaId("worker", rank, attempt), history),
+        **_replica_fields(view, pod, history) | {"attempt": attempt},
         crashes=history.crashes,
         restarts=history.restarts_total,
     )

@@ -151,6 +151,7 @@ def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]
         restarts=(),
         moves=(),
         relocations=(),
+        group=structs.replace(memory.group, replacement=None, downtime=None),
         stragglers=structs.replace(memory.stragglers, under_way=None),
         time=memory.time.interrupted(),
         observed_at=None,

@@ -281,7 +281,8 @@ def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
     windows = begin(lambda **sizes: new_job(**sizes, resumes=True), {2: 1}, pods=pods)
     world = windows.world
     windows.until(lambda: "StragglerRecovered" in world.announced())
-    expected = ["StragglerDetected", "WorkersRestarted", "StragglerReplaced", "StragglerRecovered"]
+    expected = ["StragglerDetected", "WorkersRestarted", "TrainingResumed", "StragglerReplaced"]
+    expected.append("StragglerRecovered")
     assert world.announced()[1:] == expected
     assert {(m.attempt, m.avoid) for m in world.status.members} == {(2, ("n-2-1",) * pods)}
 

@@ -4,6 +4,7 @@ import random
 import re
 import signal
 
+import psutil
 import pytest
 import torch
 import yaml
@@ -121,12 +122,12 @@ def agents(job):
 
 
 def evict(job, worker, meanwhile=lambda: None):
-    """Tell one worker to stop, and wait until all workers have exited."""
-    job.wait(lambda: len(agents(job)) == 2)
+    """Tell one worker to stop, and wait until it has exited."""
+    job.wait(lambda: len(agents(job)) == 2 and not job.status.group.awaits_start)
     old = agents(job)
     job.kill(old[worker].pid, signal.SIGTERM)
     meanwhile()
-    job.wait(lambda: not any(process.is_running() for process in old.values()))
+    job.wait(lambda: not old[worker].is_running())
 
 
 def assert_no_step_was_repeated(job, ranks=2):
@@ -145,6 +146,48 @@ def evict_and_stop(job, ranks=2):
     assert "warning: NoSigtermHandler" not in job.output
     assert "SaveFailed" not in job.output
     assert "as plain DDP" not in job.explain()
+
+
+LEAVES_A_DAEMON = """
+import os, pathlib, subprocess
+daemon = subprocess.Popen(["sleep", "300"], start_new_session=True)
+pathlib.Path(f"daemon-{daemon.pid}").touch()
+print("rank", os.environ["RANK"], "has a checkpoint:", os.path.exists("checkpoint.pt"))
+"""
+
+
+def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
+    start(job, LEAVES_A_DAEMON + program("stopped_loop.py"))
+    job.wait((job.directory / "checkpoint.pt").exists)
+    workers = agents(job)
+    daemons = [psutil.Process(int(path.name.split("-")[1])) for path in job.directory.glob("daemon-*")]
+    (job.directory / "crash-1").touch()
+    job.wait(lambda: "TrainingResumed" in job.output)
+
+    assert agents(job) == workers
+    assert [daemon.is_running() for daemon in daemons] == [False, False]
+    assert mentions(job.output, "restart 1 of at most 6", "worker 1 (attempt 1)", "a passing error")
+    for rank in "01":
+        latest = job.call("logs", job.name, "--local", "--rank", rank).stdout
+        assert ("checkpoint: True" in latest, "checkpoint: False" in latest) == (True, False)
+    previous = job.call("logs", job.name, "--local", "--rank", "1", "--previous").stdout
+    assert ("a passing error" in previous, "checkpoint: True" in previous) == (True, False)
+    (job.directory / "last-step").write_text("1")
+    assert job.finish() == 0, job.explain()
+    for path in job.directory.glob("daemon-*"):
+        assert not psutil.pid_exists(int(path.name.split("-")[1])), "nor do they outlive the job"
+
+
+@pytest.mark.slow
+def test_after_a_hang_the_blocked_ranks_are_killed_and_their_workers_stay(job):
+    start(job, program("stopped_loop.py"), options=["--set", "runPolicy.hangTimeoutSeconds=10"])
+    train_more(job, 5)
+    workers = agents(job)
+    (job.directory / "pause-in-evaluation").touch()
+    job.wait(lambda: job.status.group.started_at is not None)
+    (job.directory / "pause-in-evaluation").unlink()
+    job.wait(lambda: "TrainingResumed" in job.output)
+    assert (agents(job), "SaveFailed" in job.output) == (workers, False)
 
 
 def test_an_eviction_and_ctrl_c_cost_a_plain_loop_no_step(job):

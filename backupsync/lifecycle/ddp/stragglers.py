@@ -1,0 +1,179 @@
+"""Replaces the slow workers of a DDP job. Training stops only once their new pods are ready.
+
+The stop is optional: it waits for the step to end, and is called off if that takes too long.
+"""
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.ddp import replacement as new_pods
+from backupsync.lifecycle.ddp.pods import can_stay, has_room
+from backupsync.lifecycle.ddp.supervisors import reports
+from backupsync.lifecycle.ddp.workers import replacement_counts, restart_workers, update_group, why_no_restart
+from backupsync.lifecycle.descriptions import format_ranks
+from backupsync.lifecycle.node_drain import BEYOND_QUOTA
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.relocation import MoveRequest, reserve_room
+from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_paused
+from backupsync.lifecycle.types import MemberIntent, Replacement
+from backupsync.runtime.exit_codes import Exit
+from backupsync.spec import StragglerMode
+from backupsync.stragglers import Remediation
+
+
+def replace_straggler(draft: PlanBuilder) -> None:
+    """Run straggler detection, and begin or continue the replacement that it has decided on."""
+    blocked = _why_not_now(draft)
+    remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
+    if remedy is not None:
+        _begin(draft, remedy)
+    replacement = _current(draft)
+    if replacement is None or draft.status.group.exited_at is not None:  # the restart may adopt its pods
+        return
+    if blocked:
+        cancel_replacement(draft, f"all workers would have to restart, and {blocked}")
+    elif is_paused(draft) or draft.spec.stragglers.mode is not StragglerMode.ENFORCE:
+        cancel_replacement(draft, "the job no longer replaces stragglers")
+    elif new_pods.is_supervised(draft):
+        _advance(draft, new_pods.store(draft, replacement))
+
+
+def _current(draft: PlanBuilder) -> Replacement | None:
+    replacement = draft.status.group.replacement
+    return replacement if replacement is not None and replacement.purpose == "Straggler" else None
+
+
+def _why_not_now(draft: PlanBuilder) -> str:
+    group = draft.status.group
+    if group.succeeded or group.exited_at is not None:
+        return "some workers have already exited"
+    if why := why_no_restart(draft, counts=replacement_counts(draft)):
+        return why
+    if reasons.PROGRAM_EDITED in draft.status.remarked:
+        return "they would then run the edited script, which may not work"
+    if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not new_pods.is_supervised(draft):
+        return "their image is too old to wait for a step that is longer than the grace period"
+    is_moving = group.replacement is not None or draft.status.relocation("worker") is not None
+    return "a worker has to leave its node first" if is_moving and _current(draft) is None else ""
+
+
+def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
+    cause = f"stragglers.mode is Enforce, so the job will {remedy.reason}"
+    if remedy.facts:
+        cause = f"{remedy.facts}, so mode Enforce replaces it"
+    ranks = tuple(sorted({remedy.rank, *remedy.others}))
+    pods = (draft.replicas.get(member.id) for member in draft.status.members if member.rank in ranks)
+    nodes = (
+        () if draft.observed.single_node else tuple(sorted({pod.node for pod in pods if pod and pod.node}))
+    )
+    replacement = Replacement(
+        purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=remedy.avoid, since=draft.now
+    )
+    if new_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
+        replacement = new_pods.with_pods(draft, replacement)
+        message = f"{cause}; training continues until the replacement is ready"
+        draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
+    update_group(draft, replacement=replacement)
+
+
+def _exceeds_kueues_quota(draft: PlanBuilder, extra_pods: int) -> bool:
+    return draft.observed.quota and extra_pods > BEYOND_QUOTA
+
+
+def cancel_replacement(draft: PlanBuilder, why: str) -> None:
+    """End the replacement of a straggler, if one is in progress, and keep the slow worker."""
+    if (replacement := _current(draft)) is None:
+        return
+    _forget(draft)
+    message = (
+        f"the replacement of worker {format_ranks(replacement.ranks)} is cancelled, and training continues "
+        f"with the slow worker, because {why}"
+    )
+    draft.emit_event("Warning", reasons.SURGE_CANCELLED, message)
+
+
+def _forget(draft: PlanBuilder) -> None:
+    update_group(draft, replacement=None)
+    draft.update(stragglers=structs.replace(draft.status.stragglers, under_way=None))
+
+
+def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
+    needs_old_room = [pod.rank for pod in replacement.pods if _needs_room_of_old_pod(draft, pod)]
+    replacement = new_pods.store(draft, new_pods.without_pods(replacement, needs_old_room))
+    if problem := next(filter(None, (new_pods.describe_problem(draft, pod) for pod in replacement.pods)), ""):
+        cancel_replacement(draft, problem)
+    elif replacement.stage == "Stopping":
+        _await_step(draft)
+    else:
+        _await_pods(draft, replacement)
+
+
+def _needs_room_of_old_pod(draft: PlanBuilder, pod: MemberIntent) -> bool:
+    """Whether a new pod can be created, or scheduled, only after the slow one has exited."""
+    is_over_quota = EXCEEDED_QUOTA in new_pods.rejection_of(draft, pod)
+    return is_over_quota or (draft.observed.single_node and new_pods.is_unschedulable(draft, pod))
+
+
+def _await_pods(draft: PlanBuilder, replacement: Replacement) -> None:
+    replacement = new_pods.store(draft, _without_hopeless_ranks(draft, replacement))
+    answering = reports(draft)
+    if all(pod.id in answering for pod in replacement.pods) and new_pods.can_stop_together(draft):
+        stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
+        update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
+    elif why := new_pods.describe_timeout(draft, replacement):
+        cancel_replacement(draft, why)
+    else:
+        draft.note("training continues until the new pod of each slow worker is ready")
+
+
+def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """If only some of several slow workers have found room in time, replace those."""
+    unscheduled = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
+    is_overdue = draft.now >= replacement.since + draft.spec.stragglers.surge.pending_seconds
+    if not is_overdue or len(unscheduled) == len(replacement.pods):
+        return replacement
+    ranks = tuple(rank for rank in replacement.ranks if rank not in unscheduled)
+    return new_pods.without_pods(structs.replace(replacement, ranks=ranks), unscheduled)
+
+
+def _await_step(draft: PlanBuilder) -> None:
+    leader = reports(draft).get(draft.status.members[0].id)
+    if leader is not None and leader.called_off >= draft.status.group.stop_requests:
+        cancel_replacement(draft, "no step has ended in time, as during a long evaluation")
+    else:
+        draft.note("the ranks stop for the replacement once their step has ended")
+
+
+def restart_after_step(draft: PlanBuilder) -> None:
+    """Restart the workers once they have begun the optional stop. Call this before failures are judged."""
+    replacement = _current(draft)
+    members = draft.status.members
+    if replacement is None or replacement.stage != "Stopping":
+        return
+    reported = reports(draft)
+    own_reports = (reported[member.id] for member in members if member.id in reported)
+    has_begun = any(report.phase == "Stopping" or report.exit_code == Exit.RESTART for report in own_reports)
+    if has_begun and all(can_stay(draft, member) for member in members):
+        leaving = set(replacement.ranks) - {pod.rank for pod in replacement.pods}
+        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), leaving=leaving)
+
+
+def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None:
+    """Replace all pods of a job that cannot restart in place, once the slow nodes' workers have room."""
+    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    leaving = tuple(pod for pod in pods if pod.node in replacement.nodes)
+    is_over_quota = _exceeds_kueues_quota(draft, len(leaving)) or any(
+        EXCEEDED_QUOTA in placeholder.problem for placeholder in draft.observed.placeholders
+    )
+    if leaving and not is_over_quota:
+        request = MoveRequest(leaving, replacement.cause)
+        must_stop = reserve_room(draft, "worker", request, can_stop=new_pods.can_stop_together(draft))
+    else:
+        others = tuple(move for move in draft.status.relocations if move.role != "worker")
+        draft.update(relocations=others)
+        must_stop = True
+    relocation = draft.status.relocation("worker")
+    if must_stop:
+        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
+    elif relocation is not None and relocation.stage == "Backoff":  # its event has given the reason
+        _forget(draft)

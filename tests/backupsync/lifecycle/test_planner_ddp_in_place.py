@@ -1,0 +1,382 @@
+"""The ranks of a DDP job restart inside their pods, so that no other job takes their GPUs."""
+
+import random
+
+import pytest
+from message_facts import mentions
+from msgspec import structs
+from simulated_supervisors import SupervisedWorld
+from slow_workers import message
+
+from backupsync.lifecycle import plan
+from backupsync.lifecycle.ddp.in_place import AGGREGATOR_WAIT_SECONDS
+from backupsync.lifecycle.ddp.moves import SCHEDULING_SECONDS
+from backupsync.lifecycle.job_time import job_time
+from backupsync.lifecycle.types import Start, Stop
+from backupsync.runtime.termination_message import SAVE_FAILED
+from backupsync.status_fields import Hang
+
+BACKENDS = pytest.mark.parametrize("pods", [False, True])
+
+
+def changed_pods(world):
+    """The workers' pods that were started or stopped since the log was last cleared."""
+    actions = (action for action in world.log if isinstance(action, Start | Stop))
+    return {action.replica.rank for action in actions if action.replica.role == "worker"}
+
+
+def training_job(**settings):
+    world = SupervisedWorld(**settings).up()
+    world.log.clear()
+    return world
+
+
+def identities(status):
+    return [(worker.id, worker.attempt) for worker in status.workers]
+
+
+def hang(world, cause="Stuck", seconds=100):
+    world.aggregator.standstill = Hang(
+        cause=cause, seconds=seconds, ranks=(1,), workers=(1,), message="line 7"
+    )
+
+
+def end_hang(world):
+    world.reconcile()
+    world.aggregator.standstill = None
+
+
+@BACKENDS
+def test_after_an_exception_all_pods_stay_and_a_waiting_job_gets_no_gpu(pods):
+    world = training_job(pods=pods)
+    world.has_rival = True
+    world.crash(1)
+    world.settle()
+    assert (world.running_attempts(), world.pod_names()) == ([2, 2, 2], [1, 1, 1])
+    assert (changed_pods(world), world.taken) == (set(), set())
+    assert [history.crashes_total for history in world.status.ranks] == [0, 1, 0]
+    assert mentions(message(world, "WorkersRestarted"), "restart 1 of at most 6", "rank 1 raised ValueError")
+
+
+def test_the_ranks_may_start_in_the_plan_that_sees_all_of_them_gone():
+    world = training_job()
+    world.crash(1)
+    world.reconcile()
+    assert (world.aggregator.desired.members[0].attempt, world.aggregator.desired.group.may_start) == (
+        2,
+        True,
+    )
+
+
+def test_the_events_give_the_cause_the_node_and_the_time_without_training():
+    world = training_job()
+    world.crash(1)
+    world.reconcile()
+    world.now += 42
+    world.obey()
+    world.train()
+    world.reconcile()
+    assert mentions(message(world, "WorkersRestarted"), "all pods stay", "worker 1 (attempt 1) on node n1")
+    assert mentions(message(world, "TrainingResumed"), "42", "node n1", "rank 1 raised ValueError")
+    assert job_time(world.status).restart_seconds == 42
+
+
+def test_a_hang_gives_the_blocked_ranks_a_short_grace_period_and_counts_as_downtime():
+    world = training_job(hangTimeoutSeconds=100)
+    hang(world)
+    end_hang(world)
+    assert (world.status.desired.group.grace_seconds, world.status.desired.group.may_start) == (5, False)
+    assert world.condition("Ready").status == "False"
+    assert world.status.group.downtime.since == world.now - 100
+    world.settle()
+    assert (world.running_attempts(), changed_pods(world), world.events("SaveFailed")) == ([2] * 3, set(), [])
+
+
+@BACKENDS
+def test_backoff_limit_ends_the_job_and_its_waiting_pods(pods):
+    world = training_job(pods=pods, backoffLimit=2, cleanPodPolicy="None")
+    for rank in range(3):
+        world.crash(rank)
+        world.settle()
+    assert (world.condition("Failed").reason, world.worker_pods()) == ("BackoffLimitExceeded", [])
+    assert "worker 2 (attempt 3)" in world.condition("Failed").message
+
+
+def test_a_script_that_fails_before_its_first_iteration_is_not_restarted():
+    world = SupervisedWorld()
+    world.reconcile()
+    world.boot()
+    world.crash(0)
+    world.settle()
+    assert world.condition("Failed").reason == "ScriptFailed"
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("loss", [SupervisedWorld.vanish, SupervisedWorld.evict, SupervisedWorld.oom])
+def test_only_a_lost_pod_is_replaced(rank, loss):
+    world = training_job()
+    loss(world, world.worker(rank))
+    world.settle()
+    assert (world.running_attempts(), changed_pods(world)) == ([2, 2, 2], {rank})
+    assert world.status.desired.group.pods[0] == (2 if rank == 0 else 1)
+    assert f"worker {rank} gets a new pod" in message(world, "WorkersRestarted")
+
+
+def test_no_rank_starts_while_an_evicted_pod_may_still_be_saving():
+    world = training_job(nodes=4)
+    world.evict(world.worker(0))
+    for rank in (1, 2):
+        world.end_ranks(world.worker(rank), 75)
+    for _ in range(3):
+        world.reconcile()
+        world.boot()
+    assert not world.status.desired.group.may_start
+    assert len(world.worker_pods()) == 3, "the job never has more pods than its quota covers"
+
+
+def test_a_second_eviction_during_the_restart_does_not_count():
+    world = training_job(backoffLimit=0)
+    world.evict(world.worker(0))
+    world.reconcile()
+    world.evict(world.worker(1))
+    world.settle()
+    assert (world.running_attempts(), world.pod_names()) == ([2, 2, 2], [2, 2, 1])
+    assert (len(world.events("WorkersRestarted")), len(world.events("PodsReplaced"))) == (1, 1)
+
+
+def test_a_silent_worker_is_replaced_on_another_node_without_waiting_for_its_pod():
+    world = training_job(nodes=4)
+    world.reconcile()
+    world.replicas[world.worker(1)] = structs.replace(world.replicas[world.worker(1)], node_ready=False)
+    world.freeze(world.worker(1))
+    members = world.aggregator.members
+    members[1, 1] = structs.replace(members[1, 1], silent_seconds=30.0)
+    hang(world, "Silent", 30)
+    end_hang(world)
+    world.run_for(5, step=1)
+    assert (world.pod_names(), world.status.members[1].avoid) == ([1, 2, 1], ("n1",))
+    assert world.supervisors[world.worker(0)].ran == [1, 2]
+
+
+@pytest.mark.parametrize("was_told_to_start", [False, True])
+def test_a_pod_whose_supervisor_does_not_answer_is_replaced_after_30_seconds(was_told_to_start):
+    world = training_job(nodes=4)
+    world.crash(0)
+    if was_told_to_start:
+        world.reconcile()
+    world.freeze(world.worker(2))
+    world.run_for(30)
+    assert world.pod_names() == [1, 1, 1]
+    world.run_for(80)
+    attempt = 3 if was_told_to_start else 2
+    assert (world.running_attempts(), world.pod_names()) == ([attempt] * 3, [1, 1, attempt])
+
+
+@pytest.mark.parametrize(
+    ("nodes", "pod_names", "event"), [(4, [1, 3, 1], "PodsReplaced"), (3, [1, 1, 1], "MoveCancelled")]
+)
+def test_a_pod_that_fails_first_twice_in_a_row_moves_only_if_another_node_has_room(nodes, pod_names, event):
+    world = training_job(nodes=nodes)
+    for _ in range(2):
+        world.crash(1)
+        world.settle()
+    assert (world.running_attempts(), world.pod_names(), len(world.worker_pods())) == ([3] * 3, pod_names, 3)
+    assert world.node_of(1) == f"n{3 if nodes == 4 else 1}"
+    assert mentions(message(world, event), "worker 1", "twice in a row", "n1")
+    assert not world.events("Unschedulable")
+
+
+def test_failures_of_different_pods_and_the_first_of_a_new_pod_move_nothing():
+    world = training_job(nodes=4)
+    for rank in (0, 1, 0, 0, 0):
+        world.crash(rank)
+        world.settle()
+    assert world.pod_names() == [5, 1, 1]
+
+
+def test_a_restart_does_not_wait_for_a_scheduler_that_gives_no_answer():
+    world = training_job(nodes=4)
+    world.crash(1)
+    world.settle()
+    world.stuck["worker", 1] = ("", "")
+    world.crash(1)
+    world.run_for(SCHEDULING_SECONDS)
+    assert world.running_attempts() == []
+    world.run_for(20)
+    assert (world.running_attempts(), world.pod_names()) == ([3, 3, 3], [1, 1, 1])
+
+
+def test_a_restart_takes_a_pod_off_a_node_with_a_notice_although_the_script_does_not_save():
+    world = training_job(nodes=4, program={"resumes": True})
+    world.give_notice(world.worker(2))
+    world.crash(0)
+    world.settle()
+    assert world.pod_names() == [1, 1, 2]
+
+
+@BACKENDS
+def test_all_pods_are_replaced_if_a_restart_in_place_fails_without_an_iteration(pods):
+    world = training_job(pods=pods)
+    world.crash(1)
+    world.reconcile()
+    world.obey()
+    world.crash(2)
+    world.settle()
+    assert (world.running_attempts(), world.pod_names(), world.status.group.restarts) == ([3] * 3, [3] * 3, 2)
+
+
+def test_all_pods_are_replaced_if_the_restarted_ranks_never_train():
+    world = training_job(pendingDeadlineSeconds=500)
+    world.crash(1)
+    world.evaluating = True
+    world.run_for(500)
+    assert world.pod_names() == [1, 1, 1]
+    world.run_for(2000)
+    assert (world.pod_names(), len(world.events("WorkersRestarted"))) == ([3, 3, 3], 2)
+    assert "pendingDeadlineSeconds (500)" in message(world, "WorkersRestarted")
+
+
+def test_a_restart_waits_for_a_new_aggregator_and_then_replaces_all_pods():
+    world = training_job(backoffLimit=0)
+    world.stuck["aggregator", 0] = ("Unschedulable", "no room")
+    world.vanish(world.epoch)
+    world.vanish(world.worker(1))
+    world.run_for(AGGREGATOR_WAIT_SECONDS)
+    assert world.pod_names() == [1, 2, 1]
+    world.run_for(30)
+    assert (world.running_attempts(), world.pod_names()) == ([3, 3, 3], [3, 3, 3])
+    assert [event.kind for event in world.events("PodsReplaced")] == ["Warning"]
+
+
+def test_the_time_without_an_operator_does_not_count_as_waiting_for_the_aggregator():
+    world = training_job()
+    world.evict(world.worker(1))
+    world.reconcile(lose=range(9))
+    world.reconcile(lose=range(9))
+    world.now += 3600
+    world.term += 1
+    world.silent = True
+    world.reconcile()
+    world.settle()
+    assert world.pod_names() == [1, 2, 1]
+
+
+def test_all_pods_are_replaced_if_a_new_pod_runs_but_never_answers():
+    world = training_job()
+    world.vanish(world.worker(1))
+    world.reconcile()
+    world.frozen.add(world.worker(1))
+    world.run_for(600)
+    assert world.pod_names() == [1, 2, 1]
+    world.run_for(50)
+    assert world.running_attempts() == [3, 3, 3]
+
+
+def test_an_aggregator_that_is_too_old_never_gets_the_new_field():
+    world = SupervisedWorld()
+    world.reconcile()
+    world.boot()
+    world.aggregator.speaks = 6
+    world.run_for(30)
+    assert world.status.desired.group is None
+    world.vanish(world.worker(1))
+    world.settle()
+    assert world.pod_names() == [2, 2, 2]
+
+
+@pytest.mark.parametrize("where", ["in a pod that stays", "in an evicted pod"])
+def test_a_failed_save_is_reported_for_a_pod_that_has_run_earlier_attempts(where):
+    world = training_job()
+    world.crash(0)
+    world.settle()
+    evicted = world.worker(1)
+    world.evict(evicted)
+    world.reconcile()
+    error = f"{SAVE_FAILED}: rank 0 raised OSError"
+    if where == "in a pod that stays":
+        world.end_ranks(world.worker(0), 75, error)
+    else:
+        world.exit(evicted, 75, error)
+    world.settle()
+    assert [mentions(event.message, "OSError") for event in world.events("SaveFailed")] == [True]
+
+
+def test_a_suspension_during_a_restart_ends_all_pods_and_resumes_with_new_ones():
+    world = training_job(nodes=4)
+    world.evict(world.worker(1))
+    world.reconcile()
+    world.policy["suspend"] = True
+    world.settle()
+    assert (world.status.phase, world.alive()) == ("Suspended", [])
+    world.policy["suspend"] = False
+    world.settle()
+    assert (world.running_attempts(), world.pod_names()) == ([3, 3, 3], [3, 3, 3])
+
+
+def kill_operator(world):
+    """It has stored its plan, but has carried out none of it."""
+    world.reconcile(lose=range(99))
+    world.term += 1
+
+
+def kill_aggregator(world):
+    if world.epoch in world.replicas:
+        world.vanish(world.epoch)
+
+
+FAULTS = {
+    "crash": (lambda world: world.crash(1), [1, 1, 1]),
+    "eviction of worker 0": (lambda world: world.evict(world.worker(0)), [2, 1, 1]),
+    "notice": (lambda world: world.give_notice(world.worker(2)), [1, 1, 2]),
+}
+
+
+@pytest.mark.parametrize("kill", [kill_operator, kill_aggregator])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_restart_survives_a_kill_at_each_of_its_steps(fault, kill):
+    inject, pod_names = FAULTS[fault]
+    for steps_before in range(24):
+        world = training_job(nodes=4)
+        inject(world)
+        for index in range(steps_before):
+            [world.reconcile, world.obey, world.boot, world.train][index % 4]()
+        kill(world)
+        world.settle()
+        assert (world.running_attempts(), world.pod_names()) == ([2, 2, 2], pod_names), steps_before
+        assert world.status.group.restarts == (fault == "crash"), steps_before
+
+
+@BACKENDS
+@pytest.mark.integration
+def test_random_faults_never_mix_attempts_or_leave_the_job_stuck(pods):
+    restarts_in_place = 0
+    for seed in range(25):
+        choose = random.Random(seed)
+        world = training_job(pods=pods, nodes=choose.choice([3, 5]), backoffLimit=1000)
+        for _ in range(50):
+            observed = world.observe()
+            made = world.reconcile(lose=[choose.randrange(8)])
+            again = plan(world.job, observed, made.status, world.now).status
+            assert identities(again) == identities(made.status), seed
+            for step in choose.sample([world.boot, world.obey, world.train], 2):
+                step()
+            world.now += choose.choice([0.1, 5, 60])
+            world.policy["suspend"] = choose.random() < 0.02
+            if world.alive() and choose.random() < 0.25:
+                victim = choose.choice(world.alive())
+                faults = [
+                    world.vanish,
+                    world.evict,
+                    lambda id_, world=world: world.crash(id_.rank),
+                    lambda _, world=world: kill_operator(world),
+                ]
+                choose.choice(faults + [world.give_notice] * pods)(victim)
+        world.policy["suspend"] = False
+        for id_ in world.alive():
+            world.replicas[id_] = structs.replace(world.replicas[id_], notice="")
+        world.settle(rounds=200)
+        assert world.status.phase == "Running", (seed, world.condition("Failed"))
+        attempt = world.status.members[0].attempt
+        assert (world.running_attempts(), len(world.alive())) == ([attempt] * 3, 4), seed
+        restarts_in_place += sum(len(one.ran) - 1 for one in world.supervisors.values())
+    assert restarts_in_place > 25
