@@ -1,10 +1,12 @@
 """Reads and follows the logs of a job's pods, across pod replacements.
 
-The follower lists the pods every second and reads each new one in its own thread.
+The follower lists the pods every second and reads each new one in its own thread. The pod of a DDP worker
+can run several attempts, which a line in its log separates.
 """
 
 import heapq
 import queue
+import re
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -14,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.runtime.working_directory import NEW_ATTEMPT
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, RetryPolicy
 from backupsync_client.cluster.errors import ClusterError, Invalid, NotFound, Unreachable
@@ -26,6 +29,7 @@ MAX_FOLLOWED: Final = 64
 _POLL_SECONDS: Final = 1.0
 _LISTED_PODS: Final = 8
 """The most pods with a log that an error message names."""
+_NEW_ATTEMPT: Final = re.compile(NEW_ATTEMPT.replace("%d", r"(\d+)"))
 
 Key = tuple[Role, int]
 
@@ -49,15 +53,30 @@ class Selection(Struct, frozen=True, kw_only=True):
         return f"{who} (attempt {self.attempt})" if self.attempt is not None else who
 
 
-def select_pods(pods: list[tuple[ReplicaId, Pod]], selection: Selection) -> list[tuple[ReplicaId, Pod]]:
-    """Select one attempt per rank from a job's sorted pods."""
+def latest_attempt(job: Job) -> int:
+    """Return the attempt that all workers of a DDP job share; 0 for another job, and before the first."""
+    return max((member.attempt for member in job.ranks), default=0) if job.ddp else 0
+
+
+def _wanted_attempt(job: Job, selection: Selection) -> int:
+    if selection.attempt is not None:
+        return selection.attempt
+    return latest_attempt(job) - 1 if selection.previous else latest_attempt(job)
+
+
+def select_pods(
+    pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job | None = None
+) -> list[tuple[ReplicaId, Pod]]:
+    """Select one pod per rank from a job's sorted pods."""
     ranks: dict[Key, list[tuple[ReplicaId, Pod]]] = {}
     for replica, pod in pods:
         if selection.matches(replica):
             ranks.setdefault((replica.role, replica.rank), []).append((replica, pod))
     selected = []
-    for attempts in ranks.values():
-        if selection.attempt is not None:
+    for (role, _), attempts in ranks.items():
+        if job is not None and role == "worker" and latest_attempt(job):
+            selected += _select_ddp_pod(attempts, selection, job)
+        elif selection.attempt is not None:
             selected += [(replica, pod) for replica, pod in attempts if replica.attempt == selection.attempt]
         elif not selection.previous:
             selected.append(attempts[-1])
@@ -66,16 +85,36 @@ def select_pods(pods: list[tuple[ReplicaId, Pod]], selection: Selection) -> list
     return selected
 
 
+def _select_ddp_pod(
+    pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job
+) -> list[tuple[ReplicaId, Pod]]:
+    """Return that one of a worker's pods which may have run the selected attempt, if there is one."""
+    wanted = _wanted_attempt(job, selection)
+    if wanted >= latest_attempt(job):
+        names = {member.pod for member in job.ranks if member.attempt == wanted}
+        current = [(r, pod) for r, pod in pods if pod["metadata"]["name"] in names]
+        if current or selection.attempt is not None:
+            return current or [(r, pod) for r, pod in pods if r.attempt == wanted]
+    return [(r, pod) for r, pod in pods if r.attempt <= wanted][-1:]
+
+
 def pods_to_follow(
-    pods: list[tuple[ReplicaId, Pod]], selection: Selection, followed: Mapping[Key, int]
+    pods: list[tuple[ReplicaId, Pod]],
+    selection: Selection,
+    followed: Mapping[Key, int],
+    job: Job | None = None,
 ) -> list[tuple[ReplicaId, Pod]]:
     """Return the pods to start following. `followed` has the latest attempt already followed for each rank.
 
-    That is the selected attempt of each new rank, and every later attempt of the other ranks.
+    That is the selected attempt of each new rank, and every later attempt of the other ranks. A DDP worker's
+    replacement is followed only once it has taken over, because it may be withdrawn.
     """
-    first = [item for item in select_pods(pods, selection) if _key(item[0]) not in followed]
+    selected = select_pods(pods, selection, job)
+    first = [item for item in selected if _key(item[0]) not in followed]
     if selection.attempt is not None:
         return first
+    if job is not None and latest_attempt(job):
+        pods = [item for item in pods if item[0].role != "worker" or item in selected]
     later = [(r, p) for r, p in pods if selection.matches(r) and r.attempt > followed.get(_key(r), r.attempt)]
     return first + later
 
@@ -86,12 +125,29 @@ def read_logs(connection: Connection, job: Job, selection: Selection) -> Iterato
     Merging needs one connection per pod, so more than `MAX_FOLLOWED` pods are read one after another.
     """
     pods = list_pods(connection, job.namespace, job.name, job.uid)
-    readable = [(r, p) for r, p in select_pods(pods, selection) if _container(r, p)]
+    readable = []
+    for replica, pod in select_pods(pods, selection, job):
+        if _container(replica, pod) and (attempt := _shown_attempt(connection, job, selection, replica, pod)):
+            readable.append((replica, pod, attempt))
     if not readable:
         raise NotFound(_no_log_message(job, pods, selection))
     group_size = len(readable) if len(readable) <= MAX_FOLLOWED else 1
     for first in range(0, len(readable), group_size):
         yield from _merged(connection, readable[first : first + group_size])
+
+
+def _shown_attempt(
+    connection: Connection, job: Job, selection: Selection, replica: ReplicaId, pod: Pod
+) -> int:
+    """Return the attempt whose lines of this pod's log are selected; 0 if the pod has not run that one."""
+    wanted = _wanted_attempt(job, selection)
+    if replica.role != "worker" or not latest_attempt(job) or replica.attempt == wanted:
+        return replica.attempt
+    with _log(connection, replica, pod, follow=False, since="") as stream:
+        attempts = {line.attempt for line in _lines(replica, pod, stream)}
+    if wanted == latest_attempt(job):  # it may not have started, or the kubelet has dropped its first lines
+        return max(attempts, default=replica.attempt)
+    return wanted if wanted in attempts else 0
 
 
 def last_line(connection: Connection, replica: ReplicaId, pod: Pod) -> str:
@@ -109,14 +165,18 @@ def _container(replica: ReplicaId, pod: Pod) -> str:
     return replica.role if state.started else state.init
 
 
-def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod]]) -> Iterator[LogLine]:
+def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod, int]]) -> Iterator[LogLine]:
+    """Merge the lines that each pod has written in the given attempt."""
     with ExitStack() as stack:
-        streams = [
-            (stack.enter_context(_log(connection, replica, pod, follow=False, since="")), replica, pod)
-            for replica, pod in pods
-        ]
-        lines = [_lines(replica, pod, stream) for stream, replica, pod in streams]
-        yield from heapq.merge(*lines, key=lambda line: line.time)
+        logs = []
+        for replica, pod, attempt in pods:
+            stream = stack.enter_context(_log(connection, replica, pod, follow=False, since=""))
+            logs.append(_of_attempt(_lines(replica, pod, stream), attempt))
+        yield from heapq.merge(*logs, key=lambda line: line.time)
+
+
+def _of_attempt(lines: Iterator[LogLine], attempt: int) -> Iterator[LogLine]:
+    return (line for line in lines if line.attempt == attempt)
 
 
 def follow_logs(connection: Connection, job: Job, selection: Selection) -> Iterator[LogLine]:
@@ -177,7 +237,7 @@ class _Follower:
             return False
         self._retry.record_success()
         self._latest = {pod["metadata"]["name"]: (replica, pod) for replica, pod in pods}
-        for replica, pod in pods_to_follow(pods, self._selection, self._followed):
+        for replica, pod in pods_to_follow(pods, self._selection, self._followed, self._job):
             self._start_reader(replica, pod)
         return over or (self._selection.attempt is not None and bool(self._followed))
 
@@ -186,6 +246,8 @@ class _Follower:
         if (document := find_job(self._connection, self._job.name)) is None:
             return True
         current = job_of(document)
+        if current.uid == self._job.uid:
+            self._job = current
         return current.finished or current.uid != self._job.uid
 
     def _start_reader(self, replica: ReplicaId, pod: Pod) -> None:
@@ -193,15 +255,14 @@ class _Follower:
             raise _too_many(self._job)
         self._followed[_key(replica)] = replica.attempt
         name = pod["metadata"]["name"]
-        reader = threading.Thread(
-            target=self._follow, args=(name, replica), daemon=True, name=f"log of {name}"
-        )
+        reader = threading.Thread(target=self._follow, args=(name,), daemon=True, name=f"log of {name}")
         self._readers.append(reader)
         reader.start()
 
-    def _follow(self, name: str, replica: ReplicaId) -> None:
+    def _follow(self, name: str) -> None:
         """Read one pod's log to its end, reconnecting without repeating lines."""
-        since: dict[str, str] = {}
+        last_lines: dict[str, LogLine | None] = {}
+        first_attempt: int | None = None
         retry = RetryPolicy()
         retry.record_success()  # listing the pods has just succeeded
         try:
@@ -212,8 +273,12 @@ class _Follower:
                 state = state_of(*listed)
                 try:
                     if container := _container(*listed):
-                        since[container] = self._read_stream(replica, listed[1], since.get(container, ""))
+                        first_attempt = first_attempt or self._first_attempt(*listed)
+                        last_line = self._read_stream(*listed, last_lines.get(container), first_attempt)
+                        last_lines[container] = last_line
                         retry.record_success()
+                        if last_line is not None and self._is_too_late(last_line):
+                            return
                     if state.ended:
                         return
                 except ClusterError as error:
@@ -224,21 +289,36 @@ class _Follower:
         except ClusterError as error:
             self._lines.put(error)
 
-    def _read_stream(self, replica: ReplicaId, pod: Pod, since: str) -> str:
-        """Read until the stream ends; return the time of the last line."""
-        last_time = since
+    def _first_attempt(self, replica: ReplicaId, pod: Pod) -> int:
+        """Return the first of a pod's attempts whose lines are shown."""
+        if self._selection.attempt is not None:
+            return self._selection.attempt
+        return _shown_attempt(self._connection, self._job, self._selection, replica, pod) or replica.attempt
+
+    def _is_too_late(self, line: LogLine) -> bool:
+        """Whether a line belongs to an attempt after the selected one."""
+        return self._selection.attempt is not None and line.attempt > self._selection.attempt
+
+    def _read_stream(
+        self, replica: ReplicaId, pod: Pod, last_line: LogLine | None, first_attempt: int
+    ) -> LogLine | None:
+        """Read what follows `last_line` until the stream ends, and return the new last line."""
+        since = "" if last_line is None else last_line.time
+        attempt = replica.attempt if last_line is None else last_line.attempt
         follow = state_of(replica, pod).started  # init containers are polled: a native sidecar never ends
         try:
             with _log(self._connection, replica, pod, follow=follow, since=since) as stream:
-                for line in _lines(replica, pod, stream):
-                    if line.time > since:
-                        self._lines.put(line)
-                        last_time = line.time
-                    if self._stopping.is_set():
+                for line in _lines(replica, pod, stream, attempt):
+                    if line.time <= since:
+                        continue
+                    last_line = line
+                    if self._stopping.is_set() or self._is_too_late(line):
                         break
+                    if line.attempt >= first_attempt:
+                        self._lines.put(line)
         except (Unreachable, Invalid):
             pass  # disconnected, or the container has not started; the caller retries
-        return last_time
+        return last_line
 
 
 def _key(replica: ReplicaId) -> Key:
@@ -261,15 +341,19 @@ def _log(
     return connection.stream(path, f"log of pod {meta['name']}", query=query, read_timeout=None)
 
 
-def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes]) -> Iterator[LogLine]:
+def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes], attempt: int = 0) -> Iterator[LogLine]:
+    """Parse a pod's log, which begins with lines of `attempt`, or else of the pod's first attempt."""
     init = state_of(replica, pod).init
+    attempt = attempt or replica.attempt
     for raw in stream:
         timestamp, _, text = raw.decode("utf-8", "replace").partition(" ")
+        if replica.role == "worker" and (new_attempt := _NEW_ATTEMPT.search(text)):
+            attempt = max(attempt, int(new_attempt[1]))
         yield LogLine(
             pod=pod["metadata"]["name"],
             role=replica.role,
             rank=replica.rank,
-            attempt=replica.attempt,
+            attempt=attempt,
             time=timestamp,
             text=text.rstrip("\r"),
             init_container=init,
@@ -278,7 +362,9 @@ def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes]) -> Iterator[Lo
 
 def _no_log_message(job: Job, pods: list[tuple[ReplicaId, Pod]], selection: Selection) -> str:
     waiting = []
-    for replica, pod in select_pods(pods, selection):
+    for replica, pod in select_pods(pods, selection, job):
+        if _container(replica, pod):  # it has a log, but of other attempts
+            continue
         state = state_of(replica, pod)
         problem = f" ({state.problem})" if state.problem else ""
         waiting.append(f"{pod['metadata']['name']} is {state.phase}{problem}")

@@ -1,4 +1,4 @@
-"""Reads the log of a DDP job's worker, from the job's volume if its pod has been deleted."""
+"""Reads the log of a DDP job's worker, from the job's volume if its pod is gone or runs a later attempt."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -9,9 +9,9 @@ from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.working_directory import saved_output_paths
 from backupsync_client.cluster.checkpoint_volume import parse_job, pod_with_checkpoints
 from backupsync_client.cluster.connection import Connection
-from backupsync_client.cluster.logs import Selection, read_logs
+from backupsync_client.cluster.logs import Selection, latest_attempt, read_logs
 from backupsync_client.cluster.pod_exec import CommandOutput
-from backupsync_client.cluster.pods import list_pods
+from backupsync_client.cluster.pods import Pod, list_pods
 from backupsync_client.cluster.types import Job, LogLine
 from backupsync_client.cluster.watch import find_job
 
@@ -25,15 +25,14 @@ for path in filter(os.path.exists, sys.argv[1:]):
 def read_worker_log(connection: Connection, job: Job, rank: int, selection: Selection) -> Iterator[LogLine]:
     """Yield the lines of one attempt. Raises NotFound if neither a pod nor the volume has them."""
     pods = dict(list_pods(connection, job.namespace, job.name, job.uid))
-    attempts = [replica.attempt for replica in pods if replica.role == "worker"]
-    attempts += [member.attempt for member in job.ranks]
-    latest = max([0, *attempts])
+    latest = latest_attempt(job) or max((pod.attempt for pod in pods if pod.role == "worker"), default=0)
     default_attempt = latest - 1 if selection.previous else latest
     worker = ReplicaId("worker", rank, selection.attempt or default_attempt)
     if 0 < worker.attempt <= latest:
         selection = Selection(role="worker", rank=rank, attempt=worker.attempt)
         ended = worker.attempt < latest or job.finished or job.suspend
-        deleted = worker not in pods or "deletionTimestamp" in pods[worker]["metadata"]
+        own_pods = [pod for replica, pod in pods.items() if _has_whole_log(job, worker, replica, pod)]
+        deleted = all("deletionTimestamp" in pod["metadata"] for pod in own_pods)
         saved = _saved_output(connection, job, worker) if ended and deleted else ""
         if saved:
             pod = pod_name(job.name, worker)
@@ -41,6 +40,14 @@ def read_worker_log(connection: Connection, job: Job, rank: int, selection: Sele
                 yield LogLine(pod=pod, role="worker", rank=rank, attempt=worker.attempt, time="", text=text)
             return
     yield from read_logs(connection, job, selection)
+
+
+def _has_whole_log(job: Job, worker: ReplicaId, replica: ReplicaId, pod: Pod) -> bool:
+    """Whether a pod's log has this attempt. The kubelet drops old lines if the pod has run later ones."""
+    is_current = any(
+        member.pod == pod["metadata"]["name"] for member in job.ranks if member.rank == worker.rank
+    )
+    return worker.attempt == latest_attempt(job) if is_current else replica == worker
 
 
 def _saved_output(connection: Connection, job: Job, worker: ReplicaId) -> str:

@@ -6,6 +6,7 @@ import pytest
 from message_facts import mentions
 
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.runtime.working_directory import NEW_ATTEMPT
 from backupsync_client.cluster import Invalid, NotFound
 from backupsync_client.cluster import logs as logs_module
 from backupsync_client.cluster.logs import Selection, pods_to_follow, select_pods
@@ -208,3 +209,50 @@ def test_a_pod_that_never_started_shows_the_log_of_its_init_container(client, fa
     (line,) = client.logs("digits", rank=0, follow=follow)
     assert (line.init_container, line.text) == ("fetch", "bucket not found")
     assert fake.asked("GET", "/log")[0].query["container"] == "fetch"
+
+
+@pytest.fixture
+def restarted_in_place(fake):
+    """A DDP job in attempt 3. Worker 0 has run all three in one pod, and has a replacement that waits."""
+    job = job_object("Running", ranks=[{"rank": 0, "attempt": 3, "pod": "digits-worker-0-1"}])
+    job["spec"] |= {"program": {"script": "train.py", "ddp": True}, "training": {}}
+    fake.put(JOB, job)
+    for attempt in (1, 4):
+        fake.put(pod_path(attempt=attempt), pod_object(attempt=attempt))
+    fake.write(pod_path(attempt=4), moment(9), "waiting")
+    for second, text in enumerate(["one", NEW_ATTEMPT % 2, "two", NEW_ATTEMPT % 3, "three"]):
+        fake.write(pod_path(), moment(second), text)
+
+
+@pytest.mark.usefixtures("restarted_in_place")
+@pytest.mark.parametrize("source", [{}, {"rank": 0}])
+@pytest.mark.parametrize(
+    ("selection", "attempt", "expected"),
+    [
+        ({}, 3, [NEW_ATTEMPT % 3, "three"]),
+        ({"attempt": 3}, 3, [NEW_ATTEMPT % 3, "three"]),
+        ({"previous": True}, 2, [NEW_ATTEMPT % 2, "two"]),
+        ({"attempt": 1}, 1, ["one"]),
+    ],
+)
+def test_the_attempts_in_one_pod_are_read_separately(client, source, selection, attempt, expected):
+    lines = list(client.logs("digits", **source, **selection))
+    assert (texts(lines), {line.attempt for line in lines}) == (expected, {attempt})
+
+
+@pytest.mark.usefixtures("restarted_in_place")
+def test_following_begins_with_the_latest_attempt_of_a_pod_and_goes_on_with_the_next(client, fake):
+    following = Following(client, rank=0)
+    following.until(NEW_ATTEMPT % 3, "three")
+    fake.write(pod_path(), moment(6), NEW_ATTEMPT % 4)
+    following.until(NEW_ATTEMPT % 3, "three", NEW_ATTEMPT % 4)
+    for attempt in (1, 4):
+        fake.end_log(pod_path(attempt=attempt))
+        fake.put(pod_path(attempt=attempt), pod_object(attempt=attempt, state="terminated"))
+    fake.put(JOB, job_object("Succeeded"))
+    following.end()
+
+
+@pytest.mark.usefixtures("restarted_in_place")
+def test_following_one_attempt_ends_with_it(client):
+    assert Following(client, rank=0, attempt=2).end() == [NEW_ATTEMPT % 2, "two"]
