@@ -131,9 +131,9 @@ def test_a_slow_pod_is_reported_and_under_enforce_replaced(ns: Namespace) -> Non
     job.patch(stragglers={"mode": "Enforce"})
     assert "replace worker 2" in message_of(job, "WorkersRestarted")
     assert resumed_at(job, attempt=2, total=REQUIRED + BACKUPS) >= 10
-    assert slow["spec"]["nodeName"] not in {
-        pod["spec"]["nodeName"] for pod in job.pods("worker") if alive(pod)
-    }
+    ranks = job.status["ranks"]
+    assert ranks[2]["node"] != slow["spec"]["nodeName"]
+    assert [rank["rank"] for rank in ranks if not rank["pod"].endswith("-1")] == [2]
     job.wait(lambda: job.has_event("StragglerReplaced") and job.has_event("StragglerRecovered"))
 
 

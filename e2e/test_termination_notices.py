@@ -39,27 +39,31 @@ def placeholders(job: Job) -> list[Object]:
 
 
 def assert_trains_without_room(job: Job, count: int) -> None:
-    """Wait until the scheduler has refused `count` placeholders, and check that no replica is disturbed."""
+    """Wait until the scheduler has refused `count` new pods, and check that no replica is disturbed."""
 
     def refused() -> int:
-        conditions = (c for pod in placeholders(job) for c in pod["status"].get("conditions", ()))
+        conditions = (
+            c for pod in job.api.list("pod", job.namespace) for c in pod["status"].get("conditions", ())
+        )
         return sum(condition.get("reason") == "Unschedulable" for condition in conditions)
 
-    replicas = [*job.pods("aggregator"), *job.pods("worker")]
+    def running() -> list[Object]:
+        pods = filter(alive, [*job.pods("aggregator"), *job.pods("worker")])
+        return [pod for pod in pods if pod["spec"].get("nodeName")]
+
+    replicas = running()
     job.wait(lambda: refused() == count)
     job.wait_for_more(20)
-    assert uids(filter(alive, [*job.pods("aggregator"), *job.pods("worker")])) == uids(replicas)
+    assert uids(running()) == uids(replicas)
 
 
 @contextmanager
-def cordoned_without_room(
-    ns: Namespace, faults: FaultInjector, job: Job, placeholder_count: int
-) -> Iterator[None]:
+def cordoned_without_room(ns: Namespace, faults: FaultInjector, job: Job, new_pods: int) -> Iterator[None]:
     """Cordon the victim while no other node takes pods, check that the job trains on, and then make room."""
     with ExitStack() as stack:
         with faults.tainted(faults.safe_node, "example.com/full"):
             stack.enter_context(cordoned(ns, faults.victim))
-            assert_trains_without_room(job, placeholder_count)
+            assert_trains_without_room(job, new_pods)
         yield
 
 
@@ -81,7 +85,7 @@ def test_an_aggregator_whose_node_is_cordoned_and_switched_off_loses_no_iteratio
     assert job.status["aggregator"]["node"] == victim
     workers = uids(job.pods("worker"))
 
-    with cordoned_without_room(ns, faults, job, placeholder_count=1):
+    with cordoned_without_room(ns, faults, job, new_pods=1):
         job.wait(lambda: (answer := job.answer()) and answer.epoch == 2 and answer.phase == "Training")
         faults.crash(victim, wait=False)
         job.wait_for_more(20)
@@ -116,7 +120,7 @@ def test_the_chief_and_the_shards_stay_while_their_aggregator_moves(
     assert faults.victim in message_of(job, "AggregatorMoved")
 
 
-@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted")
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted", "Unschedulable")
 def test_a_script_that_saves_leaves_a_cordoned_node_and_repeats_no_step(
     ns: Namespace, faults: FaultInjector
 ) -> None:
@@ -134,7 +138,7 @@ def test_a_script_that_saves_leaves_a_cordoned_node_and_repeats_no_step(
     assert leaving
     assert not any(DO_NOT_DISRUPT in pod["metadata"].get("annotations", {}) for pod in leaving)
 
-    with cordoned_without_room(ns, faults, job, placeholder_count=len(leaving) + 1):
+    with cordoned_without_room(ns, faults, job, new_pods=len(leaving) + 1):
         job.wait(lambda: job.live() == {(0, 2), (1, 2)} and job.has_event("AggregatorMoved"), timeout=300)
         job.wait_for_more(20)
 

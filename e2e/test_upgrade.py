@@ -5,15 +5,17 @@ from pathlib import Path
 import pytest
 
 from support.api import Object, name_of
+from support.ddp import resumed_at, training_job
 from support.job import attempt_of, uids
 from support.manifest import endless
 from support.namespace import Namespace
 from support.operator import Operator
 from support.previous_version import PreviousVersion
-from support.warning_events import LOST_AGGREGATOR
+from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 
 FIRST = "04bab85"
 """The oldest commit that CONTRIBUTING.md promises to support."""
+WITHOUT_RESTARTS_IN_PLACE = "e352ede8"
 
 
 @pytest.mark.full
@@ -60,6 +62,33 @@ def test_jobs_of_the_first_version_continue_under_the_current_operator(
         rests.patch(runPolicy={"suspend": False})
         rests.wait_until_succeeded()
         assert [ended.status[field] for field in kept] == reported
+    finally:
+        operator.restore()
+
+
+@pytest.mark.full
+@pytest.mark.needs_own_cluster
+@pytest.mark.timeout(1800)
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted")
+def test_a_ddp_job_whose_image_cannot_restart_in_place_keeps_running(
+    ns: Namespace, operator: Operator, tmp_path: Path
+) -> None:
+    past = PreviousVersion(WITHOUT_RESTARTS_IN_PLACE, tmp_path)
+    values = past.build()
+    try:
+        operator.install(*values, chart=past.chart)
+        operator.wait_until_ready()
+        job = training_job(ns, "old")
+        pods = uids(job.pods())
+
+        operator.install()
+        operator.wait_until_ready()
+        job.wait_for_more(20)
+        assert uids(job.pods()) == pods, "an upgrade replaces no pod"
+
+        ns.api.delete("pod", ns.name, "old-worker-1-1")
+        assert resumed_at(job, attempt=2) >= 10
+        assert [rank["pod"] for rank in job.status["ranks"]] == ["old-worker-0-2", "old-worker-1-2"]
     finally:
         operator.restore()
 

@@ -1,7 +1,8 @@
 """A plain loop that saves on SIGTERM and resumes in the middle of an epoch.
 
 Each rank appends its steps to `steps-RANK`. The loop ends at the step in the file `last-step`. While a file
-`pause-in-save` or `pause-in-evaluation` exists, rank 0 waits there.
+`pause-in-save` or `pause-in-evaluation` exists, rank 0 waits there. A file `crash-RANK` makes that rank raise
+once, and `/tmp/slow-RANK` slows it down.
 """
 
 import argparse
@@ -34,6 +35,8 @@ rank = dist.get_rank()
 torch.manual_seed(0)
 data = torch.randn(BATCH_SIZE * STEPS_PER_EPOCH * dist.get_world_size(), 8)
 model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh(), torch.nn.Linear(8, 8))
+slow_marker = Path(f"/tmp/slow-{rank}")
+model[1].register_forward_pre_hook(lambda *_: time.sleep(0.6 if slow_marker.exists() else 0))
 if options.kind == "ddp":
     model = DistributedDataParallel(model)
 elif options.kind == "fsdp":
@@ -75,6 +78,9 @@ def batches_from(step: int) -> Iterator[torch.Tensor]:
 
 
 def train_step(batch: torch.Tensor) -> None:
+    if Path(f"crash-{rank}").exists():
+        Path(f"crash-{rank}").unlink()
+        raise RuntimeError("a passing error")
     optimizer.zero_grad()
     for index, part in enumerate(batch.chunk(options.micro_batches), 1):
         accumulates = options.kind == "ddp" and index < options.micro_batches

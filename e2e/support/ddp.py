@@ -45,7 +45,7 @@ def resumed_at(job: Job, attempt: int, total: int = 2) -> int:
     """Wait until all workers of this attempt train, and return the step from which the script resumed."""
     job.wait(lambda: job.live() == {(rank, attempt) for rank in range(total)}, timeout=300)
     job.wait_for_more()
-    log = job.api.kubectl("--namespace", job.namespace, "logs", f"{job.name}-worker-0-{attempt}")
-    found = re.search(r"resuming from step (\d+)", log)
-    assert found is not None, log
-    return int(found[1])
+    log = job.api.kubectl("--namespace", job.namespace, "logs", job.status["ranks"][0]["pod"])
+    found = re.findall(r"resuming from step (\d+)", log)  # the pod may have run earlier attempts
+    assert found, log
+    return int(found[-1])
