@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster]
 
 GPU = "example.com/gpu"
 LOOP: dict[str, Any] = {
-    "program": {"module": "stopped_loop", "argv": None, "savesOnSigterm": True},
+    "program": {"module": "stopped_loop", "argv": ["--keep-buckets"], "savesOnSigterm": True},
     "aggregation": {"workers": 3, "backupWorkers": 0},
 }
 REPLACES_QUICKLY = RULE | {"slow": {"ratio": 1.8, "floorSeconds": 0.3}, "breaker": {"slowdown": 100}}

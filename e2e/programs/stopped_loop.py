@@ -28,6 +28,7 @@ FULL = StateDictOptions(full_state_dict=True)
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind", choices=["ddp", "fsdp", "manual"], default="ddp")
 parser.add_argument("--micro-batches", type=int, default=1)
+parser.add_argument("--keep-buckets", action="store_true")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -38,7 +39,8 @@ model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh(), torch.nn.Lin
 slow_marker = Path(f"/tmp/slow-{rank}")
 model[1].register_forward_pre_hook(lambda *_: time.sleep(0.6 if slow_marker.exists() else 0))
 if options.kind == "ddp":
-    model = DistributedDataParallel(model)
+    # Otherwise DDP rebuilds its buckets after the first step, which changes the rounding with three ranks.
+    model = DistributedDataParallel(model, find_unused_parameters=options.keep_buckets)
 elif options.kind == "fsdp":
     fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
