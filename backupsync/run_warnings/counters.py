@@ -195,9 +195,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             case Regrouped() if line.finished_before:
                 self.regrouped_batches += self.applied_batches * (line.finished / line.finished_before - 1)
             case Resumed():
-                self.noticed.pop(
-                    reasons.NO_BEST_MODEL, None
-                )  # the job's next end repeats it if it still holds
+                # The job's next end repeats this warning if it still holds.
+                self.noticed.pop(reasons.NO_BEST_MODEL, None)
             case Unsaved():
                 self.unsaved += 1
                 self.unsaved_last = line.error

@@ -76,10 +76,8 @@ def _is_earlier(other: Object, job: Object) -> bool:
 def _check_job_has_ended(cache: InformerCache, other: Object, earlier_uid: str) -> None:
     meta = other["metadata"]
     key = Key(meta["namespace"], meta["name"])
-    if other["status"].get("state") not in (
-        "Succeeded",
-        "Failed",
-    ):  # a suspended job may be resumed at any time
+    # A suspended job may be resumed at any time.
+    if other["status"].get("state") not in ("Succeeded", "Failed"):
         raise Invalid(
             409,
             reasons.EARLIER_JOB_TRAINS,
