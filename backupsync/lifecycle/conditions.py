@@ -204,7 +204,10 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     silent = stopped_responding(draft)
     if silent or not briefly_silent(draft):
         alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
-        message = "; ".join(filter(None, (f"all {total} workers have started", alone, pending_text)))
+        started = f"all {total} workers have started"
+        if (downtime := draft.status.group.downtime) is not None and agg is not None:
+            started += f" again, but have not completed an iteration yet; cause: {downtime.cause}"
+        message = "; ".join(filter(None, (started, alone, pending_text)))
         draft.condition("Ready", "True", reasons.TRAINING, message)
 
 

@@ -62,10 +62,8 @@ def test_the_ranks_may_start_in_the_plan_that_sees_all_of_them_gone():
     world = training_job()
     world.crash(1)
     world.reconcile()
-    assert (world.aggregator.desired.members[0].attempt, world.aggregator.desired.group.may_start) == (
-        2,
-        True,
-    )
+    desired = world.aggregator.desired
+    assert (desired.members[0].attempt, desired.group.may_start) == (2, True)
 
 
 def test_the_events_give_the_cause_the_node_and_the_time_without_training():
@@ -74,8 +72,11 @@ def test_the_events_give_the_cause_the_node_and_the_time_without_training():
     world.reconcile()
     world.now += 42
     world.obey()
+    world.reconcile()
+    assert mentions(world.condition("Ready").message, "not completed an iteration", "raised ValueError")
     world.train()
     world.reconcile()
+    assert world.condition("Ready").message == "all 3 workers have started"
     assert mentions(message(world, "WorkersRestarted"), "all pods stay", "worker 1 (attempt 1) on node n1")
     assert mentions(message(world, "TrainingResumed"), "42", "node n1", "rank 1 raised ValueError")
     assert job_time(world.status).restart_seconds == 42
