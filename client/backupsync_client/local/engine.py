@@ -15,6 +15,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
 from backupsync.lifecycle.aggregator import overdue_seconds
+from backupsync.lifecycle.ddp.supervisors import attempt_id
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.types import (
     Action,
@@ -362,6 +363,9 @@ def _key(directory: JobDirectory) -> bytes:
 
 def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:
     assert replica.exit is not None
+    if is_ddp:  # the process may have run later attempts
+        attempts = (attempt_id(member) for member in status.members if member.id == replica.id)
+        replica = structs.replace(replica, id=next(attempts, replica.id))
     if (failure := parse_rank_failure(replica.message)) is not None:
         # All ranks fail together, and the planner shows the traceback of the first.
         if failure.timed_out:

@@ -92,9 +92,13 @@ def explain_status(status: JobStatus, rule: AppliedRule | None = None) -> Iterat
         histories.append(("the chief", status.chief.history))
     for who, history in histories:
         if history.crashes_total:
-            yield (
-                f"{who}: {format_count(history.crashes_total, 'crash')}, {history.crashes} "
-                f"counted toward backoffLimit; started {format_count(history.attempts, 'time')}"
-            )
+            crashes = format_count(history.crashes_total, "crash")
+            counted = f", {history.crashes} counted toward backoffLimit" if history.crashes else ""
+            yield f"{who}: {crashes}{counted}; started {format_count(history.attempts, 'time')}"
+    if status.group.restarts:
+        yield (
+            f"{format_count(status.group.restarts, 'restart')} of all workers counted toward backoffLimit; "
+            "`backupsync events` gives the causes"
+        )
     if status.aggregator.history.crashes:
         yield f"the aggregator has had {format_count(status.aggregator.history.crashes, 'crash')} in a row"
