@@ -76,7 +76,12 @@ def _log_file(
         elif previous:
             source += " (previous attempt)"
         hint = f"ranks with a log: {_indexes_with_logs(directory, 'worker')}"
-        if role == "chief" and not directory.read_job().spec.has_chief:
+        if role == "worker" and index in _indexes_with_logs(directory, role):
+            attempts = {int(path.name.split("-")[2]) for path in directory.logs.glob(f"{stem}*.log")}
+            hint = f"its attempts with a log: {sorted(attempts)}"
+        elif role == "aggregator":
+            hint = f"for a worker's output, pass --rank; {hint}"
+        elif role == "chief" and not directory.read_job().spec.has_chief:
             hint = "the job has no chief; for a worker's output, pass --rank 0"
         elif role == "shard":
             shards = _indexes_with_logs(directory, role)

@@ -244,6 +244,9 @@ def test_logs_are_those_of_the_newest_attempt_of_a_rank(call, home):
     result = call("logs", "digits", "--rank", "7", "--local")
     assert result.exit_code == 2
     assert "ranks with a log: [0]" in result.stderr
+    missing_attempt = call("logs", "digits", "--rank", "0", "--attempt", "3", "--local")
+    assert "its attempts with a log: [1, 2]" in missing_attempt.stderr
+    assert "pass --rank" in call("logs", "digits", "--previous", "--local").stderr
     assert call("logs", "digits", "--rank", "0", "--attempt", "1", "--local").stdout == "old\n"
     assert call("logs", "digits", "--rank", "0", "--previous", "--local").stdout == "old\n"
     result = call("logs", "digits", "--rank", "0", "--attempt", "3", "--local")
