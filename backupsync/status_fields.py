@@ -195,7 +195,7 @@ class Member(WorkerMetrics, frozen=True, kw_only=True):
     """The worker at one rank: its pod and its failure history."""
 
     attempt: int = 0
-    """Number of workers created for this rank so far. The current pod is named JOB-worker-RANK-ATTEMPT."""
+    """Number of times that this rank's worker has started. A pod is named after its first attempt."""
     pod: str = ""
     """Name of the worker's pod."""
     node: str = ""

@@ -22,7 +22,7 @@ OWN_DIRECTORY: Final = ".backupsync"
 """Marks a working directory. The aggregator writes its trace there if it can mount the volume."""
 MAX_LINKS: Final = 2000
 """A subdirectory that would exceed this total, such as a dataset, becomes a single link."""
-NEW_ATTEMPT: Final = "the ranks of attempt %d start in this pod"
+NEW_ATTEMPT: Final = "this worker starts the ranks of attempt %d"
 """The line in a DDP worker's output that separates the attempts that its pod has run."""
 
 _log = logging.getLogger(__name__)

@@ -2976,7 +2976,8 @@ spec:
                       format: int64
                     attempt:
                       description: >-
-                        Number of workers created for this rank so far. The current pod is named JOB-worker-RANK-ATTEMPT.
+                        Number of times that this rank's worker has started. A pod is named after its
+                        first attempt.
                       type: integer
                       format: int64
                     pod:

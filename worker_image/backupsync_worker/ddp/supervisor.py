@@ -162,7 +162,7 @@ class Supervisor:
             # After an out-of-memory kill, the container runtime reports one however the container ends.
             if code == Exit.SUCCESS or self._is_terminated or self._has_run_out_of_memory():
                 return None
-            _log.info("the ranks have ended; this worker waits until the job restarts them")
+            _log.info("the ranks have ended; this worker waits in case the job restarts them")
             return self._await_next_attempt(link)
 
     def _has_run_out_of_memory(self) -> bool:

@@ -152,8 +152,8 @@ def run(
     `backupsync init --template program` writes an example, which `backupsync run job.yaml` trains.
 
     A torchrun script needs no manifest: `backupsync run --ddp --standalone --workers 7 --backup-workers 1
-    train.py --lr 3e-4`. Ctrl-C sends it SIGINT, or SIGTERM without --standalone, and the job resumes only
-    with --script-resumes.
+    train.py --lr 3e-4`. Ctrl-C sends it SIGINT, or SIGTERM with --script-saves-on-sigterm or without
+    --standalone. The job resumes only with --script-resumes.
 
     A script without --ddp saves its own checkpoints, and the same command resumes it after Ctrl-C. With other
     arguments, or after the script has ended, it starts a new run.
