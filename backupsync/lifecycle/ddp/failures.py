@@ -171,12 +171,11 @@ def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
         worker = attempt_id(unanswering[0])
         message = f"{_describe_worker(draft, worker)} does not answer"
         return _Failure(worker, message, hung=True, counts=False, silent=tuple(m.rank for m in unanswering))
+    if not draft.status.begun or relaying_aggregator(draft) is None:
+        return None
     limit = draft.spec.run_policy.pending_deadline_seconds
-    if (
-        not draft.status.begun
-        or relaying_aggregator(draft) is None
-        or draft.waits_until(group.started_at + limit)
-    ):
+    # The script may only be evaluating for a long time, so this must not fail the job.
+    if why_no_restart(draft, counts=False) or draft.waits_until(group.started_at + limit):
         return None
     message = (
         f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "

@@ -237,6 +237,14 @@ def test_all_pods_are_replaced_if_the_restarted_ranks_never_train():
     assert "pendingDeadlineSeconds (500)" in message(world, "WorkersRestarted")
 
 
+def test_without_a_restart_left_the_ranks_may_take_any_time_for_their_first_iteration():
+    world = training_job(pendingDeadlineSeconds=500, backoffLimit=1)
+    world.crash(1)
+    world.evaluating = True
+    world.run_for(2500)
+    assert (world.status.phase, world.running_attempts()) == ("Running", [2, 2, 2])
+
+
 def test_a_restart_waits_for_a_new_aggregator_and_then_replaces_all_pods():
     world = training_job(backoffLimit=0)
     world.stuck["aggregator", 0] = ("Unschedulable", "no room")
