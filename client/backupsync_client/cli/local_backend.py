@@ -69,6 +69,8 @@ def _log_file(
     stem = f"{role}-" if index is None else f"{role}-{index}-"
     pattern = f"{stem}*.log" if attempt is None else f"{stem}{attempt}[-.]*"
     logs = sorted(directory.logs.glob(pattern), key=lambda path: path.stat().st_mtime_ns)
+    if role == "worker" and index is not None and attempt is None:
+        logs = _without_replacements(directory, index, logs)
     if len(logs) < (2 if previous else 1):
         source = f"the {role}" if index is None else f"{role} {index}"
         if attempt is not None:
@@ -77,7 +79,7 @@ def _log_file(
             source += " (previous attempt)"
         hint = f"ranks with a log: {_indexes_with_logs(directory, 'worker')}"
         if role == "worker" and index in _indexes_with_logs(directory, role):
-            attempts = {int(path.name.split("-")[2]) for path in directory.logs.glob(f"{stem}*.log")}
+            attempts = set(map(_attempt_of, directory.logs.glob(f"{stem}*.log")))
             hint = f"its attempts with a log: {sorted(attempts)}"
         elif role == "aggregator":
             hint = f"for a worker's output, pass --rank; {hint}"
@@ -88,6 +90,19 @@ def _log_file(
             hint = f"shards with a log: {shards}" if shards else "the job has run no shards"
         raise BackupSyncError(f"job {directory.name}: {source} has no log; {hint}")
     return logs[-2] if previous else logs[-1]
+
+
+def _without_replacements(directory: JobDirectory, rank: int, logs: list[Path]) -> list[Path]:
+    """Drop the logs of DDP workers that are waiting to take over, or were withdrawn before they did."""
+    current = [member.attempt for member in directory.read_status().members if member.rank == rank]
+    if not current or not directory.read_job().spec.is_ddp:
+        return logs
+    latest_by_attempt = {_attempt_of(path): path for path in logs}
+    return [latest_by_attempt[attempt] for attempt in sorted(latest_by_attempt) if attempt <= current[0]]
+
+
+def _attempt_of(worker_log: Path) -> int:
+    return int(worker_log.name.split("-")[2])
 
 
 def _indexes_with_logs(directory: JobDirectory, role: Role) -> list[int]:

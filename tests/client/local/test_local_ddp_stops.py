@@ -167,6 +167,8 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
     assert agents(job) == workers
     assert [daemon.is_running() for daemon in daemons] == [False, False]
     assert mentions(job.output, "restart 1 of at most 6", "worker 1 (attempt 1)", "a passing error")
+    (log,) = job.directory.glob("**/worker-1-2-0.log")
+    log.with_name("worker-1-3-0.log").write_text("the output of a replacement that has not taken over")
     for rank in "01":
         latest = job.call("logs", job.name, "--local", "--rank", rank).stdout
         assert ("checkpoint: True" in latest, "checkpoint: False" in latest) == (True, False)
@@ -176,7 +178,8 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
     assert job.finish() == 0, job.explain()
     assert "worker 1 (attempt 2) exited with code 0" in job.call("events", job.name, "--local").stdout
     explanation = job.call("explain", job.name, "--local").stdout
-    assert mentions(explanation, "worker 1: 1 crash; started 2 times", "1 restart of all workers")
+    assert "worker 1: 1 crash; started 2 times" in explanation
+    assert "1 restart of all workers" in explanation
     for path in job.directory.glob("daemon-*"):
         assert not psutil.pid_exists(int(path.name.split("-")[1])), "nor do they outlive the job"
 
