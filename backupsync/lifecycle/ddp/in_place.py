@@ -98,6 +98,8 @@ def _replace_lost_pods(draft: PlanBuilder) -> None:
             what = "does not answer"
             silent_nodes.append(node)
         message = f"worker {member.rank} gets a new pod too, because its pod{on_node(node)} {what}"
+        if not draft.observed.pods:
+            message = f"worker {member.rank} gets a new process, because its current one {what}"
         draft.emit_event("Normal", reasons.PODS_REPLACED, message)
     if leaving:
         assign_pods(
