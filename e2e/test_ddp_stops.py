@@ -62,7 +62,8 @@ def test_a_drain_costs_a_trainer_no_step(ns: Namespace, faults: FaultInjector) -
     try:
         ours = f"--pod-selector=backupsync.dev/job={job.name}"
         ns.api.kubectl("drain", victim, ours, "--delete-emptydir-data", "--timeout=180s")
-        job.wait(lambda: job.live() == {(0, 2), (1, 2)}, timeout=300)
+        # The eviction may come before the new pod has a node. That pod and its number are then given up.
+        job.wait(lambda: job.live() in ({(0, 2), (1, 2)}, {(0, 3), (1, 3)}), timeout=300)
     finally:
         ns.api.kubectl("uncordon", victim)
 
