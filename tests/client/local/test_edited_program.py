@@ -63,7 +63,7 @@ def test_a_replacement_that_cannot_load_the_program_joins_once_that_is_corrected
     program.write_text(TINY)
     job.wait(lambda: not job.status.remarks)
     assert (job.status.phase, job.status.ranks[0].attempts) == ("Running", 1)
-    assert [member.state for member in job.status.progress.members] == ["Live", "Live"]
+    assert [member.rank for member in job.status.progress.members if member.state == "Live"] == [0, 1]
 
 
 def publish(volume: Path, version: str, files: dict[str, str]) -> None:
