@@ -92,7 +92,13 @@ def test_on_a_full_cluster_neither_a_crash_nor_a_straggler_gives_a_gpu_away(
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.allow_warnings(*LOST_WORKER, *SLOW_WORKER, "WorkersRestarted", "StragglerFollowsRank")
+@pytest.mark.allow_warnings(
+    *LOST_WORKER,
+    *SLOW_WORKER,
+    "WorkersRestarted",
+    "StragglerFollowsRank",
+    "SettingHasNoEffect",  # the faults use up backoffLimit, so Enforce can no longer act
+)
 def test_ten_crashes_evictions_and_replacements_leave_the_weights_of_an_undisturbed_run(
     ns: Namespace,
 ) -> None:
