@@ -63,15 +63,21 @@ class Supervisors:
     def drop_silent(self, now: float) -> None:
         """Forget the supervisors that have not been heard for the timeout."""
         since = now - self._timeout_seconds
-        self._by_route = {route: one for route, one in self._by_route.items() if one.heard_at > since}
+        self._by_route = {
+            route: supervisor for route, supervisor in self._by_route.items() if supervisor.heard_at > since
+        }
 
     def statuses(self) -> tuple[SupervisorStatus, ...]:
         """Return the latest reports, ordered by rank and pod."""
-        ordered = sorted(self._by_route.values(), key=lambda one: (one.rank, one.pod_attempt))
+        ordered = sorted(
+            self._by_route.values(), key=lambda supervisor: (supervisor.rank, supervisor.pod_attempt)
+        )
         return tuple(
-            SupervisorStatus(rank=one.rank, pod_attempt=one.pod_attempt, **structs.asdict(one.state))
-            for one in ordered
-            if one.state is not None
+            SupervisorStatus(
+                rank=supervisor.rank, pod_attempt=supervisor.pod_attempt, **structs.asdict(supervisor.state)
+            )
+            for supervisor in ordered
+            if supervisor.state is not None
         )
 
     def command(self, route: bytes, iteration_seconds: float) -> wire.Command | None:
@@ -100,5 +106,9 @@ class Supervisors:
     def _has_old_ranks(self) -> bool:
         """Whether a member has started an earlier attempt after the report that the planner has seen."""
         pods = set(enumerate(self.desired.pods if self.desired else ()))
-        states = (one.state for one in self._by_route.values() if (one.rank, one.pod_attempt) in pods)
+        states = (
+            supervisor.state
+            for supervisor in self._by_route.values()
+            if (supervisor.rank, supervisor.pod_attempt) in pods
+        )
         return any(state and state.phase != "Waiting" and state.attempt < self.attempt for state in states)
