@@ -35,8 +35,8 @@ demo-stragglers: $(DEMO_SETUP) ## Watch two slow workers being detected and repl
 	$(BIN)/python examples/stragglers/demo.py --out out/stragglers
 
 test: SUITE := fast ## Run the fast tests, with one real job of each kind (under five minutes)
-test-integration: SUITE = integration $(IN_SHARD) ## Run the other tests that start processes or use a training framework (SHARD=COMMIT runs one in four)
-test-slow: SUITE = slow $(IN_SHARD) ## Run the slow and the parity tests (SHARD=COMMIT runs one in sixteen)
+test-integration: SUITE = integration $(IN_SHARD) ## Run the other tests that start processes or use a training framework (SHARD=COMMIT runs one in 8)
+test-slow: SUITE = slow $(IN_SHARD) ## Run the slow and the parity tests (SHARD=COMMIT runs one in 32)
 
 test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.

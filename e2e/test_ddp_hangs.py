@@ -43,6 +43,7 @@ def wait_for_restart(job: Job, silent: int, capsys: pytest.CaptureFixture[str]) 
         print(f"\nrestart after {decided:.0f} s, new pods after {time.monotonic() - began:.0f} s")
 
 
+@pytest.mark.full
 @pytest.mark.allow_warnings(*SLOW_WORKER, *SILENT_WORKER)
 def test_an_fsdp_job_has_its_slow_pod_replaced_and_recovers_from_a_frozen_one(
     ns: Namespace, cli: Cli, faults: FaultInjector, capsys: pytest.CaptureFixture[str]

@@ -96,6 +96,7 @@ def lose_pod(ns: Namespace, pod: str) -> None:
     ns.api.delete("pod", ns.name, pod)
 
 
+@pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_CHIEF, "WorkersRestarted")
 @pytest.mark.parametrize(("kind", "lost"), [("chief", "train-chief-1"), ("ddp", "train-worker-0-1")])
 def test_a_project_of_50_mb_survives_a_lost_pod(ns: Namespace, cli: Cli, kind: str, lost: str) -> None:

@@ -77,6 +77,7 @@ def test_the_packaged_chart_installs_without_values(
     train(ns, tmp_path, "program", "--set", "training.iterations=20")
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("uninstalled")
 def test_install_yaml_installs_without_helm(
     ns: Namespace, operator: Operator, dist: Path, tmp_path: Path

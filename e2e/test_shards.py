@@ -112,6 +112,7 @@ def failover_job(ns: Namespace, safe: str, victim: str, *, chief: bool) -> Job:
     return ns.start(name, manifest)
 
 
+@pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings(*LOST_NODE)
 def test_a_power_cut_costs_no_iteration_with_mirrors_or_a_chief(ns: Namespace, faults: FaultInjector) -> None:

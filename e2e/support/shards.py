@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-SHARDS: Final = 20
+SHARDS: Final = 40
 UNKNOWN_SECONDS: Final = 60.0
 """The assumed duration of a test that has not been measured."""
 KUEUE_TESTS: Final = "test_kueue.py"

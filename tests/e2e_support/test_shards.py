@@ -4,7 +4,7 @@ import hashlib
 
 from support.shards import KUEUE_TESTS, SHARDS, partition, shard_index
 
-SECONDS = {f"test_{n}.py::test": 10.0 + n % 70 for n in range(150)}
+SECONDS = {f"test_{n}.py::test": 10.0 + n % 70 for n in range(10 * SHARDS)}
 
 
 def test_every_test_is_in_exactly_one_shard():
@@ -26,6 +26,6 @@ def test_only_one_shard_needs_kueue():
 
 
 def test_commits_and_numbers_select_every_shard():
-    commits = [hashlib.sha1(str(n).encode()).hexdigest() for n in range(200)]
+    commits = [hashlib.sha1(str(n).encode()).hexdigest() for n in range(20 * SHARDS)]
     assert set(map(shard_index, commits)) == set(range(SHARDS))
     assert all(shard_index(str(n)) == n for n in range(SHARDS))

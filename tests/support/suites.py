@@ -20,8 +20,8 @@ FOLDERS = {
 """The folders that need other programs or large imports. The fast suite does not even collect them."""
 JOB_FIXTURES = {"jobs", "module_jobs"}
 SLOW_MARKERS = {"slow", "parity"}
-SHARDS = 16
-INTEGRATION_SHARDS = 4
+SHARDS = 32
+INTEGRATION_SHARDS = 8
 """With these shares, `.ci/run` ends well within its 90 minutes also on a slow machine with two cores."""
 
 
