@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from backupsync.kube import names
+from support.cli import Cli
 from support.ddp import ddp_manifest, message_of
 from support.fault_injection import FaultInjector
 from support.job import alive
@@ -32,7 +33,7 @@ def install_transformers(directory: Path) -> None:
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings(*LOST_NODE, *LOST_AGGREGATOR, "WorkersRestarted")
-def test_a_drain_costs_a_trainer_no_step(ns: Namespace, faults: FaultInjector) -> None:
+def test_a_drain_costs_a_trainer_no_step(ns: Namespace, cli: Cli, faults: FaultInjector) -> None:
     victim = faults.victim
     environment = [
         {"name": "PYTHONPATH", "value": f"{names.CHECKPOINT_DIRECTORY}/packages"},
@@ -74,3 +75,6 @@ def test_a_drain_costs_a_trainer_no_step(ns: Namespace, faults: FaultInjector) -
         assert steps(rank)[: saved_step + 5] == list(range(1, saved_step + 6))
     assert victim not in {pod["spec"]["nodeName"] for pod in job.pods("worker") if alive(pod)}
     assert "does not count against backoffLimit" in message_of(job, "WorkersRestarted")
+    for rank in "01":
+        previous = cli("logs", job.name, "--rank", rank, "--previous").out
+        assert previous == cli("logs", job.name, "--rank", rank, "--attempt", "1").out != ""

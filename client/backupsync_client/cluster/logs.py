@@ -147,6 +147,8 @@ def _shown_attempt(
         attempts = {line.attempt for line in _lines(replica, pod, stream)}
     if wanted == latest_attempt(job):  # it may not have started, or the kubelet has dropped its first lines
         return max(attempts, default=replica.attempt)
+    if selection.previous:  # a restart can skip a number
+        return max((attempt for attempt in attempts if attempt <= wanted), default=0)
     return wanted if wanted in attempts else 0
 
 

@@ -1,6 +1,6 @@
 """Reads the log of a DDP job's worker, from the job's volume if its pod is gone or runs a later attempt."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from backupsync.kube.checkpoint_storage import can_share, checkpoint_location, run_uid
@@ -29,15 +29,16 @@ def read_worker_log(connection: Connection, job: Job, rank: int, selection: Sele
     default_attempt = latest - 1 if selection.previous else latest
     worker = ReplicaId("worker", rank, selection.attempt or default_attempt)
     if 0 < worker.attempt <= latest:
-        selection = Selection(role="worker", rank=rank, attempt=worker.attempt)
+        if not (selection.previous and latest_attempt(job)):
+            selection = Selection(role="worker", rank=rank, attempt=worker.attempt)
         ended = worker.attempt < latest or job.finished or job.suspend
         own_pods = [pod for replica, pod in pods.items() if _has_whole_log(job, worker, replica, pod)]
         deleted = all("deletionTimestamp" in pod["metadata"] for pod in own_pods)
-        saved = _saved_output(connection, job, worker) if ended and deleted else ""
+        # A restart can skip a number.
+        attempts = range(worker.attempt, 0, -1) if selection.previous else [worker.attempt]
+        saved = _saved_lines(connection, job, rank, attempts) if ended and deleted else []
         if saved:
-            pod = pod_name(job.name, worker)
-            for text in saved.removesuffix("\n").split("\n"):
-                yield LogLine(pod=pod, role="worker", rank=rank, attempt=worker.attempt, time="", text=text)
+            yield from saved
             return
     yield from read_logs(connection, job, selection)
 
@@ -50,19 +51,30 @@ def _has_whole_log(job: Job, worker: ReplicaId, replica: ReplicaId, pod: Pod) ->
     return worker.attempt == latest_attempt(job) if is_current else replica == worker
 
 
-def _saved_output(connection: Connection, job: Job, worker: ReplicaId) -> str:
+def _saved_lines(connection: Connection, job: Job, rank: int, attempts: Iterable[int]) -> list[LogLine]:
+    """Return the lines of the first of these attempts that has left any on the volume."""
     if (resource := find_job(connection, job.name)) is None:
-        return ""
+        return []
     parsed = parse_job(resource)
     uid = run_uid(resource)
     place = checkpoint_location(parsed, uid)
-    if not place.durable or (worker.rank and not can_share(parsed, place, "worker")):
-        return ""
-    paths = saved_output_paths(place.directory, uid, worker.rank, worker.attempt)
-    with (
-        pod_with_checkpoints(connection, resource, place, None) as reader,
-        CommandOutput(connection, job.namespace, *reader, ["python3", "-c", _PRINT_FILES, *paths]) as output,
-    ):
-        saved = output.read() or b""
-        output.finish()
-    return saved.decode(errors="replace")
+    if not place.durable or (rank and not can_share(parsed, place, "worker")):
+        return []
+    with pod_with_checkpoints(connection, resource, place, None) as reader:
+        for attempt in attempts:
+            command = [
+                "python3",
+                "-c",
+                _PRINT_FILES,
+                *saved_output_paths(place.directory, uid, rank, attempt),
+            ]
+            with CommandOutput(connection, job.namespace, *reader, command) as output:
+                saved = output.read()
+                output.finish()
+            if saved:
+                pod = pod_name(job.name, ReplicaId("worker", rank, attempt))
+                return [
+                    LogLine(pod=pod, role="worker", rank=rank, attempt=attempt, time="", text=text)
+                    for text in saved.decode(errors="replace").removesuffix("\n").split("\n")
+                ]
+    return []

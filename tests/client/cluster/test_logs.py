@@ -241,6 +241,17 @@ def test_the_attempts_in_one_pod_are_read_separately(client, source, selection, 
 
 
 @pytest.mark.usefixtures("restarted_in_place")
+@pytest.mark.parametrize("source", [{}, {"rank": 0}])
+def test_the_previous_attempt_is_the_last_that_ran_if_a_restart_has_skipped_a_number(client, fake, source):
+    job = job_object("Running", ranks=[{"rank": 0, "attempt": 5, "pod": "digits-worker-0-1"}])
+    job["spec"] |= {"program": {"script": "train.py", "ddp": True}, "training": {}}
+    fake.put(JOB, job)
+    fake.remove(pod_path(attempt=4))
+    fake.write(pod_path(), moment(6), NEW_ATTEMPT % 5)
+    assert texts(client.logs("digits", **source, previous=True)) == [NEW_ATTEMPT % 3, "three"]
+
+
+@pytest.mark.usefixtures("restarted_in_place")
 def test_following_begins_with_the_latest_attempt_of_a_pod_and_goes_on_with_the_next(client, fake):
     following = Following(client, rank=0)
     following.until(NEW_ATTEMPT % 3, "three")
