@@ -113,7 +113,7 @@ class _ChiefJob(_ScriptJob):
 class _DdpJob(_ScriptJob):
     description = "is a DDP job"
     before_first_step = "waiting for the script's first training step"
-    logs_hint = "for the output of all ranks: backupsync logs {job} --local --all"
+    logs_hint = "for the output of all ranks: backupsync logs {job} {place} --all"
 
     def __init__(self, spec: JobSpec) -> None:
         super().__init__(spec)

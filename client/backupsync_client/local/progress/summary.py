@@ -46,6 +46,8 @@ class RunSummary(Struct, frozen=True, kw_only=True):
     logs: str
     go_on: str
     """Tells the user how to resume a job that was stopped."""
+    place: str = "--local"
+    """The option with which other commands find the job."""
 
 
 def render_summary(summary: RunSummary) -> RenderableType:
@@ -215,7 +217,7 @@ def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
         yield "trace", summary.trace
     yield "logs", summary.logs
     if hint := kind_of(summary.job.spec).logs_hint:
-        yield "", hint.format(job=summary.job.metadata.name)
+        yield "", hint.format(job=summary.job.metadata.name, place=summary.place)
 
 
 def _model_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
