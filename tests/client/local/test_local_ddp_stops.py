@@ -31,6 +31,17 @@ while not signals:
     time.sleep(0.01)
 pathlib.Path("saved").write_text(str(step))
 """
+FAILS_AFTER_TRAINING = """
+import os, time, torch, torch.distributed as dist
+
+has_trained = os.path.exists("enough")
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+while not os.path.exists("enough"):
+    model(torch.ones(1)).backward()
+    time.sleep(0.01)
+assert has_trained, "the export fails once"
+"""
 JOINS = """
 import itertools, pathlib, signal, time, torch, torch.distributed as dist
 
@@ -183,6 +194,14 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
     assert "1 restart of all workers" in explanation
     for path in job.directory.glob("daemon-*"):
         assert not psutil.pid_exists(int(path.name.split("-")[1])), "nor do they outlive the job"
+
+
+def test_a_restart_after_the_last_step_does_not_warn_that_ddp_is_unused(job):
+    start(job, FAILS_AFTER_TRAINING)
+    job.wait(lambda: job.status.begun)
+    (job.directory / "enough").touch()
+    assert job.finish() == 0, job.explain()
+    assert ("WorkersRestarted" in job.output, "DdpNotUsed" in job.output) == (True, False)
 
 
 @pytest.mark.slow

@@ -78,6 +78,7 @@ class Rank:
         backups: int,
         node: str,
         prints: bool = True,
+        is_restart: bool = False,
         on_step_end: Callable[[int], None] | None = None,
     ) -> None:
         Rank.current = self
@@ -91,6 +92,7 @@ class Rank:
         self.hooks: Hooks | None = None
         self._prints = prints
         """Whether this rank prints the warnings that have no aggregator to go to."""
+        self._is_restart = is_restart
         self._plain_passes = 0
         self._collectives: int | None = None
         self._has_checked_torch = False
@@ -201,7 +203,8 @@ class Rank:
                 self.hooks.steps.end_if_due()
             self.hooks.reporter.timer.close()
         observed = self.hooks is not None and self.hooks.reporter.iteration and not self.backups
-        if finished and self._plain_passes < _PLAIN_PASSES and not observed:
+        had_no_step_left = self._is_restart and not self._plain_passes
+        if finished and self._plain_passes < _PLAIN_PASSES and not (observed or had_no_step_left):
             self._check_use()
         self.connection.send(self.monitor.last_heartbeat())
         self.connection.say_goodbye(finished=finished, prints=self._prints)
@@ -240,6 +243,7 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
         backups=aggregation.backup_workers,
         node=os.environ.get(NODE_VARIABLE, ""),
         prints=rank == 0,
+        is_restart=launch.attempt > 1,
         on_step_end=end_step,
     )
     stop.listen(this_rank.activity, on_request=this_rank.stop_connecting)
