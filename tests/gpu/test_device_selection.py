@@ -1,12 +1,13 @@
 """The device that each process trains on, and what happens if its GPU cannot be used."""
 
 import json
+import os
 
 import pytest
 import torch
 from local_job import LocalJob
 from message_facts import mentions
-from msgspec import structs
+from msgspec import UNSET, structs
 from pod_rendering import environment, render
 from safetensors.torch import load_file
 from torch import nn
@@ -16,7 +17,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.gpus import has_unusable_gpu
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
-from backupsync_client.local.child_process import run_role
+from backupsync_client.local.child_process import DDP_WORKER, run_role
 from backupsync_client.local.forkserver import start_process
 from backupsync_worker.tensors.device_selection import move_model
 
@@ -190,12 +191,14 @@ def test_only_a_spread_model_stays_where_it_is(two_gpus, placed, target, process
     )
 
 
-def run_pod(jobs, spec, variables):
+def run_pod(jobs, spec, variables, role="worker", **changes):
     """Run a worker as the operator would start it, and return how it ended."""
     directory, replica = jobs("pod").directory, ReplicaId("worker", 0, 1)
-    launch = structs.replace(environment(render(replica, spec), WorkerLaunch), scratch_directory=None)
+    launch = structs.replace(
+        environment(render(replica, spec), WorkerLaunch), scratch_directory=None, **changes
+    )
     log = directory / "worker.log"
-    process = start_process(run_role, ("worker", launch, str(log), variables), "pod")
+    process = start_process(run_role, (role, launch, str(log), variables), "pod")
     process.join(200)
     process.kill()
     return Replica(id=replica, phase="Exited", exit_code=process.exitcode, message=log.read_text())
@@ -216,6 +219,21 @@ def test_a_pod_that_cannot_use_its_gpu_exits_and_says_why(jobs, mock_cuda, varia
     assert has_unusable_gpu(pod), pod
     assert mentions(pod.message, *facts)
     assert f"torch {torch.__version__} is built for CUDA {torch.version.cuda}" in pod.message
+
+
+@pytest.mark.parametrize("standby", [False, True])
+def test_a_ddp_pod_that_cannot_use_its_gpu_does_not_wait_for_a_restart(jobs, mock_cuda, tmp_path, standby):
+    spec = {
+        "program": {"module": "timeit", "ddp": True},
+        "training": {},
+        "worker": with_gpus(1),
+    }
+    variables = os.environ | {"MOCK_CUDA_GPUS": "0"}
+    key_file = tmp_path / "key"
+    key_file.write_text("00" * 32)
+    local = {"endpoint": f"ipc://{tmp_path}/none", "key_file": str(key_file), "working_directory": UNSET}
+    pod = run_pod(jobs, spec, variables, DDP_WORKER, supervised=True, standby=standby, **local)
+    assert has_unusable_gpu(pod), pod
 
 
 def test_more_processes_than_the_pod_has_gpus_are_not_the_nodes_fault(jobs, mock_cuda):

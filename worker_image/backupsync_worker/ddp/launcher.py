@@ -1,13 +1,14 @@
 """The worker of a DDP job: one torchrun node, whose exit code and termination message the planner reads."""
 
 import logging
+import multiprocessing
 import os
 import signal
 import socket
 import threading
 import time
 from collections.abc import Mapping
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ProcessPoolExecutor, wait
 from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -51,10 +52,8 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
     spec = BackupSyncJob.model_validate(launch.manifest).spec
     if missing := _missing_program(spec.program, Path(launch.program_directory).absolute()):
         return _fail(Exit.BAD_INPUT, missing)
-    if launch.gpus:
-        problem = find_gpu_problem(range(spec.worker.process_count), launch.gpus)
-        if problem:
-            return _fail(Exit.NO_GPU, f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}")
+    if launch.standby and (problem := _gpu_problem_in_child(spec, launch)):
+        return _fail(Exit.NO_GPU, problem)
     os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ, bool(launch.standalone))
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
@@ -66,10 +65,26 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
 
 def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
     """Run the ranks of one attempt, and return the exit code with which it ends."""
+    if problem := _gpu_problem(spec, launch):
+        return _fail(Exit.NO_GPU, problem)
     files.launch.write_bytes(msgspec.json.encode(launch))
     with agent_connected(launch, spec, files.directory):
         interrupts = bool(launch.standalone) and not spec.program.saves_on_sigterm
         return _run_agent(Agent(launch, spec, files), launch, interrupts=interrupts)
+
+
+def _gpu_problem(spec: JobSpec, launch: WorkerLaunch) -> str:
+    """Return an error if torch cannot use the worker's GPUs; else ""."""
+    problem = find_gpu_problem(range(spec.worker.process_count), launch.gpus) if launch.gpus else None
+    return f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}" if problem else ""
+
+
+def _gpu_problem_in_child(spec: JobSpec, launch: WorkerLaunch) -> str:
+    """Check without initializing CUDA in this process, whose later forks could then not use it."""
+    if not launch.gpus:
+        return ""
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork")) as pool:
+        return pool.submit(_gpu_problem, spec, launch).result()
 
 
 def _missing_program(program: ProgramSpec, directory: Path) -> str:

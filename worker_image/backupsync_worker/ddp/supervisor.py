@@ -44,6 +44,8 @@ _REPORT_SECONDS: Final = 1.0
 _CLEAN_UP_SECONDS: Final = 0.2
 """The time in which torch's shared memory manager removes the files of dead ranks, before it is killed."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+_FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU)
+"""After these, another attempt in the same pod is of no use."""
 
 _log = logging.getLogger(__name__)
 
@@ -160,7 +162,7 @@ class Supervisor:
             self._state = structs.replace(self._state, phase="Waiting", exit_code=code, message=message)
             _kill_leftover_processes()
             # After an out-of-memory kill, the container runtime reports one however the container ends.
-            if code == Exit.SUCCESS or self._is_terminated or self._has_run_out_of_memory():
+            if code in _FINAL_CODES or self._is_terminated or self._has_run_out_of_memory():
                 return None
             _log.info("the ranks have ended; this worker waits in case the job restarts them")
             return self._await_next_attempt(link)
