@@ -246,7 +246,14 @@ class Supervisor:
                 _log.warning("the aggregator has not answered for %g s", SUPERVISOR_WAIT_SECONDS)
                 break
             time.sleep(_POLL_SECONDS)
+        if self._is_terminated and not isinstance(link.command, wire.Dismiss):
+            self._forget_failure()
         return None
+
+    def _forget_failure(self) -> None:
+        """Exit like a pod without ranks, as the planner may already expect the result of the next attempt."""
+        if termination_message.SAVE_FAILED not in self._state.message:
+            self._state = structs.replace(self._state, exit_code=None, message="")
 
 
 def _message_file(files: RankFiles) -> Path:
