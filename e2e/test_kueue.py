@@ -9,8 +9,8 @@ import pytest
 
 from support.api import ApiError, name_of
 from support.chief import chief_manifest
-from support.ddp import ddp_manifest, resumed_at
-from support.job import Job
+from support.ddp import ddp_manifest, message_of, resumed_at
+from support.job import Job, uids
 from support.kueue import GROUP, QUEUE, Kueue, labels
 from support.manifest import LONG, endless, job_manifest, worker_template
 from support.namespace import Namespace, NodeLabel
@@ -173,3 +173,26 @@ def test_a_ddp_job_is_admitted_preempted_and_resumed(ns: Namespace, kueue: Kueue
     job.wait(lambda: job.state == "Queued" and not job.pods())
     urgent.delete()
     assert resumed_at(job, attempt=2) >= 15
+
+
+@pytest.mark.allow_warnings("WorkersRestarted")
+def test_a_restart_in_place_keeps_the_admission_and_the_quota(ns: Namespace, kueue: Kueue) -> None:
+    kueue.share(ns.name, ROOM_FOR_ONE)
+    manifest = ddp_manifest(ns, "ddp", program={"module": "stopped_loop", "argv": None})
+    manifest["metadata"]["labels"] = labels()
+    job = ns.start("ddp", manifest)
+    job.wait_for_iteration(20, timeout=300)
+    waiting = start(ns, "waiting")
+    waiting.wait(lambda: "insufficient" in waiting.status.get("message", ""))
+    admitted_at = ".status.conditions[?(@.type=='Admitted')].lastTransitionTime"
+    admission = [kueue.field(ns.name, "ddp", field) for field in (".status.admission", admitted_at)]
+    pods = uids(job.pods())
+
+    (log,) = ns.volumes.directory("ddp").glob("**/steps-0")
+    log.with_name("crash-1").touch()
+
+    message_of(job, "TrainingResumed")
+    job.wait(lambda: kueue.condition(ns.name, "ddp", "PodsReady") == "True")
+    assert [kueue.field(ns.name, "ddp", field) for field in (".status.admission", admitted_at)] == admission
+    assert uids(job.pods()) == pods
+    assert not waiting.pods()
