@@ -287,20 +287,25 @@ def test_nothing_outlives_a_killed_backend(job):
     job.wait_until_nothing_is_left()
 
 
-@pytest.mark.smoke
-def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(job):
+@pytest.mark.parametrize(
+    ("processes", "without_worker_1", "with_all"),
+    [pytest.param(1, "0.00", "0.50", marks=pytest.mark.smoke), (2, "0.50", "1.50")],
+)
+def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(
+    job, processes, without_worker_1, with_all
+):
     def wait_for_gradients(mean):
         before = job.output.count(mean)
         job.wait(lambda: job.output.count(mean) >= before + 5)
 
-    write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=2)
+    write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=processes)
     job.start("--inject", str(ROOT / "examples/profiles/persistent.yaml"))
-    wait_for_gradients("mean rank 0.50")  # both processes of worker 1 skip
+    wait_for_gradients(f"mean rank {without_worker_1}")  # all processes of worker 1 skip
 
     job.kill(aggregator := job.aggregator_pid(), signal.SIGSTOP)
-    wait_for_gradients("mean rank 1.50")
+    wait_for_gradients(f"mean rank {with_all}")
     job.kill(aggregator)
-    wait_for_gradients("mean rank 0.50")
+    wait_for_gradients(f"mean rank {without_worker_1}")
 
     (job.directory / "stop").touch()
     assert job.finish() == 0, job.explain()

@@ -41,6 +41,7 @@ def test_backups_cost_a_healthy_job_what_they_compute():
     assert result.best("gradients_gain") == 0
 
 
+@pytest.mark.integration
 def test_published_gains_of_a_language_model_are_met():
     """A public trace of 32 ranks: 1.089, 1.143, 1.172, 1.199 times the iterations for b = 1 to 4, and most
     gradients with b = 2. Its best simple fit is the Gumbel distribution drawn here.
