@@ -75,6 +75,6 @@ def test_a_drain_costs_a_trainer_no_step(ns: Namespace, cli: Cli, faults: FaultI
         assert steps(rank)[: saved_step + 5] == list(range(1, saved_step + 6))
     assert victim not in {pod["spec"]["nodeName"] for pod in job.pods("worker") if alive(pod)}
     assert "does not count against backoffLimit" in message_of(job, "WorkersRestarted")
-    for rank in "01":
-        previous = cli("logs", job.name, "--rank", rank, "--previous").out
-        assert previous == cli("logs", job.name, "--rank", rank, "--attempt", "1").out != ""
+    for worker in "01":
+        previous = cli("logs", job.name, "--rank", worker, "--previous").out
+        assert previous == cli("logs", job.name, "--rank", worker, "--attempt", "1").out != ""
