@@ -60,7 +60,7 @@ def detected_event(member: MemberView, verdict: WorkerHealth) -> Event:
 
 def recovered_event(member: MemberView) -> Event:
     """Report a straggler that has recovered by itself."""
-    message = f"{name_worker(member)} is no longer slow, and what it has cost is forgotten"
+    message = f"{name_worker(member)} is no longer slow"
     return Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=message)
 
 

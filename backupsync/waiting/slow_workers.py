@@ -1,4 +1,4 @@
-"""Adds up what each slow worker has cost since it became slow.
+"""Adds up what each slow worker has cost. The sum drains while the worker is fast.
 
 This is the one verdict on who is slow. The summary and the status show it, and the aggregator exports it to
 Prometheus, where the operator, the dashboards and the alerts read it.
@@ -15,6 +15,9 @@ CONFIRMING_BLOCKS: Final = 3
 CONFIRMING_SECONDS: Final = 60.0
 """A slowdown is confirmed once it has lasted for this many blocks and seconds, because a shared CPU is often
 slower for a moment."""
+DRAIN_RATE: Final = 0.5
+"""Each fast second removes this many slow seconds, with their share of the lost time. A slowdown that returns
+thus adds up if it fills more than a third of the time, and the occasional bursts of any machine do not."""
 
 
 class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -29,9 +32,9 @@ class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
     slowdown: float = 1.0
     """Its time over that of the faster workers, on equal inputs."""
     seconds: float = 0.0
-    """How long it has been slow."""
+    """How long it has been slow, less half of the time for which it was fast in between."""
     lost_seconds: float = 0.0
-    """What it has cost the job since then, including what a backup, a skip or a smaller batch has hidden."""
+    """What it has cost in that time, including what a backup, a skip or a smaller batch has hidden."""
     is_confirmed: bool = False
     """Whether it has been slow for at least 60 iterations and a minute."""
 
@@ -44,18 +47,21 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
     waiting_seconds: float = 0.0
     hidden_seconds: float = 0.0
     workers: dict[int, SlowWorker] = {}
+    draining: dict[int, SlowWorker] = {}
+    """By rank, what is left of the sums of the workers that are fast again."""
     first_blocks: dict[int, int] = {}
-    """By rank, the number of blocks before it became slow."""
+    """By rank, the number of blocks that do not count for its slowdown."""
 
     def take(self, losses: Iterable[Loss], seconds: float, scale: float = 1.0) -> None:
-        """Add a block that lasted `seconds`. A worker without a loss is fast again, and starts from zero.
+        """Add a block that lasted `seconds`. A worker without a loss is fast, and its sums drain.
 
         `scale` extends the times to the iterations that were not analyzed.
         """
         workers = {}
         first_blocks = {}
+        known = self.draining | self.workers
         for loss in losses:
-            earlier = self.workers.get(loss.rank)
+            earlier = known.pop(loss.rank, None)
             if earlier is None or earlier.attempt != loss.attempt:
                 earlier = SlowWorker()
                 first_blocks[loss.rank] = self.blocks
@@ -80,7 +86,8 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
             self.hidden_seconds += scale * loss.hidden_seconds
         self.blocks += 1
         self.workers = workers
-        self.first_blocks = first_blocks
+        self.draining = _drained(known.values(), scale * seconds)
+        self.first_blocks = first_blocks | {rank: self.first_blocks[rank] + 1 for rank in self.draining}
 
     def current(self) -> tuple[SlowWorker, ...]:
         """Return the workers that were slow in the last block, ordered by rank."""
@@ -90,3 +97,14 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
         """Return those whose slowdown is confirmed, the costliest first."""
         confirmed = (worker for worker in self.current() if worker.is_confirmed)
         return tuple(sorted(confirmed, key=lambda worker: -worker.lost_seconds))
+
+
+def _drained(workers: Iterable[SlowWorker], fast_seconds: float) -> dict[int, SlowWorker]:
+    """Return by rank what is left of these workers' sums after they have been fast for some time."""
+    remaining = {}
+    for worker in workers:
+        seconds = worker.seconds - DRAIN_RATE * fast_seconds
+        if seconds > 0:
+            lost_seconds = worker.lost_seconds * seconds / worker.seconds
+            remaining[worker.rank] = structs.replace(worker, seconds=seconds, lost_seconds=lost_seconds)
+    return remaining

@@ -45,8 +45,8 @@ _TIMES: Final = {
 _SLOW_WORKER_GAUGES: Final = {
     "slow": ("is_confirmed", "1 if the worker's slowdown is confirmed, 0 if it has only just begun."),
     "slowdown_ratio": ("slowdown", "A slow worker's time over that of the faster workers, on equal inputs."),
-    "slow_seconds": ("seconds", "How long the worker has been slow."),
-    "lost_seconds": ("lost_seconds", "The time that the job has lost to the worker since it became slow."),
+    "slow_seconds": ("seconds", "How long the worker has been slow. Fast time in between drains it."),
+    "lost_seconds": ("lost_seconds", "The time that the job has lost to the worker. Fast time drains it."),
 }
 """By the end of its name, the field of `SlowWorker` that each gauge shows, and its help text."""
 _P = ParamSpec("_P")

@@ -77,13 +77,14 @@ def test_a_costly_slowdown_must_also_last():
     assert job.run_until_action() == LASTING_SECONDS
 
 
-def test_bursts_do_not_add_up():
+@pytest.mark.parametrize(("fast_seconds", "is_replaced"), [(60, True), (200, True), (240, False)])
+def test_bursts_add_up_if_they_fill_more_than_a_third_of_the_time(fast_seconds, is_replaced):
     job = PricedJob()
-    for _ in range(10):
-        job.slow(1).run(LASTING_SECONDS - BLOCK_SECONDS)
-        job.slow().run(BLOCK_SECONDS)
-    assert job.steps == []
-    assert job.history.nodes == ()
+    for _ in range(20):
+        job.slow_first(1, factor=1.5).run(120)
+        job.slow().run(fast_seconds)
+    assert job.remediations() == ["Surge 1"] * is_replaced
+    assert bool(job.history.nodes) == is_replaced
 
 
 def test_a_node_is_no_longer_suspected_if_its_worker_recovers_there():

@@ -158,10 +158,11 @@ def test_noise_does_not_interrupt_a_slowdown():
 
 
 @pytest.mark.parametrize(("fields", "blocks"), [({"compute": 3.0}, 2), ({"data": 1.0}, 3)])
-def test_the_loss_is_forgotten_once_the_worker_is_fast_again(fields, blocks):
+def test_the_loss_is_forgotten_once_the_worker_has_stayed_fast(fields, blocks):
     job = Job().run(10, lambda rank, iteration: rank == 1 and fields)
     (before,) = job.slow.confirmed()
     assert not job.run(blocks).slow.current()
+    job.run(35)
     (again,) = job.run(3, lambda rank, iteration: rank == 1 and fields).slow.current()
     assert again.lost_seconds < before.lost_seconds / 2
     assert job.slow.waiting_seconds >= before.lost_seconds + again.lost_seconds - 1
@@ -341,3 +342,17 @@ def test_the_evidence_that_confirms_a_slowdown(absences, block_seconds, is_confi
     for is_absent in absences:
         slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=1, is_absent=is_absent)], block_seconds)
     assert bool(slow.confirmed()) == is_confirmed
+
+
+@pytest.mark.parametrize(
+    ("fast_seconds", "attempt", "sums"), [(100, 1, (150, 60)), (250, 1, (100, 40)), (100, 2, (100, 40))]
+)
+def test_fast_time_drains_the_sums_and_a_new_pod_starts_from_zero(fast_seconds, attempt, sums):
+    slow = SlowWorkers()
+    slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=40)], 100)
+    slow.take([], fast_seconds)
+    assert slow.current() == ()
+    slow.take([Loss(rank=1, attempt=attempt, cause="compute", slowdown=2, seconds=40)], 100)
+    (worker,) = slow.current()
+    assert (worker.seconds, worker.lost_seconds) == sums
+    assert not worker.is_confirmed, "the fast block is no evidence"
