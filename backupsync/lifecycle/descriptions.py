@@ -11,8 +11,9 @@ from backupsync.lifecycle.types import Action, Delete, EmitEvent, Replica, Repli
 from backupsync.runtime.crash_output import HANG_PREFIXES
 from backupsync.runtime.exit_codes import ExitKind, killed_by
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerRule, StragglerSpec
-from backupsync.stragglers.break_even import LASTING_SECONDS, PRICE_MULTIPLE
+from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.stragglers.detection import detection_latency, window_length, windows_needed
+from backupsync.waiting.slow_workers import LASTING_SECONDS
 
 MESSAGE_LIMIT = 2000
 """Number of characters kept from the end of a termination message."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from backupsync.spec.stragglers import StragglerSpec
 from backupsync.stragglers.types import JobView, RankRecord, StragglerHistory
-from backupsync.waiting.slow_workers import SlowWorker
+from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 
 PRICE_MULTIPLE: Final = 2.0
 """A worker is replaced when its loss reaches this many times the price. At 1, the regret would be smallest
@@ -19,9 +19,6 @@ in the worst case, but twice as many slowdowns that end by themselves would cost
 MIN_PRICE_SECONDS: Final = 30.0
 """A surge replacement hardly stops the job. Without a floor, every burst of a noisy neighbour would replace a
 pod."""
-LASTING_SECONDS: Final = 240.0
-"""A slowdown must have lasted this long, however costly it is. Most bursts of a noisy neighbour are
-shorter."""
 FAILURE_FACTOR: Final = 2.0
 """Each replacement that did not help multiplies the price by this, until one helps or the budget period has
 passed."""

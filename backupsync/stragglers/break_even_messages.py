@@ -6,7 +6,7 @@ from backupsync.stragglers.follow_ups import is_new_process
 from backupsync.stragglers.types import Event, FollowUp, JobView, MemberView, State, WorkerHealth
 from backupsync.waiting.causes import CAUSES
 from backupsync.waiting.losses import BLOCK
-from backupsync.waiting.slow_workers import SlowWorker
+from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 
 
 def name_worker(member: MemberView) -> str:
@@ -32,7 +32,7 @@ def describe_slow(job: JobView, worker: SlowWorker, price: float, *, misses_savi
     elif not any(break_even.due_groups(job, [worker], price)):
         text += (
             f", so a replacement pays once it has cost {break_even.PRICE_MULTIPLE * price:,.0f} s and "
-            f"has been slow for {break_even.LASTING_SECONDS / 60:g} min"
+            f"has been slow for {LASTING_SECONDS / 60:g} min"
         )
     return f"{text}; cause: {title}; remedy: {remedy}"
 
@@ -44,7 +44,10 @@ def describe_not_slow(
     if is_alone:
         return "Uncertain", "there is no other worker to compare it with"
     if not is_compared:
-        return "WarmingUp", f"the workers are first compared after {BLOCK} iterations"
+        return (
+            "WarmingUp",
+            f"the workers are first compared after at most {BLOCK} iterations",
+        )
     if not member.ready:
         return "Uncertain", "it is not connected to the aggregator"
     if follow_up is not None and is_new_process(follow_up, member):

@@ -18,7 +18,7 @@ from msgspec import structs
 from backupsync.trace import Delay, Excess, Loss, Waiting
 from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.waiting.late_step import causes_of
-from backupsync.waiting.losses import BLOCK, NO_STEPS, LossMeter
+from backupsync.waiting.losses import BLOCK, NO_STEPS, LossMeter, ends_block
 from backupsync.waiting.slow_ranks import ALLOCATOR_SHARE, STANDS_OUT, UNEXPLAINED, Slowness
 from backupsync.waiting.steps import Step, Steps, excess_of, lower_quartile, ranks_in, usual_step
 from backupsync.waiting.totals import MIN_UNEXPLAINED, merged
@@ -67,7 +67,7 @@ class WaitAnalyzer:
             self._meter.add(steps, seconds, dropped)
             ready = max(ready or 0.0, *(step.busy for step in steps.values()))
             self._open.append(_Iteration(steps, usual_step(steps), seconds, ready))
-        return len(self._open) >= BLOCK
+        return ends_block(len(self._open), sum(entry.seconds for entry in self._open))
 
     def forget(self, rank: int) -> None:
         """Stop judging a rank by its earlier steps, because their process has ended."""

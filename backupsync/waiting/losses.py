@@ -6,9 +6,10 @@ nobody waits for, because of a backup worker, a skipped pass or a smaller batch,
 machine's work that it does not do.
 """
 
+import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from statistics import fmean, median
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -26,12 +27,23 @@ from backupsync.waiting.steps import (
 )
 
 BLOCK: Final = 20
-"""The iterations of one `Waiting` line."""
+"""The iterations of one `Waiting` line, unless they are long."""
+BLOCK_SECONDS: Final = 120.0
+"""A block ends early after this time, once it has enough steps to compare. Two such blocks fill the time for
+which a slowdown must last before it is acted on."""
 RECENT_BLOCKS: Final = 4
 """The blocks over which ranks are compared. A slight slowdown shows only in more than one."""
 _OFTEN_TIMED: Final = 0.5
 """A rank with a step in this share of the recent iterations has enough of them to be compared directly."""
+_BEYOND_NOISE: Final = 4.0
+"""A slowdown that only a few steps show must be this many times the usual change from one step to the next.
+With uneven batches, some rank of a large job has five costly ones in a row every few hours."""
 NO_STEPS: Final[Steps] = MappingProxyType({})
+
+
+def ends_block(iterations: int, seconds: float) -> bool:
+    """Whether so many iterations, which have taken this long together, complete a block."""
+    return iterations >= BLOCK or (iterations >= MIN_PAIRS and seconds >= BLOCK_SECONDS)
 
 
 class _Iteration(NamedTuple):
@@ -78,7 +90,10 @@ class LossMeter:
         block = self._open
         self._open = []
         recent = list(self.recent)
+        previously_slow = set(self.slow)
         self._compare_ranks(recent)
+        if len(block) < BLOCK and ends_block(len(block), sum(entry.seconds for entry in block)):
+            self._compare_long_steps(recent, len(block), previously_slow)
         machines = {rank: slowness for rank, slowness in self.slow.items() if slowness.cause in SLOW_MACHINE}
         if not block or not (machines or self._stalling):
             return []
@@ -117,6 +132,19 @@ class LossMeter:
         unmeasured = {rank: slowness for rank, slowness in self._stalling.items() if rank not in measured}
         self._stalling = unmeasured | stalling_ranks(recent)
 
+    def _compare_long_steps(
+        self, recent: Sequence[Steps], block_length: int, previously_slow: Collection[int]
+    ) -> None:
+        """Judge a block of a few long steps by itself. So few count only if they are far beyond the noise."""
+        established = self.slow.keys() if len(recent) >= BLOCK else self.slow.keys() & previously_slow
+        found = slow_ranks(recent[-block_length:], self.exponent) | self.slow
+        min_gap = _BEYOND_NOISE * _step_noise(recent[-BLOCK:], self.exponent)
+        self.slow = {
+            rank: slowness
+            for rank, slowness in found.items()
+            if rank in established or math.log(slowness.slowdown) > min_gap
+        }
+
     def _slow_among_seldom_timed(self, recent: Sequence[Steps]) -> dict[int, Slowness]:
         """Compare the ranks that have few steps in the recent iterations by their own latest steps.
 
@@ -152,6 +180,18 @@ class LossMeter:
 
 def _without(steps: Steps, rank: int) -> Steps:
     return {other: step for other, step in steps.items() if other != rank}
+
+
+def _step_noise(iterations: Sequence[Steps], exponent: float) -> float:
+    """Return the logarithm of the factor by which a rank's computing usually changes, on equal inputs."""
+    log_seconds = defaultdict[int, list[float]](list)
+    for steps in iterations:
+        for rank, step in steps.items():
+            if step.compute > 0:
+                log_size = math.log(step.size) if step.size > 0 else 0.0
+                log_seconds[rank].append(math.log(step.compute) - exponent * log_size)
+    changes = [abs(after - before) for own in log_seconds.values() for before, after in pairwise(own)]
+    return median(changes) if changes else 0.0
 
 
 def _median_step(rank: int, iterations: Sequence[Steps]) -> Step | None:

@@ -15,6 +15,9 @@ CONFIRMING_BLOCKS: Final = 3
 CONFIRMING_SECONDS: Final = 60.0
 """A slowdown is confirmed once it has lasted for this many blocks and seconds, because a shared CPU is often
 slower for a moment."""
+LASTING_SECONDS: Final = 240.0
+"""Most bursts of a noisy neighbour are shorter than this. A slowdown of this length is confirmed however few
+blocks it fills, and no shorter one is acted on, however costly it is."""
 DRAIN_RATE: Final = 0.5
 """Each fast second removes this many slow seconds, with their share of the lost time. A slowdown that returns
 thus adds up if it fills more than a third of the time, and the occasional bursts of any machine do not."""
@@ -36,7 +39,7 @@ class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
     lost_seconds: float = 0.0
     """What it has cost in that time, including what a backup, a skip or a smaller batch has hidden."""
     is_confirmed: bool = False
-    """Whether it has been slow for at least 60 iterations and a minute."""
+    """Whether it has been slow for 60 iterations and a minute, or with long steps for four minutes."""
 
 
 class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
@@ -80,7 +83,7 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
                 slowdown=loss.slowdown,
                 seconds=slow_seconds,
                 lost_seconds=earlier.lost_seconds + scale * (loss.seconds + loss.hidden_seconds),
-                is_confirmed=slow_blocks >= CONFIRMING_BLOCKS and slow_seconds >= CONFIRMING_SECONDS,
+                is_confirmed=_is_confirmed(slow_blocks, slow_seconds),
             )
             self.waiting_seconds += scale * loss.seconds
             self.hidden_seconds += scale * loss.hidden_seconds
@@ -97,6 +100,10 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
         """Return those whose slowdown is confirmed, the costliest first."""
         confirmed = (worker for worker in self.current() if worker.is_confirmed)
         return tuple(sorted(confirmed, key=lambda worker: -worker.lost_seconds))
+
+
+def _is_confirmed(blocks: int, seconds: float) -> bool:
+    return seconds >= LASTING_SECONDS or (blocks >= CONFIRMING_BLOCKS and seconds >= CONFIRMING_SECONDS)
 
 
 def _drained(workers: Iterable[SlowWorker], fast_seconds: float) -> dict[int, SlowWorker]:

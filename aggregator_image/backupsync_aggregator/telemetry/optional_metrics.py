@@ -38,7 +38,7 @@ _CHIEF_GAUGES: Final = {
     "checkpoint.",
 }
 _TIMES: Final = {
-    "analyzed": "Training time that was analyzed for waiting. It grows every 20 iterations.",
+    "analyzed": "Training time that was analyzed for waiting. It grows every 5 to 20 iterations.",
     "communication": "The part of the analyzed time that communication took after the last rank was ready.",
     "loading": "The part of the analyzed time for which a typical rank waited for its own data.",
 }
@@ -195,7 +195,7 @@ def waiting_families(totals: WaitingTotals) -> Iterator[Metric]:
 def _slow_worker_families(slow: SlowWorkers) -> Iterator[Metric]:
     yield CounterMetricFamily(
         "backupsync_analyzed_blocks",
-        "Blocks of 20 iterations in which the workers were compared.",
+        "Blocks of 5 to 20 iterations in which the workers were compared.",
         value=slow.blocks,
     )
     yield CounterMetricFamily(

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from backupsync.trace import Loss
-from backupsync.waiting.losses import BLOCK, LossMeter
+from backupsync.waiting.losses import BLOCK, LossMeter, ends_block
 from backupsync.waiting.slow_workers import CONFIRMING_BLOCKS, CONFIRMING_SECONDS, SlowWorkers
 from backupsync.waiting.steps import Step
 
@@ -182,7 +182,7 @@ def test_a_slowdown_is_confirmed_after_enough_blocks_and_seconds():
         return bool(slow.confirmed())
 
     assert confirmed(CONFIRMING_BLOCKS, CONFIRMING_SECONDS)
-    assert not confirmed(CONFIRMING_BLOCKS - 1, 10 * CONFIRMING_SECONDS)
+    assert not confirmed(CONFIRMING_BLOCKS - 1, 3 * CONFIRMING_SECONDS)
     assert not confirmed(10 * CONFIRMING_BLOCKS, CONFIRMING_SECONDS - 1)
 
 
@@ -334,6 +334,7 @@ def test_a_rank_that_is_timed_in_half_of_the_iterations_is_compared_within_them(
         pytest.param([False] * 3, 20, True, id="three blocks and a minute"),
         pytest.param([False] * 3, 19, False, id="less than a minute"),
         pytest.param([False] * 2, 100, False, id="two blocks"),
+        pytest.param([False], 240, True, id="four minutes of long steps"),
         pytest.param([False, True, False], 100, False, id="it was absent in one of three"),
     ],
 )
@@ -356,3 +357,21 @@ def test_fast_time_drains_the_sums_and_a_new_pod_starts_from_zero(fast_seconds, 
     (worker,) = slow.current()
     assert (worker.seconds, worker.lost_seconds) == sums
     assert not worker.is_confirmed, "the fast block is no evidence"
+
+
+@pytest.mark.parametrize(("step_seconds", "iterations"), [(0.1, 20), (6, 20), (15, 8), (24, 5), (600, 5)])
+def test_a_block_of_long_steps_ends_early(step_seconds, iterations):
+    assert next(count for count in range(99) if ends_block(count, count * step_seconds)) == iterations
+
+
+@pytest.mark.parametrize("healthy_blocks", [0, 16])
+@pytest.mark.parametrize(("unevenness", "is_slow"), [(1.05, True), (1.15, False)])
+def test_five_long_steps_show_a_slowdown_unless_uneven_batches_could(healthy_blocks, unevenness, is_slow):
+    def block(slowdown):
+        uneven = [Step(61 * unevenness ** (number % 2)) for number in range(5)]
+        return [[Step(60), Step(60), Step(60 * slowdown), *[step] * 5] for step in uneven]
+
+    meter = LossMeter()
+    for _ in range(healthy_blocks):
+        assert not losses_in(block(1), seconds=60, meter=meter)
+    assert list(losses_in(block(1.4), seconds=84, meter=meter)) == [2] * is_slow
