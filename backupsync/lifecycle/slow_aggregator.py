@@ -71,7 +71,7 @@ def move_price(draft: PlanBuilder) -> float:
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     configured_seconds = draft.spec.stragglers.replacement_seconds if is_break_even else None
     useless_moves = draft.status.slow_aggregator.useless_moves
-    return break_even.move_price(configured_seconds, draft.status.start_timer.seconds, useless_moves)
+    return break_even.move_price(configured_seconds, draft.status.start_timer.load_seconds, useless_moves)
 
 
 def _update(draft: PlanBuilder, **changes: Unpack[SlowAggregatorStateChanges]) -> None:

@@ -14,6 +14,7 @@ from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of, with_candidate, with_restart
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.start_failures import has_start_failures
+from backupsync.lifecycle.straggler_rule import measured_start
 from backupsync.lifecycle.types import MemberIntent
 from backupsync.spec import StragglerRule
 from backupsync.stragglers import (
@@ -159,6 +160,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
     else:
         workers, backups = aggregation.in_force(agg.required, agg.backups)
     phase = "Joining" if agg is None else agg.phase
+    pulls_beforehand = all(member.supervised for member in draft.status.members)
     return JobView(
         workers=workers,
         backups=backups,
@@ -175,7 +177,8 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         single_node=draft.observed.single_node,
         starts_fail=has_start_failures(draft),
         rule=draft.status.straggler_rule.rule,
-        start_seconds=draft.status.start_timer.seconds,
+        start_seconds=measured_start(draft),
+        pull_seconds=draft.status.start_timer.pull_seconds if pulls_beforehand else 0.0,
     )
 
 

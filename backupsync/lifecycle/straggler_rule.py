@@ -1,10 +1,11 @@
-"""Chooses a job's rule for stragglers, and times the start of its pods, which is a replacement's price."""
+"""Chooses a job's rule for stragglers, and times the start of its pods."""
 
 from typing import Final
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.ddp.saving import why_stop_loses
 from backupsync.lifecycle.membership import id_of
+from backupsync.lifecycle.pending_pods import SLOW_REASONS
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
 from backupsync.spec import Mode, StragglerRule
@@ -66,18 +67,31 @@ def time_pod_start(draft: PlanBuilder) -> None:
     draft.update(start_timer=timer)
 
 
+def measured_start(draft: PlanBuilder) -> float:
+    """Return the seconds that a worker takes to start, also if a pending backup holds up the timer."""
+    seconds_to_join = (history.start_seconds for history in draft.status.ranks)
+    return draft.status.start_timer.seconds or max(seconds_to_join, default=0.0)
+
+
 def _advanced(draft: PlanBuilder, timer: StartTimer) -> StartTimer:
     attempts = sum(member.attempt for member in draft.status.members)
     since = None if draft.observed.untried else timer.since
+    stopped = structs.replace(timer, since=None, iteration=None, pulling_seconds=0.0, is_pulling=False)
     if attempts == timer.timed_attempts or not _all_scheduled(draft):
-        return structs.replace(timer, since=None, iteration=None)
+        return stopped
+    is_pulling = any(replica.reason in SLOW_REASONS for replica in draft.observed.replicas)
+    if since is None:
+        if _all_live(draft):  # the start was not seen, or a worker was only removed
+            return structs.replace(stopped, timed_attempts=attempts)
+        return structs.replace(stopped, since=draft.now, is_pulling=is_pulling)
+    elapsed_seconds = round(max(0.0, draft.now - since), 0)
+    if timer.is_pulling != is_pulling:
+        timer = structs.replace(timer, is_pulling=is_pulling, pulling_seconds=elapsed_seconds)
     if not _all_live(draft):
-        return structs.replace(timer, since=draft.now if since is None else since, iteration=None)
-    if since is None:  # the start was not seen, or a worker was only removed
-        return StartTimer(timed_attempts=attempts, seconds=timer.seconds)
+        return structs.replace(timer, iteration=None)
     if timer.iteration in (None, draft.iteration):
         return structs.replace(timer, iteration=draft.iteration)
-    return StartTimer(timed_attempts=attempts, seconds=round(max(0.0, draft.now - since), 0))
+    return StartTimer(timed_attempts=attempts, seconds=elapsed_seconds, pull_seconds=timer.pulling_seconds)
 
 
 def _all_scheduled(draft: PlanBuilder) -> bool:
@@ -87,9 +101,9 @@ def _all_scheduled(draft: PlanBuilder) -> bool:
 
 
 def _is_under_way(replica: Replica) -> bool:
-    """Whether a replica runs, or starts on its node. A pending one has a reason only if it is stuck."""
+    """Whether a replica runs, or starts on its node. Any other reason to be pending is a fault."""
     if replica.phase == "Pending":
-        return bool(replica.node) and not replica.reason
+        return bool(replica.node) and replica.reason in ("", *SLOW_REASONS)
     return replica.phase == "Running"
 
 

@@ -208,7 +208,7 @@ class StragglerSpec(SpecModel):
     """
     replacement_seconds: float | None = Field(default=None, gt=0)
     """Under the rule BreakEven, the time in seconds that a replacement is taken to cost. If unset, it is the
-    time that this job's pods take to start, and at least 30.
+    time for which a replacement stops training, and at least 30. Only a DDP job stops.
     """
     window: WindowSpec = WindowSpec()
     """The metrics window: the period over which the workers' step times are compared."""

@@ -28,7 +28,7 @@ _PROCESS_CAUSES: Final = frozenset({"throttling"})
 
 def price_of(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> float:
     """Return the seconds that the next replacement is taken to cost."""
-    return move_price(spec.replacement_seconds, job.start_seconds, len(recent_failures(spec, history, now)))
+    return move_price(spec.replacement_seconds, job.pause_seconds, len(recent_failures(spec, history, now)))
 
 
 def move_price(configured_seconds: float | None, start_seconds: float, useless_moves: int) -> float:
@@ -74,7 +74,8 @@ def missed_saving(job: JobView, workers: Sequence[SlowWorker], price: float) -> 
     saving = 0.0
     for group in due_groups(job, workers, price):
         before_lasting = loss_rate(group) * LASTING_SECONDS
-        unavoidable = max(PRICE_MULTIPLE * price, before_lasting) + price
+        while_starting = loss_rate(group) * job.overlap_seconds
+        unavoidable = max(PRICE_MULTIPLE * price, before_lasting) + while_starting + price
         saving += max(0.0, sum(worker.lost_seconds for worker in group) - unavoidable)
     return saving
 

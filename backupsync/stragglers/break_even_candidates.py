@@ -80,10 +80,10 @@ def _due(
 def _guard(records: BreakEvenRecords, group: Sequence[SlowWorker]) -> GuardRefusal | None:
     if records.is_one_of_many(group[0].rank):
         return GuardRefusal("CircuitBreaker", "no action is taken because too many workers are slow")
-    iterations_left = records.context.job.iterations_left
+    job = records.context.job
     seconds_left = None
-    if iterations_left is not None and records.samples.iteration_mean > 0:
-        seconds_left = iterations_left * records.samples.iteration_mean
+    if job.iterations_left is not None and records.samples.iteration_mean > 0:
+        seconds_left = job.iterations_left * records.samples.iteration_mean - job.overlap_seconds
     if not break_even.repays(group, records.price, seconds_left):
         return GuardRefusal("EndsSoon", "no action is taken because training ends before that would pay")
     return None

@@ -62,6 +62,18 @@ class JobView(Struct, frozen=True, kw_only=True):
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0
     """How long the job's pods take to start; 0 if unknown."""
+    pull_seconds: float = 0.0
+    """The part of that in which training continues even if all workers must restart."""
+
+    @property
+    def pause_seconds(self) -> float:
+        """How long a replacement stops training."""
+        return max(0.0, self.start_seconds - self.pull_seconds) if self.restarts_all else 0.0
+
+    @property
+    def overlap_seconds(self) -> float:
+        """How long the job trains on with a slow worker while its replacement starts."""
+        return self.start_seconds - self.pause_seconds
 
 
 class WorkerHealth(Struct, frozen=True, kw_only=True):

@@ -363,12 +363,23 @@ class StartTimer(Struct, frozen=True, kw_only=True):
 
     seconds: float = 0.0
     """The latest result; 0 before the first."""
+    pull_seconds: float = 0.0
+    """The part of it in which pods pulled their images and ran their init containers."""
+    pulling_seconds: float = 0.0
+    """That part of the start that is being timed, so far."""
+    is_pulling: bool = False
+    """Whether a pod was still doing that in the last plan."""
     timed_attempts: int = 0
     """The sum of the workers' attempts at that time, which changes with every new worker."""
     since: float | None = None
     """Since when the new workers have had their nodes."""
     iteration: int | None = None
     """The iteration at which all of them had joined."""
+
+    @property
+    def load_seconds(self) -> float:
+        """The part of the latest result that remains if a pod has been prepared while the job trains."""
+        return max(0.0, self.seconds - self.pull_seconds)
 
 
 ConditionType = Literal[

@@ -117,7 +117,7 @@ def start_within(world, seconds):
 
 
 @pytest.mark.parametrize("program", [None, SAVES])
-def test_the_price_is_the_time_from_scheduling_to_training(program):
+def test_a_start_lasts_from_scheduling_to_training_and_is_the_price_if_the_job_stops(program):
     world = new_job(program)
     world.reconcile()
     world.now += 120
@@ -125,7 +125,8 @@ def test_the_price_is_the_time_from_scheduling_to_training(program):
     world.now += 120
     start_within(world, 80)
     scrape(world, 1)
-    assert world.status.stragglers.break_even.price == 80
+    assert world.status.start_timer.seconds == 80
+    assert world.status.stragglers.break_even.price == (80 if program else 30)
 
     world.evict(world.worker(1))
     for _ in range(3):
@@ -134,7 +135,21 @@ def test_the_price_is_the_time_from_scheduling_to_training(program):
         world.reap()
     start_within(world, 45)
     scrape(world, 2)
-    assert world.status.stragglers.break_even.price == 45
+    assert world.status.start_timer.seconds == 45
+
+
+@pytest.mark.parametrize("reason", ["Pulling", "Initializing"])
+def test_a_start_includes_the_image_pull(reason):
+    world = new_job(SAVES)
+    world.reconcile()
+    schedule(world)
+    world.now += 10
+    schedule(world, reason=reason)
+    world.now += 230
+    start_within(world, 40)
+    scrape(world, 1)
+    timer = world.status.start_timer
+    assert (timer.seconds, timer.load_seconds, world.status.stragglers.break_even.price) == (280, 40, 280)
 
 
 def test_the_planner_looks_out_for_the_first_iteration():

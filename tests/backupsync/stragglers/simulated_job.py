@@ -172,11 +172,11 @@ class SimulatedJob:
 
 
 class PricedJob(SimulatedJob):
-    """A job under the break-even rule, whose pods take a minute to start. It has no metrics windows."""
+    """A job under the break-even rule, for which a replacement costs a minute."""
 
     def __init__(self, workers=3, backups=0, **settings):
-        super().__init__(workers, backups, **settings)
-        self.scene |= {"rule": StragglerRule.BREAK_EVEN, "start_seconds": 60.0}
+        super().__init__(workers, backups, **{"replacementSeconds": 60, **settings})
+        self.scene |= {"rule": StragglerRule.BREAK_EVEN}
         self.totals = SlowWorkers()
         self.cause = "compute"
         self.examples = 0.0

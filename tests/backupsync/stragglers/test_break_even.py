@@ -63,13 +63,28 @@ def test_the_operator_names_the_workers_that_the_aggregator_has_confirmed():
 
 
 @pytest.mark.parametrize(
-    ("start_seconds", "override", "price"),
-    [(0, None, MIN_PRICE_SECONDS), (5, None, MIN_PRICE_SECONDS), (200, None, 200), (200, 10, 10)],
+    ("scene", "override", "price"),
+    [
+        ({"start_seconds": 200}, None, MIN_PRICE_SECONDS),
+        ({"start_seconds": 5, "restarts_all": True}, None, MIN_PRICE_SECONDS),
+        ({"start_seconds": 200, "restarts_all": True}, None, 200),
+        ({"start_seconds": 200, "pull_seconds": 150, "restarts_all": True}, None, 50),
+        ({"start_seconds": 200, "restarts_all": True}, 10, 10),
+        ({"start_seconds": 200}, 500, 500),
+    ],
 )
-def test_the_price_is_the_start_of_a_pod_with_a_floor_unless_the_user_sets_it(start_seconds, override, price):
+def test_the_price_is_the_pause_in_training_with_a_floor_unless_the_user_sets_it(scene, override, price):
     job = PricedJob(replacementSeconds=override)
-    job.scene["start_seconds"] = start_seconds
+    job.scene |= scene
     assert job.run(BLOCK_SECONDS).history.break_even.price == price
+
+
+@pytest.mark.parametrize(("start_seconds", "is_replaced"), [(300, True), (660, False)])
+def test_a_replacement_gains_nothing_until_it_has_started(start_seconds, is_replaced):
+    job = PricedJob().slow_first(1)
+    job.scene |= {"start_seconds": start_seconds, "iterations_left": round(700 / job.iteration)}
+    job.run(600)
+    assert job.remediations() == ["Surge 1"] * is_replaced
 
 
 def test_a_costly_slowdown_must_also_last():
