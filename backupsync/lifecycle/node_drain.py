@@ -14,7 +14,7 @@ from backupsync.lifecycle.descriptions import format_ranks, name_of
 from backupsync.lifecycle.membership import id_of, nodes_to_avoid, with_candidate
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Migration, Replica, ReplicaId
-from backupsync.stragglers.remediation_history import RUNNING_FACTOR
+from backupsync.stragglers.surges import RUNNING_FACTOR
 
 RETRY_SECONDS: Final = 15.0
 RETRY_CAP_SECONDS: Final = 3600.0
@@ -49,9 +49,14 @@ def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
     """Return an unschedulable pod that training needs. It has priority over surge replicas."""
     if not draft.kind.cannot_train(draft) or briefly_silent(draft):
         return None
-    refused = {rejection.replica for rejection in draft.observed.rejections}
-    refused |= {replica.id for replica in draft.observed.replicas if replica.reason == reasons.UNSCHEDULABLE}
+    refused = refused_replicas(draft)
     return next((id_ for id_ in draft.needed() if id_ in refused), None)
+
+
+def refused_replicas(draft: PlanBuilder) -> set[ReplicaId]:
+    """Return the pods that the API server has rejected, and those for which the scheduler finds no node."""
+    rejected = {rejection.replica for rejection in draft.observed.rejections if rejection.replica}
+    return rejected | {pod.id for pod in draft.observed.replicas if pod.reason == reasons.UNSCHEDULABLE}
 
 
 def _advance_migration(draft: PlanBuilder, move: Migration, blocked: ReplicaId | None) -> Migration | None:

@@ -13,6 +13,7 @@ from backupsync.lifecycle.aggregator import briefly_silent
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of, with_candidate, with_restart
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.replacement_room import describe_wait, yield_to_training
 from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.straggler_rule import measured_start
 from backupsync.lifecycle.types import MemberIntent
@@ -26,7 +27,7 @@ from backupsync.stragglers import (
     assess,
     unusable_samples,
 )
-from backupsync.stragglers.remediation_history import RUNNING_FACTOR
+from backupsync.stragglers.surges import RUNNING_FACTOR
 from backupsync.stragglers.types import BreakEvenHistory
 
 PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"
@@ -47,6 +48,7 @@ _NO_RESULT_REASONS: Final = (
 
 def handle_stragglers(draft: PlanBuilder) -> None:
     """Run straggler detection, emit its events and conditions, and apply its remediation."""
+    yield_to_training(draft)
     if (remedy := assess_stragglers(draft)) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
@@ -63,8 +65,9 @@ def assess_stragglers(
     job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
     history = draft.status.stragglers
     remediation = history.under_way
-    if remediation is not None and remediation.rank not in {m.rank for m in draft.status.members}:
-        history = structs.replace(history, under_way=None)  # its rank was scaled away
+    if remediation is not None:
+        scaled_away = remediation.attempts.keys() - {member.rank for member in draft.status.members}
+        history = structs.replace(history, under_way=remediation.without(scaled_away))
     assessment = assess(draft.spec.stragglers, job, samples, history, draft.now)
     draft.assessment = assessment
     draft.update(stragglers=assessment.history)
@@ -117,6 +120,7 @@ def durable_history(history: StragglerHistory) -> StragglerHistory:
         told=history.told,
         break_even=BreakEvenHistory(
             failures=history.break_even.failures,
+            room_wait=history.break_even.room_wait,
             follow_ups=tuple(
                 structs.replace(follow_up, arrived=None, warm=None)
                 for follow_up in history.break_even.follow_ups
@@ -197,6 +201,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatu
         node="" if replica is None else replica.node,
         ready=ready,
         candidate=member.candidate,
+        waits_for=describe_wait(draft, member) if member.candidate else "",
     )
 
 
@@ -232,6 +237,7 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
             "job"
         )
         return
+    ranks = (rank, *remedy.others)
     match remedy.kind:
         case "Restart":
             replica = draft.replicas.get(id_of(member))
@@ -242,5 +248,7 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
             draft.update(restarts=tuple(r for r in draft.status.restarts if r.rank != rank))
             draft.status = with_candidate(draft.status, rank, remedy.avoid)
         case "CancelSurge" if member.candidate:
-            draft.replace_member(member)
+            for other in draft.status.members:
+                if other.candidate and other.rank in ranks:
+                    draft.replace_member(other)
     draft.note(f"straggler handling for {name_of(id_of(member))}: {remedy.reason}")

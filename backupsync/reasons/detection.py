@@ -186,6 +186,12 @@ STRAGGLER_SURGED = groups.STRAGGLER_EVENTS.declare(
     "A replacement starts while the slow worker keeps running. It starts on another node, unless the "
     "cluster has only one.",
 )
+REPLACEMENT_PENDING = groups.STRAGGLER_EVENTS.declare(
+    "ReplacementPending",
+    "The new pod for a slow worker has no node yet, or a ResourceQuota refuses it. Training continues with "
+    "the slow worker, and the job keeps trying.",
+    remedy="The message says [what is missing](break-even-rule.md#on-a-full-cluster).",
+)
 STRAGGLER_REPLACED = groups.STRAGGLER_EVENTS.declare(
     "StragglerReplaced",
     "The replacement has taken over, and the slow pod is deleted.",
@@ -193,8 +199,10 @@ STRAGGLER_REPLACED = groups.STRAGGLER_EVENTS.declare(
 )
 SURGE_CANCELLED = groups.STRAGGLER_EVENTS.declare(
     "SurgeCancelled",
-    "The replacement could not be scheduled within `surge.pendingSeconds` and was cancelled; the slow "
-    "worker stays. A DDP job also cancels it if the new pod fails, or if [no step ends in "
+    "The replacement found no room within `surge.pendingSeconds`, did not start in time, or has yielded to a "
+    "pod that training needs. The slow worker stays. Under the break-even rule, one without room uses no "
+    "budget, and is [tried again](break-even-rule.md#on-a-full-cluster). "
+    "A DDP job also cancels it if the new pod fails, or if [no step ends in "
     "time](ddp.md#replacing-a-slow-worker).",
     remedy="Free capacity on another node.",
 )

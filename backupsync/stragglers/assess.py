@@ -41,8 +41,9 @@ from backupsync.stragglers.remediation import (
     threshold_candidates,
     update_breaker,
 )
-from backupsync.stragglers.remediation_history import Outcome, check_outcome, with_suspicions, without_expired
+from backupsync.stragglers.remediation_history import check_outcome, with_suspicions, without_expired
 from backupsync.stragglers.samples import Samples
+from backupsync.stragglers.surges import Outcome, name_workers
 from backupsync.stragglers.types import (
     Assessment,
     BreakEvenHistory,
@@ -157,7 +158,7 @@ def _report(
     """Add the events, the conditions, and the reason why each straggler that stays is not remediated."""
     decision = result.decision
     history, one_time_events = _one_time_events(ctx, decision.history)
-    events = [outcome.notice] if outcome.notice else []
+    events = list(outcome.notices)
     events += result.events
     events += follows_rank_events(outcome.history, history)
     events += breaker_events(outcome.history, history, why_breaker_opens)
@@ -196,7 +197,7 @@ def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: S
         verdicts=tuple(verdicts.values()),
         history=outcome.history,
         remedy=outcome.remedy,
-        notices=(outcome.notice,) if outcome.notice else (),
+        notices=outcome.notices,
         conditions=(_present_condition(outcome.history, verdicts), _metrics_condition(samples, job.rule)),
     )
 
@@ -225,8 +226,9 @@ def _present_condition(history: StragglerHistory, verdicts: Mapping[int, WorkerH
     """Return StragglersPresent, which is true from detection until recovery, even across a restart."""
     ranks = [record.rank for record in history.ranks if record.straggler and record.rank in verdicts]
     if ranks:
-        who = f"worker{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
-        message = f"stragglers that have not recovered: {who}"
+        message = f"stragglers that have not recovered: {name_workers(ranks)}"
+        if waits_for := history.break_even.room_wait.waits_for:
+            message += f"; a replacement waits for {waits_for}"
         return Condition(
             type="StragglersPresent", status="True", reason=reasons.STRAGGLERS_NAMED, message=message
         )

@@ -30,6 +30,7 @@ from backupsync.stragglers.types import (
     MemberView,
     RankRecord,
     Remediation,
+    RoomWait,
     StragglerHistory,
     WorkerHealth,
 )
@@ -108,6 +109,7 @@ class BreakEvenRecords:
         for rank in sorted(stragglers):
             self._announce(rank, verdicts[rank])
         self._update_mark(is_same=stragglers == earlier_stragglers, any_slow=bool(stragglers))
+        self._end_needless_wait()
         if self.is_new_block:
             self._update_breaker()
             self._update_missed_saving()
@@ -279,6 +281,13 @@ class BreakEvenRecords:
         elif mark is None or mark.epoch != self.samples.epoch or not is_same:
             mark = mark_of(self.samples)
         self._state = structs.replace(self._state, slow_since=mark)
+
+    def _end_needless_wait(self) -> None:
+        """Stop waiting for room once all stragglers have recovered, or the job no longer replaces any."""
+        has_stragglers = any(record.told for record in self.ranks.values())
+        is_enforcing = self._ctx.spec.mode is StragglerMode.ENFORCE and not self._ctx.job.paused
+        if self._history.under_way is None and not (has_stragglers and is_enforcing):
+            self._state = structs.replace(self._state, room_wait=RoomWait())
 
     def _update_breaker(self) -> None:
         confirmed = sum(worker.is_confirmed for worker in self.slow_workers.values())

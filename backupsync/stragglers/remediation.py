@@ -19,6 +19,7 @@ from backupsync.stragglers.remediation_history import (
     with_record,
 )
 from backupsync.stragglers.samples import Samples
+from backupsync.stragglers.surges import describe_retry
 from backupsync.stragglers.types import (
     Event,
     JobView,
@@ -88,6 +89,7 @@ def first_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefu
     """Return the first guard that blocks the remediation of a straggler, or None."""
     refusals = chain(
         _job_guards(ctx, history),
+        _room_guards(history, ctx.now),
         _concurrency_guards(ctx.job, history, rank),
         _rank_guards(ctx, history, rank),
     )
@@ -120,6 +122,14 @@ def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusa
         )
     if history.breaker_open:
         yield GuardRefusal("CircuitBreaker", "no action is taken because the whole job is slow")
+
+
+def _room_guards(history: StragglerHistory, now: float) -> Iterator[GuardRefusal]:
+    wait = history.break_even.room_wait
+    if history.under_way is None and wait.seconds_left(now):
+        yield GuardRefusal("NoRoom", describe_retry(wait, now))
+    elif history.under_way is not None and wait.waits_for:
+        yield GuardRefusal("NoRoom", f"a replacement waits for {wait.waits_for}")
 
 
 def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> Iterator[GuardRefusal]:
@@ -409,9 +419,9 @@ def _event(remedy: Remediation) -> Event:
     reason = reasons.STRAGGLER_RESTARTED if remedy.kind == "Restart" else reasons.STRAGGLER_SURGED
     if not remedy.facts:
         return Event(kind="Normal", reason=reason, message=remedy.reason)
-    action = "restarted in place" if remedy.kind == "Restart" else "replaced"
+    action = "it is restarted in place" if remedy.kind == "Restart" else "a replacement is requested"
     where = f", avoiding {_list_nodes(remedy.avoid)}" if remedy.avoid else ""
-    return Event(kind="Normal", reason=reason, message=f"{remedy.facts}, so it is {action}{where}")
+    return Event(kind="Normal", reason=reason, message=f"{remedy.facts}, so {action}{where}")
 
 
 def _observed_event(candidate: Candidate) -> Event:

@@ -7,26 +7,22 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import structs
 
-from backupsync import reasons
 from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
+from backupsync.stragglers.surges import Outcome, check_surge, replaced_event, with_room_wait
 from backupsync.stragglers.types import (
-    Event,
     JobView,
     MemberView,
     NodeSuspicion,
     RankRecord,
-    Remediation,
     RemediationRecord,
+    RoomWait,
     StragglerHistory,
     WorkerHealth,
 )
 from backupsync.waiting.causes import CAUSES
 
-RUNNING_FACTOR: Final = 2.0
-"""A running surge replica has this many times surge.pendingSeconds to deliver its first gradient.
-It gets longer than a pending one, because it also has to load its script and data."""
 HALF_LIFE_SECONDS: Final = 3600.0
 """Half-life of a node's suspicion: noisy neighbours leave, so a node is not avoided forever."""
 AVOIDED_ABOVE: Final = 0.25
@@ -35,36 +31,27 @@ MAX_NODES: Final = 16
 """At most this many nodes are remembered and avoided, so that pods can still be scheduled."""
 
 
-class Outcome(Struct, frozen=True, kw_only=True):
-    """The outcome of the remediation in progress."""
-
-    history: StragglerHistory
-    notice: Event | None = None
-    remedy: Remediation | None = None
-
-
 def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> Outcome:
     """Check whether the remediation in progress has finished, continues, or must be cancelled."""
     under_way = history.under_way
     if under_way is None:
         return Outcome(history=history)
-    member = _member(job, under_way.rank, candidate=False)
+    if under_way.kind == "Surge" and not job.restarts_all:
+        return check_surge(spec, job, history, under_way, now)
+    member = next((m for m in job.members if m.rank == under_way.rank and not m.candidate), None)
     finished = structs.replace(history, under_way=None)
     if member is None and under_way.rank >= job.workers + job.backups:
         return Outcome(history=finished)
-    if job.restarts_all and member is not None and not member.ready:
-        return Outcome(history=history)
-    if member is not None and member.attempt != under_way.attempt:
-        return Outcome(
-            history=finished, notice=_replaced_event(under_way, member) if under_way.kind == "Surge" else None
-        )
     if job.restarts_all:  # the planner ends it if it is cancelled
-        return Outcome(history=history)
-    if under_way.kind == "Restart":
-        has_restarted = member is not None and member.start > under_way.start and member.ready
-        is_overdue = now - under_way.at >= spec.surge.pending_seconds
-        return Outcome(history=finished if has_restarted or is_overdue else history)
-    return _check_surge(spec, job, under_way, finished, now) or Outcome(history=history)
+        if member is None or not member.ready or member.attempt == under_way.attempt:
+            return Outcome(history=history)
+        notice = replaced_event(under_way, member)
+        return Outcome(history=with_room_wait(finished, RoomWait()), notices=(notice,))
+    if member is not None and member.attempt != under_way.attempt:
+        return Outcome(history=finished)
+    has_restarted = member is not None and member.start > under_way.start and member.ready
+    is_overdue = now - under_way.at >= spec.surge.pending_seconds
+    return Outcome(history=finished if has_restarted or is_overdue else history)
 
 
 def with_record(history: StragglerHistory, remediation: RemediationRecord) -> StragglerHistory:
@@ -94,6 +81,9 @@ def recent_remediations(
 def shift_back(history: StragglerHistory, by: float) -> StragglerHistory:
     """Return the history with all times moved `by` seconds back, after the clock was set back."""
     under_way = history.under_way
+    wait = history.break_even.room_wait
+    if wait.retry_at is not None:
+        history = with_room_wait(history, structs.replace(wait, retry_at=wait.retry_at - by))
     return structs.replace(
         history,
         steps=tuple(structs.replace(past, at=past.at - by) for past in history.steps),
@@ -121,42 +111,6 @@ def cooldown_after(cooldown: CooldownSpec, steps: int) -> float:
 def surge_replica(job: JobView) -> MemberView | None:
     """Return the job's surge replica, if it has one for any reason."""
     return next((member for member in job.members if member.candidate), None)
-
-
-def _check_surge(
-    spec: StragglerSpec, job: JobView, surge: RemediationRecord, finished: StragglerHistory, now: float
-) -> Outcome | None:
-    replica = _member(job, surge.rank, candidate=True)
-    if replica is None:
-        return Outcome(history=finished)
-    limit_seconds = spec.surge.pending_seconds * (RUNNING_FACTOR if replica.ready else 1.0)
-    if now - surge.at < limit_seconds or (replica.ready and job.silent):
-        return None
-    state = "is running but has delivered no gradient" if replica.ready else "has not started"
-    reason = (
-        f"the replacement for worker {surge.rank} {state} after {now - surge.at:.0f} s; the replacement is "
-        "cancelled and the slow worker is kept"
-    )
-    return Outcome(
-        history=finished,
-        notice=Event(kind="Warning", reason=reasons.SURGE_CANCELLED, message=reason),
-        remedy=Remediation(kind="CancelSurge", rank=surge.rank, attempt=replica.attempt, reason=reason),
-    )
-
-
-def _replaced_event(surge: RemediationRecord, member: MemberView) -> Event:
-    where = f" on node {member.node}" if member.node else ""
-    message = (
-        f"the slow worker {surge.rank} has been replaced: attempt {member.attempt}{where} has taken over "
-        f"from attempt {surge.attempt}"
-    )
-    return Event(kind="Normal", reason=reasons.STRAGGLER_REPLACED, message=message)
-
-
-def _member(job: JobView, rank: int, *, candidate: bool) -> MemberView | None:
-    return next(
-        (member for member in job.members if member.rank == rank and member.candidate == candidate), None
-    )
 
 
 def weight_of(suspicion: NodeSuspicion, now: float) -> float:

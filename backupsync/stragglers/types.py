@@ -4,9 +4,10 @@
 block of iterations ends, or a remediation progresses.
 """
 
-from typing import Literal
+from collections.abc import Collection
+from typing import Literal, Self
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.spec.stragglers import StragglerRule
@@ -29,6 +30,8 @@ class MemberView(Struct, frozen=True, kw_only=True):
     """The aggregator reports it as live. A surge replica is ready once it runs."""
     candidate: bool = False
     """A surge replica, which runs beside the worker that it replaces and is never assessed."""
+    waits_for: str = ""
+    """What keeps a surge replica from getting a node, with the remedy; empty if nothing does."""
 
 
 class JobView(Struct, frozen=True, kw_only=True):
@@ -111,7 +114,7 @@ class Remediation(Struct, frozen=True, kw_only=True):
     dry: bool = False
     """Report the remediation without applying it (DryRun)."""
     others: tuple[int, ...] = ()
-    """The other slow ranks that the same restart of all workers replaces."""
+    """The other ranks that it applies to: those on the same node, or any if all workers restart."""
     facts: str = ""
     """Under the break-even rule, a sentence with the worker's cost and the price."""
 
@@ -174,6 +177,38 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     start: int = 0
     """The worker's in-place restarts at that time."""
     at: float
+    others: tuple[tuple[int, int], ...] = ()
+    """Rank and attempt of the other slow workers that get a surge replica at the same time."""
+    stages_left: int = 0
+    """While it is in progress, 2 for each new pod that has yet to run, and 1 for each that runs."""
+    progressed_after: float = 0.0
+    """The seconds after `at` at which that number last fell."""
+
+    @property
+    def attempts(self) -> dict[int, int]:
+        """The slow attempt of each rank that it concerns."""
+        return {self.rank: self.attempt, **dict(self.others)}
+
+    def without(self, ranks: Collection[int]) -> Self | None:
+        """Return the record for its remaining ranks, or None if there are none."""
+        remaining = [(rank, attempt) for rank, attempt in self.attempts.items() if rank not in ranks]
+        if not remaining:
+            return None
+        rank, attempt = remaining[0]
+        return structs.replace(self, rank=rank, attempt=attempt, others=tuple(remaining[1:]))
+
+
+class RoomWait(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of a job whose replacements find no room."""
+
+    waits_for: str = ""
+    """What is missing, with the remedy."""
+    backoff_seconds: float = 0.0
+    retry_at: float | None = None
+
+    def seconds_left(self, now: float) -> float:
+        """Return the seconds until the backoff ends."""
+        return 0.0 if self.retry_at is None else max(0.0, self.retry_at - now)
 
 
 class NodeSuspicion(Struct, frozen=True, kw_only=True):
@@ -233,6 +268,7 @@ class BreakEvenHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The blocks for which nothing is replaced, because too many workers were slow."""
     missed_saving: float = 0.0
     """In modes Observe and DryRun, the most seconds that Enforce would have saved on one slowdown."""
+    room_wait: RoomWait = RoomWait()
 
 
 class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):

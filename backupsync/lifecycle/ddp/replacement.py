@@ -12,7 +12,8 @@ from backupsync.lifecycle.descriptions import describe_exit
 from backupsync.lifecycle.node_drain import notice_text
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
-from backupsync.stragglers.remediation_history import RUNNING_FACTOR
+from backupsync.spec import StragglerRule
+from backupsync.stragglers.surges import RUNNING_FACTOR, scheduled_limit
 
 _SEE_FIELD: Final = "(see spec.stragglers.surge.pendingSeconds)"
 
@@ -102,7 +103,13 @@ def describe_problem(draft: PlanBuilder, pod: MemberIntent) -> str:
 def describe_timeout(draft: PlanBuilder, replacement: Replacement) -> str:
     """Return why a replacement has taken too long, or an empty string. Until then, requeue for that."""
     waiting = [pod for pod in replacement.pods if not has_room(draft, pod)]
-    limit = draft.spec.stragglers.surge.pending_seconds if waiting else start_limit(draft)
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    if waiting:
+        limit = draft.spec.stragglers.surge.pending_seconds
+    elif replacement.purpose == "Straggler" and is_break_even:
+        limit = scheduled_limit(draft.spec.stragglers, draft.status.start_timer.seconds)
+    else:
+        limit = start_limit(draft)
     if draft.waits_until(replacement.since + limit):
         return ""
     within = f"within {limit:.0f} s {_SEE_FIELD}"

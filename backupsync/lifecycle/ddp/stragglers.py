@@ -14,11 +14,13 @@ from backupsync.lifecycle.node_drain import BEYOND_QUOTA
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.relocation import MoveRequest, reserve_room
+from backupsync.lifecycle.replacement_room import ROOM_ON_ANOTHER_NODE, retry_later
 from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_paused
 from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import StragglerMode
 from backupsync.stragglers import Remediation
+from backupsync.stragglers.surges import waiting_for
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -74,16 +76,24 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
         message = f"{cause}; training continues until the replacement is ready"
         draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
     update_group(draft, replacement=replacement)
+    draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
 
 
 def _exceeds_kueues_quota(draft: PlanBuilder, extra_pods: int) -> bool:
     return draft.observed.quota and extra_pods > BEYOND_QUOTA
 
 
-def cancel_replacement(draft: PlanBuilder, why: str) -> None:
-    """End the replacement of a straggler, if one is in progress, and keep the slow worker."""
+def cancel_replacement(
+    draft: PlanBuilder, why: str, *, has_failed: bool = False, waits_for: str = ""
+) -> None:
+    """End the replacement of a straggler, if one is in progress, and keep the slow worker.
+
+    It uses up budget only if a new pod `has_failed`. `waits_for` says what the next try needs.
+    """
     if (replacement := _current(draft)) is None:
         return
+    if not has_failed:
+        retry_later(draft, replacement.ranks, waits_for)
     _forget(draft)
     message = (
         f"the replacement of worker {format_ranks(replacement.ranks)} is cancelled, and training continues "
@@ -101,7 +111,7 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
     needs_old_room = [pod.rank for pod in replacement.pods if _needs_room_of_old_pod(draft, pod)]
     replacement = new_pods.store(draft, new_pods.without_pods(replacement, needs_old_room))
     if problem := next(filter(None, (new_pods.describe_problem(draft, pod) for pod in replacement.pods)), ""):
-        cancel_replacement(draft, problem)
+        cancel_replacement(draft, problem, has_failed=True)
     elif replacement.stage == "Stopping":
         _await_step(draft)
     else:
@@ -121,7 +131,8 @@ def _await_pods(draft: PlanBuilder, replacement: Replacement) -> None:
         stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
         update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
     elif why := new_pods.describe_timeout(draft, replacement):
-        cancel_replacement(draft, why)
+        all_have_room = all(has_room(draft, pod) for pod in replacement.pods)
+        cancel_replacement(draft, why, has_failed=all_have_room, waits_for=ROOM_ON_ANOTHER_NODE)
     else:
         draft.note("training continues until the new pod of each slow worker is ready")
 
@@ -176,4 +187,5 @@ def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None
     if must_stop:
         restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
     elif relocation is not None and relocation.stage == "Backoff":  # its event has given the reason
+        retry_later(draft, replacement.ranks, ROOM_ON_ANOTHER_NODE)
         _forget(draft)

@@ -376,7 +376,8 @@ def test_the_same_block_is_not_acted_on_twice_and_an_old_attempt_is_not_judged()
 def test_a_cancelled_surge_is_not_a_failed_replacement():
     job = PricedJob().slow_first(1)
     job.has_capacity = False
-    job.run(900)
+    job.run_until_action()
+    job.run_until_action()
     assert job.remediations() == ["Surge 1", "CancelSurge 1"]
     assert (job.history.break_even.follow_ups, job.history.break_even.price) == ((), 60)
 

@@ -1,0 +1,194 @@
+"""Follows the new pods of a replacement until each has taken over from its slow worker, or is withdrawn.
+
+Under the break-even rule, a pod that finds no room has cost the job nothing. It therefore uses no budget,
+and is tried again after a backoff.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from msgspec import Struct, structs
+
+from backupsync import reasons
+from backupsync.spec.stragglers import StragglerRule, StragglerSpec
+from backupsync.stragglers.types import (
+    Event,
+    JobView,
+    MemberView,
+    Remediation,
+    RemediationRecord,
+    RoomWait,
+    StragglerHistory,
+)
+
+RUNNING_FACTOR: Final = 2.0
+"""A running surge replica has this many times surge.pendingSeconds to deliver its first gradient.
+It gets longer than a pending one, because it also has to load its script and data."""
+PULL_SECONDS: Final = 1800.0
+"""A scheduled pod has at least this long to start its container. The measured start may have had a cached
+image, whereas a new GPU node often needs ten minutes to pull one."""
+RETRY_SECONDS: Final = 60.0
+"""The first backoff is short, because an autoscaler may just have added a node for the withdrawn pod."""
+MAX_RETRY_SECONDS: Final = 900.0
+"""The backoff doubles up to this. A try costs only a pending pod, and a node may become free at any time."""
+
+
+class Outcome(Struct, frozen=True, kw_only=True):
+    """The outcome of the remediation in progress."""
+
+    history: StragglerHistory
+    notices: tuple[Event, ...] = ()
+    remedy: Remediation | None = None
+
+
+class _NewPods(NamedTuple):
+    """The new pods of one replacement. Those that have failed or were scaled away are in neither list."""
+
+    training: list[MemberView]
+    starting: list[MemberView]
+
+
+def check_surge(
+    spec: StragglerSpec, job: JobView, history: StragglerHistory, surge: RemediationRecord, now: float
+) -> Outcome:
+    """Report the new pods that have taken over, and withdraw those that have run out of time."""
+    pods = _new_pods(job, surge)
+    notices = [replaced_event(surge, pod) for pod in pods.training]
+    if job.rule is StragglerRule.BREAK_EVEN:
+        surge = _with_progress(surge, pods.starting, now)
+        history, wait_notices = _note_wait(history, pods)
+        notices += wait_notices
+    waited_seconds = now - surge.at - surge.progressed_after
+    overdue = [pod for pod in pods.starting if _is_overdue(spec, job, pod, waited_seconds)]
+    withdrawn = [pod for pod in overdue if pod.candidate]
+    remedy = None
+    if withdrawn:
+        remedy = _withdrawal(withdrawn, now - surge.at)
+        without_room = [pod.rank for pod in withdrawn if not _has_room(job, pod)]
+        message = remedy.reason
+        if without_room and job.rule is StragglerRule.BREAK_EVEN:
+            history = with_retry(history, without_room, now)
+            message += f"; {describe_retry(history.break_even.room_wait, now)}"
+        notices.append(Event(kind="Warning", reason=reasons.SURGE_CANCELLED, message=message))
+    continuing = {pod.rank for pod in pods.starting if pod not in overdue}
+    history = structs.replace(history, under_way=surge.without(surge.attempts.keys() - continuing))
+    return Outcome(history=history, notices=tuple(notices), remedy=remedy)
+
+
+def scheduled_limit(spec: StragglerSpec, start_seconds: float) -> float:
+    """Return the seconds that a pod has to find a node, pull its image and start its container."""
+    return max(PULL_SECONDS, spec.surge.pending_seconds + RUNNING_FACTOR * start_seconds)
+
+
+def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) -> StragglerHistory:
+    """Take these ranks' replacement in progress out of the budgets, and begin the next backoff."""
+    under_way = history.under_way
+    if under_way is None:
+        return history
+    steps = (past.without(ranks) if past.at == under_way.at else past for past in history.steps)
+    wait = history.break_even.room_wait
+    backoff_seconds = min(MAX_RETRY_SECONDS, 2 * wait.backoff_seconds or RETRY_SECONDS)
+    wait = structs.replace(wait, backoff_seconds=backoff_seconds, retry_at=now + backoff_seconds)
+    return with_room_wait(structs.replace(history, steps=tuple(filter(None, steps))), wait)
+
+
+def with_room_wait(history: StragglerHistory, wait: RoomWait) -> StragglerHistory:
+    """Return the history with this state of the wait for room."""
+    return structs.replace(history, break_even=structs.replace(history.break_even, room_wait=wait))
+
+
+def waiting_for(history: StragglerHistory, waits_for: str) -> StragglerHistory:
+    """Return the history with what the job's replacements wait for."""
+    return with_room_wait(history, structs.replace(history.break_even.room_wait, waits_for=waits_for))
+
+
+def describe_retry(wait: RoomWait, now: float) -> str:
+    """Say when a withdrawn replacement is tried again, and what it waits for."""
+    retry = f"the replacement is tried again in {wait.seconds_left(now):.0f} s"
+    return f"{retry}, and waits for {wait.waits_for}" if wait.waits_for else retry
+
+
+def replaced_event(surge: RemediationRecord, member: MemberView) -> Event:
+    """Report that a new pod has taken over."""
+    where = f" on node {member.node}" if member.node else ""
+    message = (
+        f"the slow worker {member.rank} has been replaced: attempt {member.attempt}{where} has taken over "
+        f"from attempt {surge.attempts[member.rank]}"
+    )
+    return Event(kind="Normal", reason=reasons.STRAGGLER_REPLACED, message=message)
+
+
+def _new_pods(job: JobView, surge: RemediationRecord) -> _NewPods:
+    slow_attempts = surge.attempts
+    pods = _NewPods([], [])
+    seen_ranks = set()
+    for member in sorted(job.members, key=lambda member: (member.rank, member.candidate)):
+        if member.rank in seen_ranks or member.attempt == slow_attempts.get(member.rank, member.attempt):
+            continue
+        seen_ranks.add(member.rank)
+        awaits_join = not member.ready and job.rule is StragglerRule.BREAK_EVEN
+        if member.candidate or awaits_join:
+            pods.starting.append(member)
+        else:
+            pods.training.append(member)
+    return pods
+
+
+def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now: float) -> RemediationRecord:
+    """Start the time limits again whenever a pod has begun to run, or has taken over."""
+    stages_left = sum(1 if pod.ready else 2 for pod in starting)
+    if stages_left < surge.stages_left:
+        surge = structs.replace(surge, progressed_after=now - surge.at)
+    return structs.replace(surge, stages_left=stages_left)
+
+
+def _note_wait(history: StragglerHistory, pods: _NewPods) -> tuple[StragglerHistory, list[Event]]:
+    """Keep what the pods wait for in the status, and report it once for all tries."""
+    wait = RoomWait() if pods.training else history.break_even.room_wait
+    waiting = next((pod for pod in pods.starting if pod.waits_for), None)
+    notices = []
+    if waiting is not None:
+        if not wait.waits_for:
+            message = f"the replacement for worker {waiting.rank} waits for {waiting.waits_for}"
+            notices.append(Event(kind="Normal", reason=reasons.REPLACEMENT_PENDING, message=message))
+        wait = structs.replace(wait, waits_for=waiting.waits_for)
+    elif any(pod.node for pod in pods.starting):
+        wait = structs.replace(wait, waits_for="")
+    return with_room_wait(history, wait), notices
+
+
+def _has_room(job: JobView, pod: MemberView) -> bool:
+    return pod.ready or bool(pod.node) or not job.nodes_known
+
+
+def _is_overdue(spec: StragglerSpec, job: JobView, pod: MemberView, waited_seconds: float) -> bool:
+    pending_seconds = spec.surge.pending_seconds
+    if pod.ready and job.silent:
+        return False
+    if job.rule is StragglerRule.THRESHOLD:
+        return waited_seconds >= pending_seconds * (RUNNING_FACTOR if pod.ready else 1.0)
+    if pod.ready:
+        return waited_seconds >= RUNNING_FACTOR * max(pending_seconds, job.start_seconds)
+    if _has_room(job, pod):
+        return waited_seconds >= scheduled_limit(spec, job.start_seconds)
+    return waited_seconds >= pending_seconds
+
+
+def _withdrawal(pods: Sequence[MemberView], seconds: float) -> Remediation:
+    first, *others = pods
+    state = "is running but has delivered no gradient" if first.ready else "has not started"
+    reason = (
+        f"the replacement for worker {first.rank} {state} after {seconds:.0f} s; the replacement is "
+        "cancelled and the slow worker is kept"
+    )
+    other_ranks = tuple(pod.rank for pod in others)
+    if other_ranks:
+        reason += f"; the same applies to {name_workers(other_ranks)}"
+    return Remediation(
+        kind="CancelSurge", rank=first.rank, attempt=first.attempt, reason=reason, others=other_ranks
+    )
+
+
+def name_workers(ranks: Collection[int]) -> str:
+    """Name one worker or several."""
+    return f"worker{'s' if len(ranks) > 1 else ''} {', '.join(map(str, sorted(ranks)))}"

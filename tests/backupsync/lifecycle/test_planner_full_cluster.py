@@ -1,0 +1,188 @@
+"""Replacements under the break-even rule, on a cluster with few nodes, a quota and slow starts."""
+
+from collections import Counter
+
+import pytest
+from message_facts import mentions
+from msgspec import structs
+from simulated_backend import World
+from simulated_supervisors import SupervisedWorld
+from slow_workers import message
+
+from backupsync import reasons
+from backupsync.lifecycle.types import Rejection, Start, StartTimer
+from backupsync.stragglers import Samples, remaining_budget
+from backupsync.waiting.slow_workers import SlowWorker
+
+TICK_SECONDS = 20
+
+
+def scrape(world, slow_node):
+    """Report the workers on a node as slow, with 300 s of lost time among them."""
+    pods = {member: world.replicas.get(member.id) for member in world.status.members if not member.candidate}
+    slow = [member for member, pod in pods.items() if pod is not None and pod.node == slow_node]
+    facts = SlowWorker(slowdown=1.4, seconds=1000, lost_seconds=300 / max(1, len(slow)), is_confirmed=True)
+    workers = (structs.replace(facts, rank=member.rank, attempt=member.attempt) for member in slow)
+    world.samples = Samples(at=world.now, epoch=1, blocks=int(world.now), slow_workers=tuple(workers))
+
+
+def used_budget(world):
+    settings = world.job.spec.stragglers
+    return settings.budget.per_job - remaining_budget(settings, world.status.stragglers, world.now)
+
+
+class Cluster(World):
+    """A job with a parameter server, whose workers fill the nodes in order. The node `slow` is slow."""
+
+    def __init__(self, slots, workers=3, backups=0, *, pod_quota=None, **stragglers):
+        super().__init__(workers, backups)
+        self.pods = True
+        self.durable = True
+        self.stragglers = {"mode": "Enforce", **stragglers}
+        self.slots = dict(slots)
+        self.pod_quota = pod_quota
+        self.is_pulling = False
+        self.is_loading = False
+        self.fewest_live = workers + backups
+        self.most_pods = 0
+        self.reconcile()
+        self.replicas[self.epoch] = structs.replace(self.replicas[self.epoch], phase="Running", node="cpu")
+        self.aggregator = self.new_aggregator(1, self.status.desired)
+        self.boot()
+        self.train()
+
+    def worker_pods(self):
+        return [pod for pod in self.replicas.values() if pod.id.role == "worker" and pod.phase != "Exited"]
+
+    def placement(self):
+        return Counter(pod.node for pod in self.worker_pods())
+
+    def act(self, action):
+        used = len(self.worker_pods())
+        if not isinstance(action, Start) or self.pod_quota is None or used < self.pod_quota:
+            super().act(action)
+        elif not self.refusal:  # the operator stops at the first
+            text = f"exceeded quota: gpus, requested: gpu=1, used: gpu={used}, limited: gpu={self.pod_quota}"
+            self.refusal = (Rejection(replica=action.replica, reason=reasons.FORBIDDEN, message=text),)
+
+    def reconcile(self, lose=()):
+        self.refusal = ()
+        made = super().reconcile(lose)
+        self.rejections = self.refusal
+        return made
+
+    def boot(self):
+        for member in self.status.members:
+            pod = self.replicas.get(member.id)
+            if pod is None or pod.phase == "Exited":
+                continue
+            node = pod.node or self._free_node(member)
+            if not node:
+                pod = structs.replace(pod, reason="Unschedulable")
+            elif pod.phase == "Pending" and self.is_pulling:
+                pod = structs.replace(pod, node=node, reason="Pulling")
+            else:
+                pod = structs.replace(pod, node=node, phase="Running", reason="")
+            self.replicas[member.id] = pod
+            if pod.phase == "Running" and not self.is_loading:
+                self.aggregator.join(member.rank, member.attempt, 0)
+
+    def _free_node(self, member):
+        forbidden = member.avoid[:1] if member.candidate else ()
+        used = self.placement()
+        free = [node for node, slots in self.slots.items() if used[node] < slots and node not in forbidden]
+        return min(free, key=lambda node: node in member.avoid, default="")
+
+    def run(self, seconds):
+        for _ in range(seconds // TICK_SECONDS):
+            self.now += TICK_SECONDS
+            scrape(self, "slow")
+            self.reconcile()
+            self.most_pods = max(self.most_pods, len(self.worker_pods()))
+            self.reap()
+            self.boot()
+            self.train(1)
+            live = sum(member.state == "Live" for member in self.aggregator.members.values())
+            self.fewest_live = min(self.fewest_live, live)
+        return self
+
+
+def run_ddp(world, seconds):
+    world.stragglers = {"mode": "Enforce"}
+    for _ in range(seconds // TICK_SECONDS):
+        scrape(world, "n2")
+        world.run_for(TICK_SECONDS, step=TICK_SECONDS)
+    return world
+
+
+def test_a_replacement_without_room_uses_no_budget_and_is_tried_again_with_a_backoff():
+    world = Cluster({"fast": 2, "slow": 1}).run(4000)
+    messages = [event.message for event in world.events("SurgeCancelled")]
+    for text, backoff in zip(messages, [60, 120, 240, 480, 900, 900], strict=True):
+        assert mentions(text, "after 300 s", f"again in {backoff} s", "add a node")
+    assert (used_budget(world), len(world.events("ReplacementPending"))) == (0, 1)
+    assert "room on another node" in world.condition("StragglersPresent").message
+    assert world.reconcile().assessment.verdicts[2].guard == "NoRoom"
+    assert not any("replaced" in event.message for event in world.log if hasattr(event, "message"))
+    world.slots["new"] = 1
+    assert world.run(900).placement() == {"fast": 2, "new": 1}
+    assert (used_budget(world), len(world.events("StragglerReplaced"))) == (1, 1)
+
+
+def test_a_ddp_replacement_without_room_uses_no_budget_either():
+    world = run_ddp(SupervisedWorld().up(), 1900)
+    assert (len(world.events("SurgeCancelled")), used_budget(world)) == (4, 0)
+    assert "room on another node" in world.condition("StragglersPresent").message
+    world.nodes.append("new")
+    assert run_ddp(world, 600).node_of(2) == "new"
+
+
+def test_a_job_that_no_longer_enforces_waits_for_nothing():
+    world = Cluster({"fast": 2, "slow": 1}).run(100)
+    world.stragglers["mode"] = "Observe"
+    assert "waits" not in world.run(300).condition("StragglersPresent").message
+
+
+@pytest.mark.parametrize(
+    ("stage", "start_seconds", "limit"),
+    [("is_pulling", 20, 1800), ("is_pulling", 900, 2100), ("is_loading", 20, 600), ("is_loading", 660, 1320)],
+)
+def test_a_pod_that_is_starting_gets_at_least_twice_the_measured_start(stage, start_seconds, limit):
+    world = Cluster({"fast": 2, "slow": 1, "new": 1})
+    world.status = structs.replace(world.status, start_timer=StartTimer(seconds=start_seconds))
+    setattr(world, stage, True)
+    assert not world.run(limit).events("SurgeCancelled")
+    assert world.run(40).events("SurgeCancelled")
+    assert used_budget(world) >= 1
+
+
+def test_a_long_pull_leaves_the_whole_time_for_loading():
+    world = Cluster({"fast": 2, "slow": 1, "new": 1})
+    world.is_pulling = True
+    world.is_loading = True
+    world.run(900).is_pulling = False
+    world.run(500).is_loading = False
+    assert (world.run(60).placement(), world.events("SurgeCancelled")) == ({"fast": 2, "new": 1}, [])
+
+
+def test_a_ddp_pod_is_not_withdrawn_during_a_long_pull():
+    world = SupervisedWorld(nodes=4).up()
+    world.loading = True
+    run_ddp(world, 900).loading = False
+    assert (run_ddp(world, 100).node_of(2), world.events("SurgeCancelled")) == ("n3", [])
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_a_replacement_yields_its_node_to_a_worker_that_has_to_leave_its_own(is_announced):
+    world = Cluster({"spot": 1, "fast": 1, "slow": 1, "new": 1})
+    world.is_loading = True
+    world.run(40)
+    del world.slots["spot"]
+    if is_announced:
+        world.give_notice(world.worker(0))
+    else:
+        world.vanish(world.worker(0))
+    world.run(80)
+    assert [pod.id.rank for pod in world.worker_pods() if pod.node == "new"] == [0]
+    assert mentions(message(world, "SurgeCancelled"), "worker 2", "worker 0", "no room")
+    assert used_budget(world) == 0
