@@ -179,6 +179,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         nodes_known=draft.observed.pods,
         suspect_nodes=draft.observed.suspect_nodes,
         single_node=draft.observed.single_node,
+        is_queued=draft.observed.quota,
         starts_fail=has_start_failures(draft),
         rule=draft.status.straggler_rule.rule,
         start_seconds=measured_start(draft),
@@ -245,8 +246,9 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
             draft.status = with_restart(draft.status, rank, starts)
         case "Surge":
             # The surge supersedes a requested restart that never happened.
-            draft.update(restarts=tuple(r for r in draft.status.restarts if r.rank != rank))
-            draft.status = with_candidate(draft.status, rank, remedy.avoid)
+            draft.update(restarts=tuple(r for r in draft.status.restarts if r.rank not in ranks))
+            for slow_rank in ranks:
+                draft.status = with_candidate(draft.status, slow_rank, remedy.avoid)
         case "CancelSurge" if member.candidate:
             for other in draft.status.members:
                 if other.candidate and other.rank in ranks:

@@ -133,6 +133,7 @@ def _take_window(
         windows_left=windows_ahead(spec, job, samples),
         all_slow=all_slow(job, history),
         now=now,
+        fault_domains=job.fault_domains(),
     )
     return ctx, history, why_breaker_opens
 

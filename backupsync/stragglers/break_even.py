@@ -6,6 +6,7 @@ themselves never get there. `backupsync.waiting` says who is slow and what that 
 compares the cost with the price.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -49,14 +50,9 @@ def is_lasting(worker: SlowWorker) -> bool:
 
 def due_groups(job: JobView, workers: Sequence[SlowWorker], price: float) -> Iterator[Sequence[SlowWorker]]:
     """Yield the groups of workers whose replacement pays now."""
-    for group in _groups(job, workers):
+    for group in replaced_together(job, list(filter(is_lasting, workers))):
         if sum(worker.lost_seconds for worker in group) >= PRICE_MULTIPLE * price:
             yield group
-
-
-def repays(group: Sequence[SlowWorker], price: float, seconds_left: float | None) -> bool:
-    """Whether the rest of the training is long enough to win back the price."""
-    return repays_at_rate(loss_rate(group), price, seconds_left)
 
 
 def repays_at_rate(lost_share: float, price: float, seconds_left: float | None) -> bool:
@@ -85,9 +81,12 @@ def points_to_process(cause: str, record: RankRecord) -> bool:
     return cause in _PROCESS_CAUSES and record.was_fast
 
 
-def _groups(job: JobView, workers: Sequence[SlowWorker]) -> list[Sequence[SlowWorker]]:
-    """Group the lasting slow workers that one price replaces: all of them, if all workers restart anyway."""
-    lasting = [worker for worker in workers if is_lasting(worker)]
-    if job.restarts_all:
-        return [lasting] if lasting else []
-    return [[worker] for worker in lasting]
+def replaced_together(job: JobView, workers: Sequence[SlowWorker]) -> list[Sequence[SlowWorker]]:
+    """Group the slow workers that one price replaces: those of one node, or all if all restart anyway."""
+    if job.restarts_all or len(workers) < 2:
+        return [workers] if workers else []
+    domains = job.fault_domains()
+    groups = defaultdict[str, list[SlowWorker]](list)
+    for worker in workers:
+        groups[domains[worker.rank]].append(worker)
+    return list(groups.values())

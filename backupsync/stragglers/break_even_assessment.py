@@ -57,7 +57,13 @@ def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
             ratio=worker.slowdown,
             cause=cast("Cause", worker.cause),
             lost_seconds=worker.lost_seconds,
-            reason=describe_slow(ctx.job, worker, records.price, misses_saving=records.misses_saving()),
+            reason=describe_slow(
+                ctx.job,
+                worker,
+                records.price,
+                shared_lost_seconds=records.shared_lost_seconds[member.rank],
+                misses_saving=records.misses_saving(),
+            ),
         )
     measure = ctx.measure(member.rank)
     if records.exceeds_thresholds(member.rank) or (measure is not None and measure.slow):

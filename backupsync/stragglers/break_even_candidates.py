@@ -1,6 +1,7 @@
 """Lists the workers that the break-even rule would restart or replace now."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec import structs
 
@@ -8,7 +9,7 @@ from backupsync.stragglers import break_even
 from backupsync.stragglers.break_even_messages import describe_cost, name_worker
 from backupsync.stragglers.break_even_records import BreakEvenRecords
 from backupsync.stragglers.remediation import Candidate, GuardRefusal, rank_guard, threshold_candidates
-from backupsync.stragglers.types import WorkerHealth
+from backupsync.stragglers.types import JobView, WorkerHealth
 from backupsync.waiting.slow_workers import SlowWorker
 
 
@@ -23,19 +24,31 @@ def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, Work
         return list(candidates.values())
 
     replaceable, blocked = _confirmed_workers(records)
-    # A blocked worker is priced alone, because its loss must not make the others due.
-    for workers in (replaceable, *([worker] for worker in blocked)):
+    # Blocked workers are priced apart, because their lost time must not make the others due.
+    for workers in (replaceable, blocked):
         for candidate in _due(records, workers, verdicts):
             by_thresholds = candidates.get(candidate.rank)
             if by_thresholds is not None and by_thresholds.guard is None:  # it is enough that one rule acts
                 candidates[candidate.rank] = structs.replace(candidate, guard=None)
             else:
                 candidates[candidate.rank] = candidate
-    if ctx.job.restarts_all:
-        for rank, candidate in candidates.items():
-            others = tuple(worker.rank for worker in replaceable if worker.rank != rank)
-            candidates[rank] = structs.replace(candidate, others=others)
-    return list(candidates.values())
+    companions = _companions(ctx.job, replaceable, candidates.keys())
+    return [structs.replace(candidate, others=companions[rank]) for rank, candidate in candidates.items()]
+
+
+def _companions(
+    job: JobView, replaceable: Sequence[SlowWorker], due_ranks: Collection[int]
+) -> dict[int, tuple[int, ...]]:
+    """Return for each rank that is due the other slow ranks that are replaced with it."""
+    if job.is_queued and not job.restarts_all:
+        return dict.fromkeys(due_ranks, ())
+    domains = job.fault_domains()
+    if job.restarts_all:
+        domains = dict.fromkeys(domains, "the whole job")
+    slow_ranks = defaultdict[str, list[int]](list)
+    for worker in replaceable:
+        slow_ranks[domains[worker.rank]].append(worker.rank)
+    return {rank: tuple(other for other in slow_ranks[domains[rank]] if other != rank) for rank in due_ranks}
 
 
 def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], list[SlowWorker]]:
@@ -59,7 +72,7 @@ def _due(
 ) -> Iterator[Candidate]:
     """Yield a candidate for each of these workers whose replacement pays now."""
     for group in break_even.due_groups(records.context.job, workers, records.price):
-        guard = _guard(records, group)
+        loss_rate = break_even.loss_rate(group)
         together = ""
         if len(group) > 1:
             lost_seconds = sum(worker.lost_seconds for worker in group)
@@ -71,20 +84,20 @@ def _due(
                 reading=reading,
                 because=f"it {cost}",
                 facts=f"{name_worker(reading.member)} {cost}",
-                loss_rate=break_even.loss_rate(group),
+                loss_rate=loss_rate,
                 restart_first=_restarts_first(records, verdicts[worker.rank]),
-                guard=guard,
+                guard=_guard(records, worker.rank, loss_rate),
             )
 
 
-def _guard(records: BreakEvenRecords, group: Sequence[SlowWorker]) -> GuardRefusal | None:
-    if records.is_one_of_many(group[0].rank):
+def _guard(records: BreakEvenRecords, rank: int, loss_rate: float) -> GuardRefusal | None:
+    if records.is_one_of_many(rank):
         return GuardRefusal("CircuitBreaker", "no action is taken because too many workers are slow")
     job = records.context.job
     seconds_left = None
     if job.iterations_left is not None and records.samples.iteration_mean > 0:
         seconds_left = job.iterations_left * records.samples.iteration_mean - job.overlap_seconds
-    if not break_even.repays(group, records.price, seconds_left):
+    if not break_even.repays_at_rate(loss_rate, records.price, seconds_left):
         return GuardRefusal("EndsSoon", "no action is taken because training ends before that would pay")
     return None
 

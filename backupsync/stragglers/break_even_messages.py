@@ -1,5 +1,7 @@
 """The sentences and events with which the break-even rule explains a worker."""
 
+from msgspec import structs
+
 from backupsync import reasons
 from backupsync.stragglers import break_even
 from backupsync.stragglers.follow_ups import is_new_process
@@ -22,10 +24,16 @@ def describe_cost(worker: SlowWorker, price: float) -> str:
     )
 
 
-def describe_slow(job: JobView, worker: SlowWorker, price: float, *, misses_saving: bool) -> str:
+def describe_slow(
+    job: JobView, worker: SlowWorker, price: float, *, shared_lost_seconds: float, misses_saving: bool
+) -> str:
     """Explain a slow worker. `misses_saving` means that only the mode keeps the job from replacing it."""
     title, remedy = CAUSES[worker.cause]
     text = f"it {describe_cost(worker, price)}"
+    if shared_lost_seconds > worker.lost_seconds:
+        others = "the other slow workers" if job.restarts_all else "the other slow workers on its node"
+        text += f"; together with {others}, it has cost {shared_lost_seconds:,.0f} s"
+        worker = structs.replace(worker, lost_seconds=shared_lost_seconds)
     saving = break_even.missed_saving(job, [worker], price)
     if saving >= 1 and misses_saving:
         text += f", so mode Enforce would have saved about {saving:,.0f} s so far"

@@ -21,7 +21,7 @@ from backupsync.stragglers.follow_ups import (
     is_new_process,
     mark_of,
 )
-from backupsync.stragglers.remediation import most_slow_workers
+from backupsync.stragglers.remediation import has_many_slow_nodes, most_slow_workers
 from backupsync.stragglers.remediation_history import with_suspicions
 from backupsync.stragglers.samples import Samples
 from backupsync.stragglers.types import (
@@ -60,6 +60,12 @@ class BreakEvenRecords:
             if worker.rank in self.readings and self.readings[worker.rank].member.attempt == worker.attempt
         }
         """By rank, the current workers that the aggregator finds slow."""
+        groups = break_even.replaced_together(ctx.job, list(self.slow_workers.values()))
+        self.shared_lost_seconds: dict[int, float] = {}
+        """For each of them, what it has cost together with those that would be replaced with it."""
+        for group in groups:
+            lost_seconds = sum(worker.lost_seconds for worker in group)
+            self.shared_lost_seconds |= {worker.rank: lost_seconds for worker in group}
         self.ranks = {record.rank: record for record in history.ranks}
         self.follow_ups = {follow_up.rank: follow_up for follow_up in history.break_even.follow_ups}
         self._ctx = ctx
@@ -128,6 +134,7 @@ class BreakEvenRecords:
                 attempt=reading.member.attempt,
                 start=reading.start,
                 node=reading.member.node,
+                at=self._ctx.now,
                 by_thresholds=rank not in self.slow_workers,
                 slowdown=self._slowdown(rank),
                 examples_per_second=examples_per_second(self._state.slow_since, self.samples),
@@ -222,7 +229,7 @@ class BreakEvenRecords:
 
     def _note_failed_replacement(self, follow_up: FollowUp) -> None:
         now = self._ctx.now
-        if now not in self._state.failures:  # several workers that one restart replaced count once
+        if all(at <= follow_up.at for at in self._state.failures):  # those replaced together count once
             self._state = structs.replace(self._state, failures=(*self._state.failures, now))
         self._update_price()
         record = self.ranks.get(follow_up.rank)
@@ -290,13 +297,16 @@ class BreakEvenRecords:
             self._state = structs.replace(self._state, room_wait=RoomWait())
 
     def _update_breaker(self) -> None:
-        confirmed = sum(worker.is_confirmed for worker in self.slow_workers.values())
+        spec = self._ctx.spec
+        job = self._ctx.job
+        confirmed = [rank for rank, worker in self.slow_workers.items() if worker.is_confirmed]
         was_open = self._state.breaker_blocks > 0
-        has_too_many = confirmed > most_slow_workers(self._ctx.spec, self._ctx.job)
+        has_many_workers = len(confirmed) > most_slow_workers(spec, job)
+        has_too_many = has_many_workers and has_many_slow_nodes(spec, job, confirmed)
         blocks = BREAKER_BLOCKS if has_too_many else max(0, self._state.breaker_blocks - 1)
         self._state = structs.replace(self._state, breaker_blocks=blocks)
         if has_too_many and not was_open and not self._history.breaker_open:
-            self.events.append(too_many_slow_event(confirmed, len(self.readings)))
+            self.events.append(too_many_slow_event(len(confirmed), len(self.readings)))
 
     def _update_missed_saving(self) -> None:
         if not self.misses_saving():

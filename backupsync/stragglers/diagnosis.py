@@ -47,6 +47,8 @@ class Context(Struct, frozen=True, kw_only=True):
     once, or while the workers on one machine compete for CPU.
     """
     now: float
+    fault_domains: Mapping[int, str]
+    """The result of `JobView.fault_domains`."""
 
     @property
     def ends_soon(self) -> bool:

@@ -1,7 +1,7 @@
 """The choice of a remediation (in-place restart or surge replica), and the guards that can block it."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
@@ -9,17 +9,19 @@ from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
-from backupsync.stragglers.detection import Reading, WindowView
+from backupsync.stragglers.detection import Reading, WindowView, assessed_members
 from backupsync.stragglers.diagnosis import Context
 from backupsync.stragglers.remediation_history import (
     avoided_nodes,
+    budget_used,
     cooldown_end,
+    follows_others,
     recent_remediations,
     surge_replica,
     with_record,
 )
 from backupsync.stragglers.samples import Samples
-from backupsync.stragglers.surges import describe_retry
+from backupsync.stragglers.surges import describe_retry, name_workers
 from backupsync.stragglers.types import (
     Event,
     JobView,
@@ -62,7 +64,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
     facts: str = ""
     """Under the break-even rule, a sentence with the worker's cost and the price."""
     others: tuple[int, ...] = ()
-    """The other slow ranks that the same restart of all workers replaces."""
+    """The other slow ranks that are replaced with it."""
     loss_rate: float = 0.0
     """The share of the job's time that the remediation would save; 0 if unknown."""
     guard: GuardRefusal | None = None
@@ -136,7 +138,7 @@ def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> I
     replica = surge_replica(job)
     under_way = history.under_way
     if under_way is not None:
-        whose = "its" if under_way.rank == rank else f"worker {under_way.rank}'s"
+        whose = "its" if rank in under_way.attempts else f"worker {under_way.rank}'s"
         what = "restart" if under_way.kind == "Restart" else "replacement"
         yield GuardRefusal("OneAtATime", f"no action is taken while {whose} {what} is in progress")
     elif replica is not None:
@@ -156,16 +158,17 @@ def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator
         )
     recent = recent_remediations(spec, history, now)
     hours = f"{spec.budget.period_seconds / 3600:.3g} h"
-    used = sum(past.rank == rank for past in recent)
+    used = sum(rank in past.attempts for past in recent)
     if used >= spec.budget.per_rank:
         yield GuardRefusal(
             "RankBudget",
             f"this rank has used up its budget of restarts and replacements ({used} within {hours})",
         )
-    if len(recent) >= spec.budget.per_job:
+    job_used = budget_used(recent)
+    if job_used >= spec.budget.per_job and not follows_others(recent, ctx.fault_domains[rank], {rank}):
         yield GuardRefusal(
             "JobBudget",
-            f"the job has used up its budget of restarts and replacements ({len(recent)} within {hours})",
+            f"the job has used up its budget of restarts and replacements ({job_used} within {hours})",
         )
     wait = cooldown_end(spec, history, rank, now) - now
     if wait > 0:
@@ -183,7 +186,7 @@ def update_breaker(
     if job.rule is StragglerRule.BREAK_EVEN and job.workers + job.backups <= spec.minimum_peers:
         # The thresholds measure nothing in such a job, so they could never close the breaker.
         return structs.replace(history, breaker_open=False, breaker_calm=0), ""
-    why = _too_many_slow(spec, job, window)
+    why = _too_many_slow(spec, job, window, history)
     has_slow_worker = job.rule is StragglerRule.BREAK_EVEN and bool(samples.slow_workers)
     if not why and not has_slow_worker:
         why = _job_wide_slowdown(spec, samples, window, history)
@@ -207,10 +210,22 @@ def most_slow_workers(spec: StragglerSpec, job: JobView) -> float:
     return most
 
 
-def _too_many_slow(spec: StragglerSpec, job: JobView, window: WindowView) -> str:
+def has_many_slow_nodes(spec: StragglerSpec, job: JobView, slow_ranks: Collection[int]) -> bool:
+    """Whether these slow workers are spread over too many of the job's nodes to blame the nodes."""
+    domains = job.fault_domains()
+    total = len(set(domains.values()))
+    slow = len({domains[rank] for rank in slow_ranks if rank in domains})
+    return slow > max(1, spec.breaker.share * total, min(_UNLUCKY_WORKERS, total / 2))
+
+
+def _too_many_slow(spec: StragglerSpec, job: JobView, window: WindowView, history: StragglerHistory) -> str:
     total = job.workers + job.backups
     most = most_slow_workers(spec, job)
     if window.slow <= most:
+        return ""
+    slow_ranks = {record.rank for record in history.ranks if record.streak} - window.measures.keys()
+    slow_ranks |= {rank for rank, measure in window.measures.items() if measure.slow}
+    if job.rule is StragglerRule.BREAK_EVEN and not has_many_slow_nodes(spec, job, slow_ranks):
         return ""
     return (
         f"{window.slow} of {total} workers are slow at the same time (more than {most:g} counts as a "
@@ -392,7 +407,7 @@ def _build_remediation(ctx: Context, history: StragglerHistory, candidate: Candi
         why = (
             f", immediately, because more workers were slow than there are backup workers ({ctx.job.backups})"
         )
-    reason = f"replace worker {member.rank}{where}{why}: {candidate.because}"
+    reason = f"replace {name_workers((member.rank, *candidate.others))}{where}{why}: {candidate.because}"
     return structs.replace(restart, kind="Surge", avoid=avoid, reason=reason, others=candidate.others)
 
 
@@ -410,6 +425,10 @@ def _record(
         start=reading.start,
         at=ctx.now,
     )
+    if remedy.kind == "Surge" and ctx.job.rule is StragglerRule.BREAK_EVEN and not ctx.job.restarts_all:
+        members = assessed_members(ctx.job)
+        others = tuple((rank, members[rank].attempt) for rank in remedy.others)
+        remediation = structs.replace(remediation, others=others, fault_domain=ctx.fault_domains[remedy.rank])
     return with_record(history, remediation)
 
 
@@ -420,6 +439,8 @@ def _event(remedy: Remediation) -> Event:
     if not remedy.facts:
         return Event(kind="Normal", reason=reason, message=remedy.reason)
     action = "it is restarted in place" if remedy.kind == "Restart" else "a replacement is requested"
+    if remedy.others:
+        action = f"replacements are requested for {name_workers((remedy.rank, *remedy.others))}"
     where = f", avoiding {_list_nodes(remedy.avoid)}" if remedy.avoid else ""
     return Event(kind="Normal", reason=reason, message=f"{remedy.facts}, so {action}{where}")
 

@@ -94,12 +94,26 @@ def shift_back(history: StragglerHistory, by: float) -> StragglerHistory:
 
 def remaining_budget(spec: StragglerSpec, history: StragglerHistory, now: float) -> int:
     """Return the number of remediations left in the job's budget."""
-    return max(0, spec.budget.per_job - len(recent_remediations(spec, history, now)))
+    return max(0, spec.budget.per_job - budget_used(recent_remediations(spec, history, now)))
+
+
+def budget_used(remediations: Sequence[RemediationRecord]) -> int:
+    """Count remediations. Workers that leave one node count as one, even if they have to take turns."""
+    return sum(
+        not follows_others(remediations[:index], past.fault_domain, past.attempts.keys())
+        for index, past in enumerate(remediations)
+    )
+
+
+def follows_others(earlier: Sequence[RemediationRecord], fault_domain: str, ranks: Iterable[int]) -> bool:
+    """Whether other workers have already left this node, and none of these ranks was among them."""
+    left = {rank for past in earlier if past.fault_domain == fault_domain for rank in past.attempts}
+    return bool(fault_domain and left) and left.isdisjoint(ranks)
 
 
 def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now: float) -> float:
     """Return the Unix time at which the cooldown of `rank` ends; 0 if it has no recent remediation."""
-    times = [past.at for past in recent_remediations(spec, history, now) if past.rank == rank]
+    times = [past.at for past in recent_remediations(spec, history, now) if rank in past.attempts]
     return max(times) + cooldown_after(spec.cooldown, len(times)) if times else 0.0
 
 

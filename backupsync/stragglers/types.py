@@ -56,6 +56,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Nodes from which stragglers of other jobs were recently moved."""
     single_node: bool = False
     """The cluster has only one node for jobs, so a replacement cannot avoid it."""
+    is_queued: bool = False
+    """A queue has admitted the job, which may therefore run only one surge replica at a time."""
     starts_fail: bool = False
     """New workers fail before they can train, so a worker that restarts in place might never return."""
     restarts_all: bool = False
@@ -67,6 +69,15 @@ class JobView(Struct, frozen=True, kw_only=True):
     """How long the job's pods take to start; 0 if unknown."""
     pull_seconds: float = 0.0
     """The part of that in which training continues even if all workers must restart."""
+
+    def fault_domains(self) -> dict[int, str]:
+        """Return by rank what its slowness is blamed on: its node, if a worker can leave that."""
+        can_leave = self.nodes_known and not self.single_node
+        return {
+            member.rank: member.node if can_leave and member.node else f"worker {member.rank}"
+            for member in self.members
+            if not member.candidate
+        }
 
     @property
     def pause_seconds(self) -> float:
@@ -179,6 +190,8 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: float
     others: tuple[tuple[int, int], ...] = ()
     """Rank and attempt of the other slow workers that get a surge replica at the same time."""
+    fault_domain: str = ""
+    """Under the break-even rule, the node that they leave, as `JobView.fault_domains` names it."""
     stages_left: int = 0
     """While it is in progress, 2 for each new pod that has yet to run, and 1 for each that runs."""
     progressed_after: float = 0.0
@@ -241,6 +254,8 @@ class FollowUp(Struct, frozen=True, kw_only=True, omit_defaults=True):
     start: int = 0
     """With `attempt`, the slow process."""
     node: str = ""
+    at: float = 0.0
+    """When it was decided."""
     by_thresholds: bool = False
     """Only the thresholds found it slow, so only they can tell whether the new process is."""
     slowdown: float = 1.0
@@ -272,7 +287,7 @@ class BreakEvenHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored detection state of one job: at most N + b ranks, perJob remediations and 16 nodes."""
+    """The stored detection state of one job: N + b ranks, the remediations within its budgets, 16 nodes."""
 
     epoch: int = 0
     """The aggregator attempt whose windows were counted."""

@@ -138,13 +138,21 @@ def _await_pods(draft: PlanBuilder, replacement: Replacement) -> None:
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """If only some of several slow workers have found room in time, replace those."""
-    unscheduled = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
-    is_overdue = draft.now >= replacement.since + draft.spec.stragglers.surge.pending_seconds
-    if not is_overdue or len(unscheduled) == len(replacement.pods):
+    """If only some slow workers have found room in time, leave the nodes whose slow workers all have.
+
+    A restart gains nothing while another worker stays on the same slow node.
+    """
+    if draft.now < replacement.since + draft.spec.stragglers.surge.pending_seconds:
         return replacement
-    ranks = tuple(rank for rank in replacement.ranks if rank not in unscheduled)
-    return new_pods.without_pods(structs.replace(replacement, ranks=ranks), unscheduled)
+    old_pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    nodes = {pod.id.rank: pod.node for pod in old_pods if pod.node in replacement.nodes}
+    staying = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
+    kept_nodes = {nodes.get(rank) for rank in staying}
+    staying |= {rank for rank, node in nodes.items() if node in kept_nodes}
+    if staying.issuperset(pod.rank for pod in replacement.pods):
+        return replacement
+    ranks = tuple(rank for rank in replacement.ranks if rank not in staying)
+    return new_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
 
 
 def _await_step(draft: PlanBuilder) -> None:

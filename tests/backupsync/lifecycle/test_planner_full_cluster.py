@@ -186,3 +186,36 @@ def test_a_replacement_yields_its_node_to_a_worker_that_has_to_leave_its_own(is_
     assert [pod.id.rank for pod in world.worker_pods() if pod.node == "new"] == [0]
     assert mentions(message(world, "SurgeCancelled"), "worker 2", "worker 0", "no room")
     assert used_budget(world) == 0
+
+
+ONE_REMEDIATION = {"perJob": 1, "perRank": 1}
+
+
+def test_the_workers_of_a_slow_node_share_their_lost_time_and_leave_it_together():
+    world = Cluster({"fast": 8, "slow": 8, "new": 8}, 16).run(60)  # each has cost only 38 s
+    assert (world.placement(), world.fewest_live, used_budget(world)) == ({"fast": 8, "new": 8}, 16, 1)
+    assert mentions(message(world, "StragglerSurged"), "together cost 300 s", "workers 8, 9", "avoiding slow")
+    assert (len(world.events("StragglerReplaced")), world.events("StragglersJobWide")) == (8, [])
+
+
+def test_workers_that_find_room_one_by_one_use_one_remediation():
+    world = Cluster({"fast": 3, "slow": 3, "new": 0}, 6, budget=ONE_REMEDIATION)
+    for room in (1, 2, 3):
+        world.slots["new"] = room
+        assert world.run(600).placement()["new"] == room
+    assert world.placement() == {"fast": 3, "new": 3}
+
+
+def test_a_queued_job_leaves_a_slow_node_with_one_extra_pod_at_a_time():
+    world = Cluster({"fast": 3, "slow": 3, "new": 3}, 6, budget=ONE_REMEDIATION)
+    world.quota = True
+    for _ in range(10):
+        assert sum(member.candidate for member in world.run(20).status.members) <= 1
+    assert world.placement() == {"fast": 3, "new": 3}
+
+
+def test_a_ddp_job_does_not_restart_if_only_some_workers_could_leave_the_slow_node():
+    world = SupervisedWorld(4, nodes=4).up()
+    world.replicas[world.worker(3)] = structs.replace(world.replicas[world.worker(3)], node="n2")
+    run_ddp(world, 340)
+    assert (world.events("WorkersRestarted"), len(world.events("SurgeCancelled"))) == ([], 1)

@@ -187,6 +187,11 @@ class PricedJob(SimulatedJob):
         self.factor = lambda member: factor if member.rank in ranks and member.attempt == 1 else 1.0
         return self
 
+    def on_nodes(self, workers_per_node):
+        for rank, member in self.members.items():
+            self.members[rank] = structs.replace(member, node=f"node-{rank // workers_per_node}")
+        return self
+
     def run(self, seconds):
         for _ in range(round(seconds / BLOCK_SECONDS)):
             self._train_block()

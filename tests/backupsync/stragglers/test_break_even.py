@@ -359,7 +359,7 @@ def test_nothing_is_replaced_while_most_workers_are_slow_nor_while_they_recover(
     ("workers", "slow", "is_job_wide"), [(4, 2, False), (3, 2, True), (8, 3, False), (8, 4, True)]
 )
 def test_two_slow_workers_may_be_bad_luck_but_half_of_a_larger_job_is_not(workers, slow, is_job_wide):
-    job = PricedJob(workers).slow(*range(slow), factor=1.4)
+    job = PricedJob(workers).slow(*range(slow), factor=1.4).on_nodes(1)
     job.run(4 * BLOCK_SECONDS)
     assert ("StragglersJobWide" in job.reasons()) is is_job_wide
 
@@ -488,3 +488,29 @@ def test_the_gain_is_measured_only_after_the_new_process_has_warmed_up(blocks, i
         follow_up, successor, samples, StragglerHistory(), is_slow=False, stays_slow=False
     )
     assert result.pending.warm == (mark_of(samples) if is_warm else None)
+
+
+@pytest.mark.parametrize("factor", [1.4, 2.2])
+@pytest.mark.parametrize(
+    ("workers", "per_node", "slow_ranks", "is_job_wide"),
+    [
+        pytest.param(8, 4, range(4), False, id="one of two nodes"),
+        pytest.param(16, 4, range(7), False, id="two of four nodes"),
+        pytest.param(16, 4, range(12), True, id="three of four nodes"),
+        pytest.param(16, 4, range(0, 14, 2), True, id="half of each node"),
+        pytest.param(16, 4, range(0, 16, 4), False, id="one GPU of each node"),
+    ],
+)
+def test_the_breaker_needs_many_slow_workers_on_many_nodes(
+    workers, per_node, slow_ranks, is_job_wide, factor
+):
+    job = PricedJob(workers, mode="DryRun").slow(*slow_ranks, factor=factor).on_nodes(per_node)
+    job.run(1800)
+    assert ("StragglersJobWide" in job.reasons(), bool(job.steps)) == (is_job_wide, not is_job_wide)
+
+
+def test_on_a_cluster_of_one_node_many_slow_workers_open_the_breaker():
+    job = PricedJob(8).slow(*range(4), factor=1.4).on_nodes(8)
+    job.scene["single_node"] = True
+    job.run(100)
+    assert "StragglersJobWide" in job.reasons()
