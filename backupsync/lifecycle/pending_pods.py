@@ -11,7 +11,7 @@ from backupsync.lifecycle.membership import id_of, replace_worker
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.quota_order import describe_wait
 from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
-from backupsync.lifecycle.types import Rejection, Replica
+from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
 
 VOLUME_SECONDS = 60.0
 """After this time, a scheduled aggregator that has not started is assumed to be waiting for its volume."""
@@ -76,6 +76,11 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
         message = describe_wait(draft.job.metadata.name, wait, draft.observed.namespace)
         pending.append(PendingPod("the job", reasons.FORBIDDEN, message))
         rejected = {id_: r for id_, r in rejected.items() if id_ is None or EXCEEDED_QUOTA not in r.message}
+    if not draft.kind.cannot_train(draft):  # the replacement has its own events about a quota
+        new_pods = _straggler_replacements(draft)
+        rejected = {
+            id_: r for id_, r in rejected.items() if id_ not in new_pods or EXCEEDED_QUOTA not in r.message
+        }
     for id_ in draft.intended():
         replica = draft.replicas.get(id_)
         if replica is not None and replica.phase == "Pending":
@@ -85,6 +90,24 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
     if None in rejected:
         pending.append(PendingPod("one of the job's objects", rejected[None].reason, rejected[None].message))
     return pending
+
+
+def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
+    """Return the new pods of the slow workers that the break-even rule is replacing."""
+    history = draft.status.stragglers
+    if history.under_way is None:
+        return set()
+    slow_attempts = {f.rank: f.attempt for f in history.break_even.follow_ups if f.at == history.under_way.at}
+    return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
+
+
+def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
+    """Whether all that training lacks is the room that slow pods have given up. That must not fail a job."""
+    if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
+        return False
+    not_running = {id_ for id_ in draft.needed() if not draft.is_running(id_)}
+    is_scheduled = any(draft.replicas[id_].node for id_ in not_running & draft.replicas.keys())
+    return bool(not_running) and not is_scheduled and not_running <= _straggler_replacements(draft)
 
 
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
@@ -189,6 +212,7 @@ def watch_pending(draft: PlanBuilder) -> None:
     if (
         not draft.kind.cannot_train(draft)
         or _aggregator_unreachable(draft)
+        or _waits_only_for_replacements(draft)
         or (not pending and not may_be_rejected(draft))
     ):
         draft.update(pending_since=None)

@@ -1,14 +1,14 @@
 """Whether waiting can resolve a rejection. The API server gives the reason Forbidden for both kinds."""
 
 import re
-from typing import Final
+from typing import Final, Literal
 
 from backupsync import reasons
 from backupsync.lifecycle.types import Rejection
 from backupsync.spec.quantities import parse_quantity
 
 EXCEEDED_QUOTA: Final = "exceeded quota"
-_AMOUNTS: Final = re.compile(r"requested: (?P<requested>\S+), used: \S+, limited: (?P<limited>\S+)")
+_AMOUNTS: Final = re.compile(r"requested: (?P<requested>\S+), used: (?P<used>\S+), limited: (?P<limited>\S+)")
 """The amounts of the exceeded resources, each in the form `limits.cpu=2,pods=1`."""
 _NEEDS_AN_EDIT: Final = re.compile(
     "|".join(
@@ -33,7 +33,7 @@ def is_permanent(rejection: Rejection) -> bool:
     if rejection.reason != reasons.FORBIDDEN:
         return rejection.reason in (reasons.INVALID, reasons.CLAIM_DIFFERS)
     if EXCEEDED_QUOTA in rejection.message:
-        return _exceeds_whole_quota(rejection.message)
+        return _exceeds_limit(rejection.message, "requested")
     return _NEEDS_AN_EDIT.search(rejection.message) is not None
 
 
@@ -44,14 +44,22 @@ def without_details(refusal: str) -> str:
     return EXCEEDED_QUOTA + quota_name
 
 
-def _exceeds_whole_quota(message: str) -> bool:
-    """Whether a single object requests more than the quota allows for the whole namespace."""
+def fits_after_deletion(refusal: str) -> bool:
+    """Whether a pod that a quota has refused fits once a pod like it is deleted.
+
+    It does not if the quota was lowered below what the namespace already uses.
+    """
+    return EXCEEDED_QUOTA in refusal and not _exceeds_limit(refusal, "used")
+
+
+def _exceeds_limit(message: str, amount: Literal["requested", "used"]) -> bool:
+    """Whether this amount alone is more than the quota allows for the whole namespace."""
     amounts = _AMOUNTS.search(message)
     if amounts is None:
         return False
     limits = _by_resource(amounts["limited"])
-    requests = _by_resource(amounts["requested"])
-    return any(parse_quantity(requests.get(name, 0)) > parse_quantity(limits[name]) for name in limits)
+    values = _by_resource(amounts[amount])
+    return any(parse_quantity(values.get(name, 0)) > parse_quantity(limits[name]) for name in limits)
 
 
 def _by_resource(amounts: str) -> dict[str, str]:

@@ -1,17 +1,25 @@
-"""Room for a straggler's replacement on a full cluster: what it waits for, and to which pods it yields."""
+"""Room for a straggler's replacement on a full cluster, or under a full ResourceQuota.
+
+A replacement is one more pod. It yields to the pods that training needs, and takes the slow pod's own share
+of a quota only while backup workers keep the job training.
+"""
 
 from collections.abc import Collection
 from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle.descriptions import name_of
+from backupsync.lifecycle.membership import replace_worker
 from backupsync.lifecycle.node_drain import blocked_replica, refused_replicas
 from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
+from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.types import MemberIntent, ReplicaId
 from backupsync.spec import StragglerRule
 from backupsync.stragglers.surges import name_workers, waiting_for, with_retry
 
 ROOM_ON_ANOTHER_NODE: Final = "room on another node; free one, or add a node"
+OVER_QUOTA: Final = "the namespace already uses more than its quota"
 
 
 def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
@@ -19,10 +27,82 @@ def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
     replica = draft.replicas.get(candidate.id)
     if replica is not None:
         return ROOM_ON_ANOTHER_NODE if replica.reason == reasons.UNSCHEDULABLE else ""
+    if refusal := _quota_refusal(draft):
+        obstacle = _why_slow_pod_stays(draft, refusal)
+        is_next = not obstacle or _awaits_other_pod(draft)
+        return "" if is_next else describe_quota_wait(refusal, obstacle)
     for rejection in draft.observed.rejections:
         if rejection.replica == candidate.id:
             return f"the API server to accept its pod: {rejection.message}"
     return ""
+
+
+def describe_quota_wait(refusal: str, obstacle: str) -> str:
+    """Describe the wait for a quota. `obstacle` says why the slow pod is not deleted first."""
+    return (
+        f"quota for one more worker ({without_details(refusal)}); raise the ResourceQuota; the slow pod is "
+        f"not deleted first, because {obstacle}"
+    )
+
+
+def free_quota_for_replacements(draft: PlanBuilder) -> None:
+    """Delete slow pods before their replacements exist, if only a quota refuses these and backups cover."""
+    refusal = _quota_refusal(draft)
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    if not refusal or not is_break_even or _awaits_other_pod(draft):
+        return
+    if draft.aggregator is None or draft.aggregator.phase != "Training":  # a slow worker may be evaluating
+        return
+    for candidate in _candidates(draft):
+        if _why_slow_pod_stays(draft, refusal):
+            return
+        slow = next(m for m in draft.status.members if m.rank == candidate.rank and not m.candidate)
+        replace_worker(draft, slow)
+        message = (
+            f"the slow {name_of(slow.id)} is deleted before its replacement starts, because there is no "
+            f"quota for both ({without_details(refusal)}); the other workers train meanwhile, and the new "
+            "pod prefers another node"
+        )
+        draft.emit_event("Normal", reasons.STRAGGLER_DELETED, message)
+
+
+def _quota_refusal(draft: PlanBuilder) -> str:
+    """Return how a quota has refused a worker's pod. The operator then tries none of the others."""
+    missing = {member.id for member in draft.status.members} - draft.replicas.keys()
+    messages = (rejection.message for rejection in draft.observed.rejections if rejection.replica in missing)
+    return next((message for message in messages if EXCEEDED_QUOTA in message), "")
+
+
+def _awaits_other_pod(draft: PlanBuilder) -> bool:
+    """Whether a worker is terminating, or another one from the slow node is being replaced first."""
+    under_way = draft.status.stragglers.under_way
+    slow_attempts = {} if under_way is None else under_way.attempts
+    for member in draft.status.members:
+        is_new = member.attempt > slow_attempts.get(member.rank, member.attempt)
+        if is_new and (member.id in draft.replicas or not member.candidate):
+            return True
+    wanted = {member.id for member in draft.status.members}
+    return any(pod.id not in wanted and pod.node_ready for pod in draft.running_replicas("worker"))
+
+
+def _why_slow_pod_stays(draft: PlanBuilder, refusal: str) -> str:
+    """Return why deleting one more slow pod could harm the job, or an empty string."""
+    if not fits_after_deletion(refusal):
+        return OVER_QUOTA
+    if has_start_failures(draft):
+        return "new workers fail to load the program"
+    if _dependable_workers(draft) <= draft.spec.aggregation.workers:
+        return "no backup worker is free to cover for it (see spec.aggregation.backupWorkers)"
+    return ""
+
+
+def _dependable_workers(draft: PlanBuilder) -> int:
+    """Count the workers that train, and whose nodes are not about to be removed."""
+    progress = draft.status.progress
+    reported = () if progress is None else progress.members
+    live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
+    pods = (draft.replicas.get(m.id) for m in draft.status.members if (m.rank, m.attempt) in live)
+    return sum(pod is not None and pod.node_ready and not pod.notice for pod in pods)
 
 
 def yield_to_training(draft: PlanBuilder) -> None:

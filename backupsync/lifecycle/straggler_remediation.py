@@ -13,11 +13,15 @@ from backupsync.lifecycle.aggregator import briefly_silent
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of, with_candidate, with_restart
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.replacement_room import describe_wait, yield_to_training
+from backupsync.lifecycle.replacement_room import (
+    describe_wait,
+    free_quota_for_replacements,
+    yield_to_training,
+)
 from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.straggler_rule import measured_start
 from backupsync.lifecycle.types import MemberIntent
-from backupsync.spec import StragglerRule
+from backupsync.spec import StragglerMode, StragglerRule
 from backupsync.stragglers import (
     JobView,
     MemberView,
@@ -49,6 +53,8 @@ _NO_RESULT_REASONS: Final = (
 def handle_stragglers(draft: PlanBuilder) -> None:
     """Run straggler detection, emit its events and conditions, and apply its remediation."""
     yield_to_training(draft)
+    if is_enforcing(draft):
+        free_quota_for_replacements(draft)
     if (remedy := assess_stragglers(draft)) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
@@ -92,6 +98,11 @@ def _awaits_lasting_recovery(history: StragglerHistory) -> bool:
 def is_paused(draft: PlanBuilder) -> bool:
     """Whether the job's annotation pauses remediation."""
     return draft.job.metadata.annotations.get(PAUSE_ANNOTATION) == "true"
+
+
+def is_enforcing(draft: PlanBuilder) -> bool:
+    """Whether the job's mode and annotations allow it to stop a slow worker."""
+    return draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
 
 
 def durable_history(history: StragglerHistory) -> StragglerHistory:

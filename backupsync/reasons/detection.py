@@ -192,6 +192,11 @@ REPLACEMENT_PENDING = groups.STRAGGLER_EVENTS.declare(
     "the slow worker, and the job keeps trying.",
     remedy="The message says [what is missing](break-even-rule.md#on-a-full-cluster).",
 )
+STRAGGLER_DELETED = groups.STRAGGLER_EVENTS.declare(
+    "StragglerDeleted",
+    "A ResourceQuota has no room for one more pod, so the slow pod is deleted before its replacement starts. "
+    "Backup workers keep the job training meanwhile.",
+)
 STRAGGLER_REPLACED = groups.STRAGGLER_EVENTS.declare(
     "StragglerReplaced",
     "The replacement has taken over, and the slow pod is deleted.",

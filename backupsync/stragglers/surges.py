@@ -60,6 +60,9 @@ def check_surge(
         notices += wait_notices
     waited_seconds = now - surge.at - surge.progressed_after
     overdue = [pod for pod in pods.starting if _is_overdue(spec, job, pod, waited_seconds)]
+    if any(_has_room(job, pod) and pod not in overdue for pod in pods.starting):
+        # Under a quota, the other pods can be created only when that one has taken over.
+        overdue = [pod for pod in overdue if pod.waits_for or _has_room(job, pod)]
     withdrawn = [pod for pod in overdue if pod.candidate]
     remedy = None
     if withdrawn:
@@ -115,6 +118,8 @@ def replaced_event(surge: RemediationRecord, member: MemberView) -> Event:
         f"the slow worker {member.rank} has been replaced: attempt {member.attempt}{where} has taken over "
         f"from attempt {surge.attempts[member.rank]}"
     )
+    if member.node and member.node == surge.fault_domain:
+        message += "; that is the slow node again, probably because no other node had room"
     return Event(kind="Normal", reason=reasons.STRAGGLER_REPLACED, message=message)
 
 

@@ -12,13 +12,17 @@ from backupsync.lifecycle.ddp.workers import replacement_counts, restart_workers
 from backupsync.lifecycle.descriptions import format_ranks
 from backupsync.lifecycle.node_drain import BEYOND_QUOTA
 from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.rejections import EXCEEDED_QUOTA, fits_after_deletion
 from backupsync.lifecycle.relocation import MoveRequest, reserve_room
-from backupsync.lifecycle.replacement_room import ROOM_ON_ANOTHER_NODE, retry_later
-from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_paused
+from backupsync.lifecycle.replacement_room import (
+    OVER_QUOTA,
+    ROOM_ON_ANOTHER_NODE,
+    describe_quota_wait,
+    retry_later,
+)
+from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_enforcing
 from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.runtime.exit_codes import Exit
-from backupsync.spec import StragglerMode
 from backupsync.stragglers import Remediation
 from backupsync.stragglers.surges import waiting_for
 
@@ -34,7 +38,7 @@ def replace_straggler(draft: PlanBuilder) -> None:
         return
     if blocked:
         cancel_replacement(draft, f"all workers would have to restart, and {blocked}")
-    elif is_paused(draft) or draft.spec.stragglers.mode is not StragglerMode.ENFORCE:
+    elif not is_enforcing(draft):
         cancel_replacement(draft, "the job no longer replaces stragglers")
     elif new_pods.is_supervised(draft):
         _advance(draft, new_pods.store(draft, replacement))
@@ -111,7 +115,10 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
     needs_old_room = [pod.rank for pod in replacement.pods if _needs_room_of_old_pod(draft, pod)]
     replacement = new_pods.store(draft, new_pods.without_pods(replacement, needs_old_room))
     if problem := next(filter(None, (new_pods.describe_problem(draft, pod) for pod in replacement.pods)), ""):
-        cancel_replacement(draft, problem, has_failed=True)
+        if EXCEEDED_QUOTA in problem:
+            cancel_replacement(draft, problem, waits_for=describe_quota_wait(problem, OVER_QUOTA))
+        else:
+            cancel_replacement(draft, problem, has_failed=True)
     elif replacement.stage == "Stopping":
         _await_step(draft)
     else:
@@ -120,7 +127,7 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
 
 def _needs_room_of_old_pod(draft: PlanBuilder, pod: MemberIntent) -> bool:
     """Whether a new pod can be created, or scheduled, only after the slow one has exited."""
-    is_over_quota = EXCEEDED_QUOTA in new_pods.rejection_of(draft, pod)
+    is_over_quota = fits_after_deletion(new_pods.rejection_of(draft, pod))
     return is_over_quota or (draft.observed.single_node and new_pods.is_unschedulable(draft, pod))
 
 
@@ -182,7 +189,7 @@ def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None
     pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
     leaving = tuple(pod for pod in pods if pod.node in replacement.nodes)
     is_over_quota = _exceeds_kueues_quota(draft, len(leaving)) or any(
-        EXCEEDED_QUOTA in placeholder.problem for placeholder in draft.observed.placeholders
+        fits_after_deletion(placeholder.problem) for placeholder in draft.observed.placeholders
     )
     if leaving and not is_over_quota:
         request = MoveRequest(leaving, replacement.cause)

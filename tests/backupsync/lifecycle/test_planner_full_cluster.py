@@ -11,6 +11,7 @@ from slow_workers import message
 
 from backupsync import reasons
 from backupsync.lifecycle.types import Rejection, Start, StartTimer
+from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import Samples, remaining_budget
 from backupsync.waiting.slow_workers import SlowWorker
 
@@ -44,7 +45,6 @@ class Cluster(World):
         self.is_pulling = False
         self.is_loading = False
         self.fewest_live = workers + backups
-        self.most_pods = 0
         self.reconcile()
         self.replicas[self.epoch] = structs.replace(self.replicas[self.epoch], phase="Running", node="cpu")
         self.aggregator = self.new_aggregator(1, self.status.desired)
@@ -98,7 +98,6 @@ class Cluster(World):
             self.now += TICK_SECONDS
             scrape(self, "slow")
             self.reconcile()
-            self.most_pods = max(self.most_pods, len(self.worker_pods()))
             self.reap()
             self.boot()
             self.train(1)
@@ -219,3 +218,79 @@ def test_a_ddp_job_does_not_restart_if_only_some_workers_could_leave_the_slow_no
     world.replicas[world.worker(3)] = structs.replace(world.replicas[world.worker(3)], node="n2")
     run_ddp(world, 340)
     assert (world.events("WorkersRestarted"), len(world.events("SurgeCancelled"))) == ([], 1)
+
+
+def test_under_a_full_quota_the_slow_pod_goes_first_and_is_replaced_only_once_the_new_one_trains():
+    world = Cluster({"fast": 2, "slow": 1, "new": 1}, 2, 1, pod_quota=3)
+    world.is_loading = True
+    world.run(200)
+    assert mentions(message(world, "StragglerDeleted"), "worker 2", "exceeded quota: gpus")
+    assert not {"StragglerReplaced", "WorkerReplaced", "Forbidden"} & set(world.announced())
+    world.is_loading = False
+    assert (world.run(40).placement(), world.fewest_live) == ({"fast": 2, "new": 1}, 2)
+    assert (len(world.events("StragglerReplaced")), world.history(2).crashes_total) == (1, 0)
+
+
+def test_a_pod_that_was_deleted_first_can_come_back():
+    world = Cluster({"fast": 2, "slow": 1}, 2, 1, pod_quota=3).run(100)
+    assert world.placement() == {"fast": 2, "slow": 1}
+    assert "the slow node again" in message(world, "StragglerReplaced")
+
+
+@pytest.mark.parametrize(("backups", "pod_quota"), [(1, 6), (2, 6), (0, 7)])
+def test_under_a_quota_the_workers_of_a_slow_node_take_turns_however_long_they_start(backups, pod_quota):
+    world = Cluster({"fast": 3, "slow": 3, "new": 3}, 6 - backups, backups, pod_quota=pod_quota)
+    for _ in range(3):
+        world.is_pulling = True
+        world.run(500).is_pulling = False
+        world.run(20)
+    assert (world.run(40).placement(), world.fewest_live) == ({"fast": 3, "new": 3}, 6 - backups)
+    assert (used_budget(world), world.events("SurgeCancelled")) == (1, [])
+
+
+def _lower_quota(world):
+    world.pod_quota = 2
+
+
+def _use_the_backup(world):
+    world.aggregation = {"workers": 3, "backupWorkers": 0}
+
+
+@pytest.mark.parametrize(
+    ("change", "obstacle"),
+    [(_use_the_backup, "backupWorkers"), (_lower_quota, "more than its quota")],
+)
+def test_a_slow_pod_that_cannot_go_first_stays_until_the_quota_is_raised(change, obstacle):
+    world = Cluster({"fast": 2, "slow": 1, "new": 1}, 2, 1, pod_quota=3)
+    change(world)
+    assert world.run(340).placement() == {"fast": 2, "slow": 1}
+    for text in (message(world, "ReplacementPending"), world.condition("StragglersPresent").message):
+        assert mentions(text, "exceeded quota: gpus", "raise the ResourceQuota", obstacle)
+    world.pod_quota = 4
+    assert (world.run(200).placement(), world.fewest_live) == ({"fast": 2, "new": 1}, 3)
+
+
+def test_no_slow_pod_goes_first_while_new_workers_cannot_load_the_program():
+    world = Cluster({"fast": 3, "slow": 1, "new": 1}, 2, 2, pod_quota=4)
+    world.reconcile()
+    world.is_loading = True
+    world.exit(world.worker(0), Exit.BROKEN, "SyntaxError")
+    assert not world.run(200).events("StragglerDeleted")
+    assert "fail to load the program" in message(world, "ReplacementPending")
+
+
+def test_a_backup_that_covers_for_a_lost_worker_covers_for_no_slow_one():
+    world = Cluster({"spot": 1, "fast": 1, "slow": 1}, 2, 1, pod_quota=3)
+    del world.slots["spot"]
+    world.vanish(world.worker(0))
+    assert (world.run(400).fewest_live, world.events("StragglerDeleted")) == (2, [])
+
+
+def test_a_ddp_job_does_not_fail_if_another_pod_takes_the_node_that_it_gave_up_under_a_quota():
+    world = SupervisedWorld(pendingDeadlineSeconds=100).up()
+    world.pod_quota = 3
+    world.has_rival = True
+    assert (run_ddp(world, 2000).status.phase, world.taken) == ("Running", {"n2"})
+    world.has_rival = False
+    world.taken.clear()
+    assert run_ddp(world, 100).running_attempts() == [2] * 3
