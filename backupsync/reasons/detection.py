@@ -218,7 +218,8 @@ STRAGGLER_DRY_RUN = groups.STRAGGLER_EVENTS.declare(
 )
 STRAGGLER_FOLLOWS_RANK = groups.STRAGGLER_EVENTS.declare(
     "StragglerFollowsRank",
-    "The rank is slow on every node, so no further action is taken.",
+    "The rank was slow in the same way on two nodes. The threshold rule takes no further action, and the "
+    "break-even rule tries another node only after much more lost time.",
     remedy="Look for something specific to this rank: a volume, or code that depends on the rank.",
 )
 STRAGGLER_BUDGET_EXHAUSTED = groups.STRAGGLER_EVENTS.declare(

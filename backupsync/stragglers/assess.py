@@ -22,6 +22,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
+from backupsync.stragglers.break_even import retry_threshold
 from backupsync.stragglers.break_even_assessment import apply_break_even_rule
 from backupsync.stragglers.detection import (
     advance_window,
@@ -161,7 +162,7 @@ def _report(
     history, one_time_events = _one_time_events(ctx, decision.history)
     events = list(outcome.notices)
     events += result.events
-    events += follows_rank_events(outcome.history, history)
+    events += follows_rank_events(ctx, outcome.history, history)
     events += breaker_events(outcome.history, history, why_breaker_opens)
     events += one_time_events
     events += decision.notices
@@ -275,15 +276,19 @@ def rank_events(
             yield Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=f"{who}: {verdict.reason}")
 
 
-def follows_rank_events(before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
+def follows_rank_events(ctx: Context, before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
     """Yield events for the ranks that have turned out to be slow wherever they run."""
     reported_ranks = {record.rank for record in before.ranks if len(record.places) > 1}
     for record in after.ranks:
         if len(record.places) > 1 and record.rank not in reported_ranks:
-            message = (
-                f"worker {record.rank} was slow on {' and on '.join(record.places)}, so the cause is "
-                "specific to this rank (its data, volume or code); it will not be replaced again"
-            )
+            conclusion = "is specific to this rank (its data, volume or code); it will not be replaced again"
+            if ctx.job.rule is StragglerRule.BREAK_EVEN:
+                conclusion = (
+                    "may be specific to this rank (its data, volume or code); it gets another replacement "
+                    f"only once it has cost {retry_threshold(ctx.spec, ctx.job, record):,.0f} s"
+                )
+            places = " and on ".join(record.places)
+            message = f"worker {record.rank} was slow on {places}, so the cause {conclusion}"
             yield Event(kind="Warning", reason=reasons.STRAGGLER_FOLLOWS_RANK, message=message)
 
 

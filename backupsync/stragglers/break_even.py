@@ -23,6 +23,11 @@ pod."""
 FAILURE_FACTOR: Final = 2.0
 """Each replacement that did not help multiplies the price by this, until one helps or the budget period has
 passed."""
+RETRY_MULTIPLE: Final = 16.0
+"""A rank that was as slow after a replacement gets another once it has cost this many times the price. Two
+slow nodes in a row may be bad luck, and a useless try then adds only a sixteenth to the lost time."""
+RETRY_GROWTH: Final = 4.0
+"""Each further useless try multiplies that, so that a rank that is slow everywhere gets few in a long job."""
 _PROCESS_CAUSES: Final = frozenset({"throttling"})
 """All workers have the same CPU limit, so one that alone reaches it runs something else in its container."""
 
@@ -36,6 +41,12 @@ def move_price(configured_seconds: float | None, start_seconds: float, useless_m
     """Return the seconds that a new pod for a worker or the aggregator is taken to cost."""
     base = configured_seconds or max(MIN_PRICE_SECONDS, start_seconds)
     return base * FAILURE_FACTOR**useless_moves
+
+
+def retry_threshold(spec: StragglerSpec, job: JobView, record: RankRecord) -> float:
+    """Return what a rank must cost before it is replaced again, after a replacement has changed nothing."""
+    price = move_price(spec.replacement_seconds, job.pause_seconds, useless_moves=0)
+    return RETRY_MULTIPLE * price * RETRY_GROWTH ** max(0, record.useless_moves - 1)
 
 
 def recent_failures(spec: StragglerSpec, history: StragglerHistory, now: float) -> tuple[float, ...]:

@@ -10,7 +10,7 @@ from backupsync import reasons
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.stragglers import break_even
 from backupsync.stragglers.break_even_messages import detected_event, recovered_event, too_many_slow_event
-from backupsync.stragglers.detection import MAX_PLACES, Reading, place_of, required_slow_windows
+from backupsync.stragglers.detection import Reading, place_of, required_slow_windows
 from backupsync.stragglers.diagnosis import Context
 from backupsync.stragglers.follow_ups import (
     FOLLOW_UP_BLOCKS,
@@ -22,7 +22,7 @@ from backupsync.stragglers.follow_ups import (
     mark_of,
 )
 from backupsync.stragglers.remediation import has_many_slow_nodes, most_slow_workers
-from backupsync.stragglers.remediation_history import with_suspicions
+from backupsync.stragglers.remediation_history import MAX_NODES, with_suspicion, with_suspicions
 from backupsync.stragglers.samples import Samples
 from backupsync.stragglers.types import (
     Event,
@@ -45,6 +45,8 @@ replaced. In a small job, one unusually fast machine makes all the others look s
 ANOTHER_FAULT: Final = 2.0
 """A replacement whose excess time is this many times that of the old pod has a fault of its own, so the
 slowness has not followed the rank."""
+COLD_CACHE_SECONDS: Final = 600.0
+"""A new pod that loads its data slowly for less than this may only be filling the caches of its node."""
 
 
 class BreakEvenRecords:
@@ -93,7 +95,7 @@ class BreakEvenRecords:
     @property
     def context(self) -> Context:
         """The context with the updated records."""
-        return structs.replace(self._ctx, records=self.ranks)
+        return structs.replace(self._ctx, records=self.ranks, lost_seconds=self.shared_lost_seconds)
 
     @property
     def price(self) -> float:
@@ -136,6 +138,7 @@ class BreakEvenRecords:
                 node=reading.member.node,
                 at=self._ctx.now,
                 by_thresholds=rank not in self.slow_workers,
+                cause=self._cause(rank),
                 slowdown=self._slowdown(rank),
                 examples_per_second=examples_per_second(self._state.slow_since, self.samples),
             )
@@ -167,6 +170,15 @@ class BreakEvenRecords:
         worker = self.slow_workers.get(rank)
         return self.exceeds_thresholds(rank) or (worker is not None and break_even.is_lasting(worker))
 
+    def _stays_slow_after_start(self, rank: int) -> bool:
+        worker = self.slow_workers.get(rank)
+        may_fill_cache = worker is not None and worker.cause == "data" and worker.seconds < COLD_CACHE_SECONDS
+        return self._stays_slow(rank) and not may_fill_cache
+
+    def _cause(self, rank: int) -> str:
+        worker = self.slow_workers.get(rank)
+        return "" if worker is None else worker.cause
+
     def _slowdown(self, rank: int) -> float:
         measure = self._ctx.measure(rank)
         by_thresholds = measure.ratio if measure is not None and measure.slow else 1.0
@@ -194,13 +206,14 @@ class BreakEvenRecords:
             self.samples,
             self._history,
             is_slow=any(self._may_be_slow(successor, follow_up) for successor in successors),
-            stays_slow=any(map(self._stays_slow, successors)),
+            stays_slow=any(map(self._stays_slow_after_start, successors)),
         )
         del self.follow_ups[rank]
         if result.pending is not None:
             self.follow_ups[rank] = result.pending
         elif result.helped:
             if rank in self.ranks:
+                self._suspect_again(self.ranks[rank])
                 self.ranks[rank] = _recovered(self.ranks[rank])
             self._state = structs.replace(self._state, failures=())
             self._update_price()
@@ -235,9 +248,23 @@ class BreakEvenRecords:
         record = self.ranks.get(follow_up.rank)
         place = place_of(self._ctx.job, self.readings[follow_up.rank].member)
         is_alike = self._slowdown(follow_up.rank) - 1 <= ANOTHER_FAULT * (follow_up.slowdown - 1)
-        follows_rank = is_alike and self._stays_slow(follow_up.rank)
-        if record is not None and follows_rank and place and place not in record.places:
-            self.ranks[record.rank] = structs.replace(record, places=(*record.places, place)[-MAX_PLACES:])
+        causes = {self._cause(follow_up.rank), follow_up.cause} - {""}
+        if record is None or not is_alike or len(causes) > 1 or not self._stays_slow(follow_up.rank):
+            return
+        places = tuple(dict.fromkeys(filter(None, (*record.places, place))))[-MAX_NODES:]
+        self.ranks[record.rank] = structs.replace(
+            record, places=places, useless_moves=record.useless_moves + 1
+        )
+
+    def _suspect_again(self, record: RankRecord) -> None:
+        """A rank that seemed slow everywhere is fast now, so its earlier nodes were the cause after all."""
+        if len(record.places) < 2 or not self._ctx.job.nodes_known:
+            return
+        fast_node = self.readings[record.rank].member.node
+        evidence = f"worker {record.rank} was slow, and is fast on {fast_node}"
+        for node in record.places:
+            if node != fast_node:
+                self._history = with_suspicion(self._history, node, self._ctx.now, evidence=evidence)
 
     def _update_record(self, reading: Reading) -> None:
         member = reading.member
@@ -317,5 +344,13 @@ class BreakEvenRecords:
 
 def _recovered(record: RankRecord) -> RankRecord:
     return structs.replace(
-        record, straggler=False, urgent=False, calm=0, fast_blocks=0, restarted=False, places=(), told=()
+        record,
+        straggler=False,
+        urgent=False,
+        calm=0,
+        fast_blocks=0,
+        restarted=False,
+        places=(),
+        useless_moves=0,
+        told=(),
     )

@@ -49,6 +49,8 @@ class Context(Struct, frozen=True, kw_only=True):
     now: float
     fault_domains: Mapping[int, str]
     """The result of `JobView.fault_domains`."""
+    lost_seconds: Mapping[int, float] = {}
+    """Under the break-even rule, what each slow rank has cost with those that would be replaced with it."""
 
     @property
     def ends_soon(self) -> bool:

@@ -9,9 +9,11 @@ from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
+from backupsync.stragglers.break_even import retry_threshold
 from backupsync.stragglers.detection import Reading, WindowView, assessed_members
 from backupsync.stragglers.diagnosis import Context
 from backupsync.stragglers.remediation_history import (
+    MAX_NODES,
     avoided_nodes,
     budget_used,
     cooldown_end,
@@ -25,6 +27,7 @@ from backupsync.stragglers.surges import describe_retry, name_workers
 from backupsync.stragglers.types import (
     Event,
     JobView,
+    RankRecord,
     Remediation,
     RemediationRecord,
     StragglerHistory,
@@ -146,16 +149,30 @@ def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> I
         yield GuardRefusal("OneAtATime", f"no action is taken until {whose} replacement has taken over")
 
 
+def _useless_move_guards(ctx: Context, record: RankRecord) -> Iterator[GuardRefusal]:
+    follows_rank = len(record.places) > 1
+    if not follows_rank and not (record.useless_moves and ctx.job.restarts_all):
+        return
+    was_slow = f"it was slow on {' and on '.join(record.places)}"
+    if ctx.job.rule is StragglerRule.THRESHOLD:
+        if follows_rank:
+            reason = f"no further action is taken: {was_slow}, so the cause is specific to this rank"
+            yield GuardRefusal("FollowsRank", reason)
+        return
+    threshold = retry_threshold(ctx.spec, ctx.job, record)
+    if ctx.lost_seconds.get(record.rank, 0.0) >= threshold:
+        return
+    until = f"no action is taken until it has cost {threshold:,.0f} s"
+    if follows_rank:
+        yield GuardRefusal("FollowsRank", f"{until}: {was_slow}, so the cause may be specific to this rank")
+    else:
+        yield GuardRefusal("NoRoom", f"{until}, because its last replacement came back to the same node")
+
+
 def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator[GuardRefusal]:
     spec = ctx.spec
     now = ctx.now
-    places = ctx.records[rank].places
-    if len(places) > 1:
-        yield GuardRefusal(
-            "FollowsRank",
-            f"no further action is taken: it was slow on {' and on '.join(places)}, so the cause is "
-            "specific to this rank",
-        )
+    yield from _useless_move_guards(ctx, ctx.records[rank])
     recent = recent_remediations(spec, history, now)
     hours = f"{spec.budget.period_seconds / 3600:.3g} h"
     used = sum(rank in past.attempts for past in recent)
@@ -401,6 +418,8 @@ def _build_remediation(ctx: Context, history: StragglerHistory, candidate: Candi
     if candidate.restart_first and may_restart and not ctx.job.starts_fail:
         return restart
     avoid = avoided_nodes(ctx.job, history, member.node, ctx.now)
+    if avoid and len(record.places) > 1:  # those are no longer suspected, but have been tried
+        avoid = tuple(dict.fromkeys((member.node, *record.places, *avoid)))[:MAX_NODES]
     where = f", avoiding {_list_nodes(avoid)}" if avoid else ""
     why = ", because restarting it did not help" if record.restarted else ""
     if record.urgent and not candidate.facts:

@@ -174,7 +174,9 @@ class RankRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     restarted: bool = False
     """An in-place restart was tried since it was detected."""
     places: tuple[str, ...] = ()
-    """Up to two nodes (attempts, if nodes are unknown) on which it has been a straggler."""
+    """The latest nodes (attempts, if nodes are unknown) on which it has been a straggler."""
+    useless_moves: int = 0
+    """Under the break-even rule, the replacements in a row after which it was slow in the same way."""
     told: tuple[str, ...] = ()
     """Reasons of the one-time events already emitted for this straggler."""
 
@@ -258,6 +260,8 @@ class FollowUp(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """When it was decided."""
     by_thresholds: bool = False
     """Only the thresholds found it slow, so only they can tell whether the new process is."""
+    cause: str = ""
+    """Empty if it is unknown."""
     slowdown: float = 1.0
     examples_per_second: float = 0.0
     """The job's speed with the slow process; 0 if unknown."""

@@ -148,14 +148,50 @@ def test_surges_replace_two_slow_workers_one_after_the_other():
     assert job.remediations() == ["Surge 1", "Surge 2"]
 
 
-def test_a_rank_that_is_slow_everywhere_is_replaced_once_and_doubles_the_price():
+def test_a_rank_that_is_slow_on_a_second_node_stays_and_doubles_the_price():
     job = PricedJob().slow(1, factor=1.4)
-    job.run(7200)
+    job.run(3600)
     assert job.remediations() == ["Surge 1"]
     assert mentions(job.message("StragglerStillSlow"), "worker 1", "120 s")
-    assert mentions(job.message("StragglerFollowsRank"), "node-b", "node-a")
+    assert mentions(job.message("StragglerFollowsRank"), "node-b", "node-a", "960 s")
     assert (job.verdict(1).guard, job.stragglers(), job.history.nodes) == ("FollowsRank", [1], ())
-    assert job.run(job.spec.budget.period_seconds).history.break_even.price == 60
+    job.now += job.spec.budget.period_seconds
+    assert job.run(BLOCK_SECONDS).history.break_even.price == 60
+
+
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_useless_restarts_of_all_workers_become_rare(comes_back):
+    job = PricedJob(replacementSeconds=30).slow(1, factor=2)
+    job.scene["restarts_all"] = True
+    waits = []
+    for _ in range(3):
+        waits.append(job.run_until_action())
+        if comes_back:
+            job.members[1] = structs.replace(job.members[1], node="node-b")
+    assert waits == [LASTING_SECONDS, 960, 3840]
+
+
+def test_a_rank_that_meets_a_second_slow_node_tries_a_third_and_both_are_suspected():
+    job = PricedJob()
+    job.factor = lambda member: 2.0 if member.rank == 1 and member.node != "node-c" else 1.0
+    job.run(2600)
+    assert [step.avoid for step in job.steps] == [("node-b",), ("node-a", "node-b")]
+    assert (job.stragglers(), {node.node for node in job.history.nodes}) == ([], {"node-a", "node-b"})
+
+
+@pytest.mark.parametrize(
+    ("first_cause", "loading_seconds", "follows_rank"),
+    [("compute", 400, False), ("compute", 700, False), ("data", 400, False), ("data", 700, True)],
+)
+def test_only_the_same_lasting_cause_follows_a_rank(first_cause, loading_seconds, follows_rank):
+    job = PricedJob().slow(1, factor=1.4)
+    job.cause = first_cause
+    job.run_until_action()
+    job.cause = "data"
+    job.run(loading_seconds)
+    assert ("StragglerFollowsRank" in job.reasons()) == follows_rank
+    assert ("node-b" in [node.node for node in job.history.nodes]) != follows_rank
+    assert job.history.break_even.price == (60 if loading_seconds == 400 else 120)
 
 
 def test_on_one_node_each_try_takes_twice_as_long_until_one_helps():
@@ -417,7 +453,7 @@ def test_a_worker_that_has_not_been_compared_yet_has_not_recovered(change):
         job.epoch += 1
         job.totals = SlowWorkers()
     job.assess()
-    job.run(3600)
+    job.run(3000)
     assert (job.remediations(), job.verdict(1).guard) == (["Surge 1"], "FollowsRank")
     assert (job.reasons().count("StragglerDetected"), job.reasons().count("StragglerRecovered")) == (1, 0)
 
