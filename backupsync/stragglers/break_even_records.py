@@ -42,9 +42,9 @@ same block, and the last ones would otherwise be replaced."""
 STANDS_OUT: Final = 1.15
 """While too many workers are slow, one that is this much slower than the typical one of them is still
 replaced. In a small job, one unusually fast machine makes all the others look slow."""
-ANOTHER_FAULT: Final = 2.0
-"""A replacement whose excess time is this many times that of the old pod has a fault of its own, so the
-slowness has not followed the rank."""
+ANOTHER_FAULT: Final = 1.15
+"""A replacement that is this much slower than the old pod has a fault of its own, so the slowness has not
+followed the rank. Even the old node would then be better."""
 COLD_CACHE_SECONDS: Final = 600.0
 """A new pod that loads its data slowly for less than this may only be filling the caches of its node."""
 
@@ -247,7 +247,7 @@ class BreakEvenRecords:
         self._update_price()
         record = self.ranks.get(follow_up.rank)
         place = place_of(self._ctx.job, self.readings[follow_up.rank].member)
-        is_alike = self._slowdown(follow_up.rank) - 1 <= ANOTHER_FAULT * (follow_up.slowdown - 1)
+        is_alike = self._slowdown(follow_up.rank) <= ANOTHER_FAULT * follow_up.slowdown
         causes = {self._cause(follow_up.rank), follow_up.cause} - {""}
         if record is None or not is_alike or len(causes) > 1 or not self._stays_slow(follow_up.rank):
             return

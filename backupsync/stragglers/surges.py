@@ -31,6 +31,7 @@ RETRY_SECONDS: Final = 60.0
 """The first backoff is short, because an autoscaler may just have added a node for the withdrawn pod."""
 MAX_RETRY_SECONDS: Final = 900.0
 """The backoff doubles up to this. A try costs only a pending pod, and a node may become free at any time."""
+UNTRIED_NODE: Final = "room on a node on which it has not been slow; free one, or add a node"
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
@@ -58,24 +59,29 @@ def check_surge(
         surge = _with_progress(surge, pods.starting, now)
         history, wait_notices = _note_wait(history, pods)
         notices += wait_notices
-    waited_seconds = now - surge.at - surge.progressed_after
-    overdue = [pod for pod in pods.starting if _is_overdue(spec, job, pod, waited_seconds)]
-    if any(_has_room(job, pod) and pod not in overdue for pod in pods.starting):
-        # Under a quota, the other pods can be created only when that one has taken over.
-        overdue = [pod for pod in overdue if pod.waits_for or _has_room(job, pod)]
-    withdrawn = [pod for pod in overdue if pod.candidate]
+    tried = tried_nodes(history, surge.attempts) if job.rule is StragglerRule.BREAK_EVEN else set()
+    useless = [pod for pod in pods.starting if pod.candidate and pod.node in tried and not job.silent]
+    ending = useless or _overdue(spec, job, pods.starting, now - surge.at - surge.progressed_after)
     remedy = None
-    if withdrawn:
-        remedy = _withdrawal(withdrawn, now - surge.at)
-        without_room = [pod.rank for pod in withdrawn if not _has_room(job, pod)]
+    if withdrawn := [pod for pod in ending if pod.candidate]:
+        remedy = _withdrawal(withdrawn, _describe_state(withdrawn[0], tried, now - surge.at))
+        without_room = [pod.rank for pod in withdrawn if useless or not _has_room(job, pod)]
         message = remedy.reason
+        if useless:
+            history = waiting_for(history, UNTRIED_NODE)
         if without_room and job.rule is StragglerRule.BREAK_EVEN:
             history = with_retry(history, without_room, now)
             message += f"; {describe_retry(history.break_even.room_wait, now)}"
         notices.append(Event(kind="Warning", reason=reasons.SURGE_CANCELLED, message=message))
-    continuing = {pod.rank for pod in pods.starting if pod not in overdue}
+    continuing = {pod.rank for pod in pods.starting if pod not in ending}
     history = structs.replace(history, under_way=surge.without(surge.attempts.keys() - continuing))
     return Outcome(history=history, notices=tuple(notices), remedy=remedy)
+
+
+def tried_nodes(history: StragglerHistory, ranks: Collection[int]) -> set[str]:
+    """Return the nodes on which these ranks have been slow, if a replacement has already failed to help."""
+    records = (record for record in history.ranks if record.rank in ranks and len(record.places) > 1)
+    return {node for record in records for node in record.places}
 
 
 def scheduled_limit(spec: StragglerSpec, start_seconds: float) -> float:
@@ -166,6 +172,16 @@ def _has_room(job: JobView, pod: MemberView) -> bool:
     return pod.ready or bool(pod.node) or not job.nodes_known
 
 
+def _overdue(
+    spec: StragglerSpec, job: JobView, starting: Sequence[MemberView], waited_seconds: float
+) -> list[MemberView]:
+    overdue = [pod for pod in starting if _is_overdue(spec, job, pod, waited_seconds)]
+    if any(_has_room(job, pod) and pod not in overdue for pod in starting):
+        # Under a quota, the other pods can be created only when that one has taken over.
+        return [pod for pod in overdue if pod.waits_for or _has_room(job, pod)]
+    return overdue
+
+
 def _is_overdue(spec: StragglerSpec, job: JobView, pod: MemberView, waited_seconds: float) -> bool:
     pending_seconds = spec.surge.pending_seconds
     if pod.ready and job.silent:
@@ -179,12 +195,18 @@ def _is_overdue(spec: StragglerSpec, job: JobView, pod: MemberView, waited_secon
     return waited_seconds >= pending_seconds
 
 
-def _withdrawal(pods: Sequence[MemberView], seconds: float) -> Remediation:
+def _describe_state(pod: MemberView, tried: Collection[str], seconds: float) -> str:
+    if pod.node in tried:
+        return f"was scheduled on {pod.node}, where that worker has already been slow"
+    state = "is running but has delivered no gradient" if pod.ready else "has not started"
+    return f"{state} after {seconds:.0f} s"
+
+
+def _withdrawal(pods: Sequence[MemberView], state: str) -> Remediation:
     first, *others = pods
-    state = "is running but has delivered no gradient" if first.ready else "has not started"
     reason = (
-        f"the replacement for worker {first.rank} {state} after {seconds:.0f} s; the replacement is "
-        "cancelled and the slow worker is kept"
+        f"the replacement for worker {first.rank} {state}; the replacement is cancelled and the slow worker "
+        "is kept"
     )
     other_ranks = tuple(pod.rank for pod in others)
     if other_ranks:

@@ -24,7 +24,7 @@ from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_enf
 from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import Remediation
-from backupsync.stragglers.surges import waiting_for
+from backupsync.stragglers.surges import UNTRIED_NODE, tried_nodes, waiting_for
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -121,8 +121,18 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
             cancel_replacement(draft, problem, has_failed=True)
     elif replacement.stage == "Stopping":
         _await_step(draft)
+    elif node := _tried_node(draft, replacement):
+        why = f"its new pod was scheduled on {node}, where it has already been slow"
+        cancel_replacement(draft, why, waits_for=UNTRIED_NODE)
     else:
         _await_pods(draft, replacement)
+
+
+def _tried_node(draft: PlanBuilder, replacement: Replacement) -> str:
+    """Return the node of a new pod if moving there would gain nothing, or an empty string."""
+    tried = tried_nodes(draft.status.stragglers, replacement.ranks)
+    pods = filter(None, (draft.replicas.get(pod.id) for pod in replacement.pods))
+    return next((pod.node for pod in pods if pod.node in tried), "")
 
 
 def _needs_room_of_old_pod(draft: PlanBuilder, pod: MemberIntent) -> bool:

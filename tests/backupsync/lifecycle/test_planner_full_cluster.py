@@ -12,17 +12,19 @@ from slow_workers import message
 from backupsync import reasons
 from backupsync.lifecycle.types import Rejection, Start, StartTimer
 from backupsync.runtime.exit_codes import Exit
-from backupsync.stragglers import Samples, remaining_budget
+from backupsync.stragglers import RankRecord, Samples, remaining_budget
 from backupsync.waiting.slow_workers import SlowWorker
 
 TICK_SECONDS = 20
 
 
-def scrape(world, slow_node):
-    """Report the workers on a node as slow, with 300 s of lost time among them."""
+def scrape(world, slow_node, lost_seconds=300):
+    """Report the workers on a node as slow. They share the lost time."""
     pods = {member: world.replicas.get(member.id) for member in world.status.members if not member.candidate}
     slow = [member for member, pod in pods.items() if pod is not None and pod.node == slow_node]
-    facts = SlowWorker(slowdown=1.4, seconds=1000, lost_seconds=300 / max(1, len(slow)), is_confirmed=True)
+    facts = SlowWorker(
+        slowdown=1.4, seconds=1000, lost_seconds=lost_seconds / max(1, len(slow)), is_confirmed=True
+    )
     workers = (structs.replace(facts, rank=member.rank, attempt=member.attempt) for member in slow)
     world.samples = Samples(at=world.now, epoch=1, blocks=int(world.now), slow_workers=tuple(workers))
 
@@ -294,3 +296,18 @@ def test_a_ddp_job_does_not_fail_if_another_pod_takes_the_node_that_it_gave_up_u
     world.has_rival = False
     world.taken.clear()
     assert run_ddp(world, 100).running_attempts() == [2] * 3
+
+
+@pytest.mark.parametrize("is_ddp", [False, True])
+def test_another_try_does_not_return_to_a_node_on_which_the_rank_was_slow(is_ddp):
+    world = SupervisedWorld(nodes=4).up() if is_ddp else Cluster({"fast": 2, "n2": 1, "n3": 1})
+    world.stragglers = {"mode": "Enforce"}
+    record = RankRecord(rank=2, attempt=1, places=("n3", "n2"), useless_moves=1)
+    history = structs.replace(world.status.stragglers, ranks=(record,))
+    world.status = structs.replace(world.status, stragglers=history)
+    scrape(world, "n2", lost_seconds=500)
+    world.reconcile()
+    world.boot()
+    world.reconcile()
+    assert mentions(message(world, "SurgeCancelled"), "n3", "already been slow")
+    assert (len(world.status.workers), used_budget(world)) == (3, 0)

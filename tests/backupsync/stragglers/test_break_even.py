@@ -203,9 +203,9 @@ def test_on_one_node_each_try_takes_twice_as_long_until_one_helps():
     assert job.run(600).history.break_even.price == 60
 
 
-def test_a_much_slower_replacement_has_a_fault_of_its_own():
+def test_a_clearly_slower_replacement_has_a_fault_of_its_own():
     job = PricedJob()
-    job.factor = lambda member: {1: 1.2, 2: 3.0}.get(member.attempt, 1.0) if member.rank == 1 else 1.0
+    job.factor = lambda member: {1: 1.4, 2: 1.7}.get(member.attempt, 1.0) if member.rank == 1 else 1.0
     job.run(3600)
     assert job.remediations() == ["Surge 1", "Surge 1"]
     assert "StragglerFollowsRank" not in job.reasons()
