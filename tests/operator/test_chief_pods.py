@@ -1,5 +1,7 @@
 """The chief on a cluster: its template, volume and placement, and its part in queues, budgets and status."""
 
+from dataclasses import replace
+
 import pytest
 from documents import Object, terminated
 from message_facts import mentions
@@ -15,6 +17,7 @@ from backupsync.lifecycle.types import (
     ChiefIntent,
     JobStatus,
     RankHistory,
+    Relocation,
     Replica,
     ReplicaId,
 )
@@ -258,3 +261,14 @@ def test_an_image_that_knows_no_chief_is_named():
     (replica,) = pod_observer.replicas([made], None, None, 0.0, 30.0)
     assert replica.exit is ExitKind.PERMANENT
     assert mentions(replica.message, "spec.program.chief", "spec.chief.template", "spec.worker.template")
+
+
+@pytest.mark.parametrize(("chiefs_node", "cancelled"), [("slow", 2), ("other", 0)])
+def test_the_chief_does_not_draw_a_moving_aggregator_back_to_its_node(chiefs_node, cancelled):
+    move = Relocation(role="aggregator", attempt=1, stage="Starting", since=0.0, nodes=("slow",))
+    context = context_of(with_chief("ReadWriteMany"), status=JobStatus(relocations=(move,)))
+    affinity = pod(replace(context, pod_nodes={CHIEF: chiefs_node}), AGGREGATOR)["spec"]["affinity"]
+    assert (
+        affinity.get("podAntiAffinity", {}).get(PREFERRED, [])
+        == cancelled * affinity["podAffinity"][PREFERRED]
+    )

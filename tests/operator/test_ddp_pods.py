@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object
-from pod_rendering import container, context_of, environment, render, resource
+from pod_rendering import container, context_of, environment, render, repelled_by, resource
 
 from backupsync import reasons
 from backupsync.kube import names
@@ -118,15 +118,22 @@ def test_a_pod_can_name_worker_0_of_a_later_attempt():
     assert f"{launch.rendezvous_host.format(attempt=3)}:29500" == launch.rendezvous
 
 
-@pytest.mark.parametrize(
-    ("tainted", "is_named"), [({}, True), ({"n1": ({"key": "spot", "effect": "NoSchedule"},)}, False)]
-)
-def test_a_replacement_must_leave_its_node_which_is_named_unless_it_is_tainted(tainted, is_named):
+@pytest.mark.parametrize("is_tainted", [False, True])
+def test_a_replacement_avoids_all_pods_that_leave_unless_their_node_is_tainted(is_tainted):
     new = MemberIntent(rank=1, attempt=3, candidate=True, supervised=True, avoid=("n1", "n2"))
-    replacement = Replacement(purpose="Straggler", cause="", ranks=(1,), nodes=("n1",), pods=(new,), since=0)
+    replacement = Replacement(
+        purpose="Straggler", cause="", ranks=(1, 2), nodes=("n1", "n3"), pods=(new,), since=0
+    )
     context = context_of(
         with_ddp("ReadWriteMany", resumes=True), status=with_workers(replacement=replacement)
     )
-    affinity = pod(replace(context, leaving=tainted), SECOND)["spec"]["affinity"]["nodeAffinity"]
-    assert ("n1" in str(affinity.get("requiredDuringSchedulingIgnoredDuringExecution"))) == is_named
-    assert "n2" in str(affinity["preferredDuringSchedulingIgnoredDuringExecution"])
+    own = ReplicaId("worker", 1, 1)
+    other = ReplicaId("worker", 2, 2)
+    context = replace(
+        context,
+        leaving={"n1": ({"key": "spot", "effect": "NoSchedule"},)} if is_tainted else {},
+        pod_nodes={ReplicaId("worker", 0, 1): "n1", own: "n1", other: "n3"},
+    )
+    affinity = pod(context, SECOND)["spec"]["affinity"]
+    assert repelled_by(affinity) == ({other} if is_tainted else {own, other})
+    assert [node for node in ("n1", "n2", "n3") if node in str(affinity)] == ["n2"]

@@ -74,8 +74,9 @@ def test_a_node_affinity_disables_the_default_spread() -> None:
     assert "topologySpreadConstraints" not in rendered({"affinity": own})["spec"]
 
 
-def test_avoiding_a_suspected_node_disables_the_default_spread() -> None:
-    member = MemberIntent(rank=0, attempt=1, avoid=("node1",))
+@pytest.mark.parametrize("candidate", [False, True])
+def test_avoiding_a_suspected_node_disables_the_default_spread(candidate: bool) -> None:
+    member = MemberIntent(rank=0, attempt=1, candidate=candidate, avoid=("node1",))
     result = rendered(status=JobStatus(members=(member,)))["spec"]
     assert "nodeAffinity" in result["affinity"]
     assert "topologySpreadConstraints" not in result

@@ -1,26 +1,34 @@
-"""Node affinity that keeps pods off suspected nodes."""
+"""The affinities that keep pods off suspected nodes, and off those of their predecessors."""
 
+import copy
+from dataclasses import replace
 from typing import Any
 
 import pytest
-from pod_rendering import context_of
+from pod_rendering import context_of, repelled_by
 
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId
 from backupsync_operator.k8s.nodes import CONTROL_PLANE, CORDON, is_single_node
 from backupsync_operator.render import pod
-from backupsync_operator.render.scheduling import avoid_nodes
+from backupsync_operator.render.scheduling import avoid_nodes, avoid_pods
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 ZONE = {"key": "zone", "operator": "In", "values": ["a"]}
 OFF_N1 = {"key": "metadata.name", "operator": "NotIn", "values": ["n1"]}
 OFF_N2 = {"key": "metadata.name", "operator": "NotIn", "values": ["n2"]}
+CANDIDATE = MemberIntent(rank=1, attempt=2, candidate=True, avoid=("n1",))
+PREDECESSOR = ReplicaId("worker", 1, 1)
+NEIGHBORS = (ReplicaId("worker", 0, 1), ReplicaId("shard", 1, 1))
 
 
-def affinity_of(intent: MemberIntent, spec: dict[str, Any] | None = None) -> Any:
+def affinity_of(
+    intent: MemberIntent, spec: dict[str, Any] | None = None, on_n1=(PREDECESSOR, *NEIGHBORS)
+) -> Any:
     """The affinity of the pod that `intent` asks for."""
     given = {"worker": {"template": {"spec": spec}}} if spec else None
     context = context_of(given, status=JobStatus(members=(intent,)))
+    context = replace(context, pod_nodes=dict.fromkeys(on_n1, "n1"))
     rendered = pod(context, ReplicaId("worker", intent.rank, intent.attempt))
     return rendered["spec"].get("affinity")
 
@@ -31,11 +39,24 @@ def test_a_worker_that_avoids_no_node_gets_no_affinity():
 
 def test_a_surge_replica_must_avoid_its_predecessors_node_and_prefers_to_avoid_other_suspects():
     intent = MemberIntent(rank=1, attempt=2, candidate=True, avoid=("n1", "n2"))
-    required = {"nodeSelectorTerms": [{"matchFields": [OFF_N1]}]}
-    preferred = [{"weight": 100, "preference": {"matchFields": [OFF_N2]}}]
-    assert affinity_of(intent) == {"nodeAffinity": {REQUIRED: required, PREFERRED: preferred}}
-    rendered = avoid_nodes(None, ["n1", "n2"], required=True)
-    assert rendered["nodeAffinity"][REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [OFF_N1, OFF_N2]}]}
+    affinity = affinity_of(intent)
+    assert repelled_by(affinity) == {PREDECESSOR}
+    assert affinity["nodeAffinity"] == {PREFERRED: [{"weight": 100, "preference": {"matchFields": [OFF_N2]}}]}
+
+
+def test_a_surge_replica_does_not_name_its_predecessors_node_which_karpenter_would_reject():
+    assert list(affinity_of(CANDIDATE)) == ["podAntiAffinity"]
+
+
+def test_without_its_predecessor_it_prefers_other_nodes_whatever_the_template_prefers():
+    terms = [{"weight": 100, "preference": preference} for preference in ({"matchExpressions": [ZONE]}, {})]
+    affinity = affinity_of(CANDIDATE, {"affinity": {"nodeAffinity": {PREFERRED: terms}}}, on_n1=NEIGHBORS)
+    assert not repelled_by(affinity)
+    assert [term["preference"] for term in affinity["nodeAffinity"][PREFERRED]] == [
+        {"matchExpressions": [ZONE], "matchFields": [OFF_N1]},
+        {},
+        {"matchFields": [OFF_N1]},
+    ]
 
 
 def test_a_replacement_of_a_deleted_worker_only_prefers_to_avoid_nodes():
@@ -45,49 +66,46 @@ def test_a_replacement_of_a_deleted_worker_only_prefers_to_avoid_nodes():
 
 
 def test_the_templates_affinity_is_preserved():
-    preferences = {
-        "podAntiAffinity": {PREFERRED: []},
+    term = {"labelSelector": {"matchLabels": {"app": "database"}}, "topologyKey": "rack"}
+    preference = {"weight": 1, "preference": {"matchExpressions": [ZONE]}}
+    given = {
+        "podAntiAffinity": {PREFERRED: [], REQUIRED: [term]},
         "nodeAffinity": {
-            PREFERRED: [{"weight": 1, "preference": {"matchExpressions": [ZONE]}}],
-            REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [ZONE]}, {"matchFields": [OFF_N2]}]},
+            PREFERRED: [preference],
+            REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [ZONE]}]},
         },
     }
-    rendered = affinity_of(
-        MemberIntent(rank=1, attempt=2, candidate=True, avoid=("n1",)), {"affinity": preferences}
-    )
-    assert rendered["podAntiAffinity"] == preferences["podAntiAffinity"]
-    assert rendered["nodeAffinity"][PREFERRED] == preferences["nodeAffinity"][PREFERRED]
-    assert rendered["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] == [
-        {"matchExpressions": [ZONE], "matchFields": [OFF_N1]},
-        {"matchFields": [OFF_N2, OFF_N1]},
-    ]
-    preferred = avoid_nodes(preferences, ["n1"], required=False)["nodeAffinity"][PREFERRED]
-    assert [term["weight"] for term in preferred] == [1, 100]
+    rendered = affinity_of(CANDIDATE, {"affinity": given})
+    assert repelled_by(rendered) == {PREDECESSOR}
+    rendered["podAntiAffinity"][REQUIRED].pop()
+    assert rendered == given
+    assert avoid_nodes(given, ["n1"])["nodeAffinity"][PREFERRED][:-1] == [preference]
 
 
-def test_an_empty_term_still_matches_no_node():
-    terms = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{}, {"matchExpressions": []}]}}}
-    assert avoid_nodes(terms, ["n1"], required=True) == terms
-
-
-@pytest.mark.parametrize("empty", [None, {}, {"nodeAffinity": None}, {"nodeAffinity": {REQUIRED: None}}])
+@pytest.mark.parametrize("empty", [None, {}, {REQUIRED: None, PREFERRED: None}])
 def test_what_the_template_leaves_empty_is_filled_in(empty):
-    rendered = avoid_nodes(empty, ["n1"], required=True)
-    assert rendered["nodeAffinity"][REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [OFF_N1]}]}
+    assert len(avoid_nodes({"nodeAffinity": empty}, ["n1"])["nodeAffinity"][PREFERRED]) == 1
+    assert len(avoid_pods({"podAntiAffinity": empty}, [{}])["podAntiAffinity"][REQUIRED]) == 1
 
 
-@pytest.mark.parametrize(
-    "wrong", ["text", 7, {"nodeAffinity": "text"}, {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": ["x"]}}}]
-)
+@pytest.mark.parametrize("wrong", ["text", 7, {"nodeAffinity": "text", "podAntiAffinity": "text"}])
 def test_a_malformed_affinity_is_left_to_the_api_server(wrong):
-    assert avoid_nodes(wrong, ["n1"], required=True) == wrong
+    assert avoid_nodes(wrong, ["n1"]) == avoid_pods(wrong, [{}]) == wrong
+
+
+def test_a_requirement_is_added_to_the_terms_that_exist():
+    once = avoid_nodes(None, ["n1"], required=True)
+    twice = avoid_nodes(once, ["n2"], required=True)
+    assert twice["nodeAffinity"][REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [OFF_N1, OFF_N2]}]}
 
 
 def test_the_input_is_not_modified():
-    terms = [{"matchExpressions": [ZONE]}]
-    given: dict[str, Any] = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}}}
-    avoid_nodes(given, ["n1"], required=True)
-    assert given == {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [ZONE]}]}}}
+    preference = {"weight": 1, "preference": {"matchExpressions": [ZONE]}}
+    given = {"nodeAffinity": {PREFERRED: [preference]}, "podAntiAffinity": {REQUIRED: [{}]}}
+    before = copy.deepcopy(given)
+    avoid_nodes(given, ["n1"], overrides=True)
+    avoid_pods(given, [{}])
+    assert given == before
 
 
 @pytest.mark.parametrize(

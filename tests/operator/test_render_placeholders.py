@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from documents import Object
-from pod_rendering import context_of
+from pod_rendering import context_of, repelled_by
 
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import aggregator_storage
@@ -92,13 +92,17 @@ def test_it_takes_the_host_ports_without_their_names():
 
 
 @pytest.mark.parametrize(
-    ("tolerations", "leaving", "named"),
+    ("tolerations", "leaving", "avoided"),
     [([], CORDONED, False), ([{"operator": "Exists"}], CORDONED, True), ([], {}, True)],
 )
-def test_the_old_node_is_named_only_if_no_taint_keeps_pods_off_it(tolerations, leaving, named):
-    for made in rendered({"tolerations": tolerations}, leaving=leaving):
-        required = made["spec"].get("affinity", {}).get("nodeAffinity", {}).get(REQUIRED)
-        assert ("n2" in json.dumps(required)) == named
+def test_the_old_node_is_avoided_only_if_no_taint_keeps_pods_off_it(tolerations, leaving, avoided):
+    successor, _ = rendered({"tolerations": tolerations}, leaving=leaving)
+    assert ("n2" in json.dumps(successor["spec"].get("affinity"))) == avoided
+    assert REQUIRED not in json.dumps(successor)
+    predecessor = ReplicaId("worker", 1, 2)
+    pod_nodes = {ReplicaId("worker", 0, 2): "n1", predecessor: "n2", ReplicaId("aggregator", 0, 1): "n2"}
+    _, made = rendered({"tolerations": tolerations}, leaving=leaving, pod_nodes=pod_nodes, status=JobStatus())
+    assert repelled_by(made["spec"].get("affinity")) == ({predecessor} if avoided else set())
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from documents import Object, terminated
 from message_facts import mentions
 from msgspec import structs
-from pod_rendering import container, context_of, environment, render, resource
+from pod_rendering import container, context_of, environment, render, repelled_by, resource
 from pydantic import ValidationError
 
 from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus
@@ -194,15 +194,15 @@ def test_a_shard_with_nodes_of_its_own_is_only_spread():
 def test_a_moving_shard_must_leave_its_node_and_keeps_its_preferences():
     intent = ShardIntent(index=1, attempt=2, candidate=True, leaves="n1", avoid=("n2",))
     status = JobStatus(shards=(ShardIntent(index=0, attempt=1), intent))
-    affinity = pod(context_of(sharded(), status=status), SHARD)["spec"]["affinity"]
-    (term,), (wish,) = (
-        affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"],
-        affinity["nodeAffinity"][PREFERRED],
-    )
-    assert (term["matchFields"][0]["values"], wish["preference"]["matchFields"][0]["values"]) == (
-        ["n1"],
-        ["n2"],
-    )
+    predecessor = ReplicaId("shard", 1, 1)
+    pod_nodes = {ReplicaId("shard", 0, 1): "n1", predecessor: "n1"}
+    affinity = pod(replace(context_of(sharded(), status=status), pod_nodes=pod_nodes), SHARD)["spec"][
+        "affinity"
+    ]
+    assert repelled_by(affinity) == {predecessor}
+    assert REQUIRED not in affinity["nodeAffinity"]
+    (wish,) = affinity["nodeAffinity"][PREFERRED]
+    assert wish["preference"]["matchFields"][0]["values"] == ["n2"]
     assert "podAffinity" in affinity
 
 

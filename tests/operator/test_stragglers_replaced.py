@@ -107,11 +107,14 @@ def test_a_straggler_is_replaced_and_reported(run: Run) -> None:
             cluster.operator(**found_by, progress_seconds=0.5),
         ):
             await trained(cluster, windows)
+            await cluster.api.change("pods", SLOW, {"spec": {"nodeName": "n1"}})
             await cluster.until("it is named", lambda: cluster.status().get("slow") == 1)
             assert rank(cluster, 1)["slow"] is True
             assert "times the median of its peers" in rank(cluster, 1)["reason"]
             assert cluster.condition("StragglersPresent")["status"] == "True"
             await replaced(cluster)
+            affinity = cluster.api.get("pods", SUCCESSOR)["spec"]["affinity"]
+            assert list(affinity) == ["podAntiAffinity"]
             await cluster.until("it has recovered", lambda: cluster.status().get("slow") == 0)
             await cluster.until("told", lambda: "StragglerRecovered" in events(cluster))
         assert steps(cluster) == [("Surge", 1, 1)]

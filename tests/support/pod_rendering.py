@@ -1,14 +1,17 @@
 """Helpers to render a pod from a manifest and inspect it."""
 
-from typing import TypeVar
+from itertools import product, starmap
+from typing import Any, TypeVar
 
 from documents import Object, job_document
 
+from backupsync.kube import names
 from backupsync.kube.names import ROLE_LABEL
 from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch, from_environment
 from backupsync.lifecycle.types import JobStatus, ReplicaId
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.render import Images, JobContext, pod
+from backupsync_operator.render.placeholders import _selects
 
 L = TypeVar("L", WorkerLaunch, AggregatorLaunch, ShardLaunch)
 
@@ -47,3 +50,16 @@ def environment(made: Object, kind: type[L]) -> L:
     role = made["metadata"]["labels"][ROLE_LABEL]
     plain = {v["name"]: v["value"].replace("$$", "$") for v in container(made, role)["env"] if "value" in v}
     return from_environment(kind, plain)
+
+
+def repelled_by(affinity: Any) -> set[ReplicaId]:
+    """The job's pods, earlier and later ones too, that cannot share a node with a pod of this affinity."""
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    terms = (affinity or {}).get("podAntiAffinity", {}).get(required, ())
+    selectors = [term["labelSelector"] for term in terms if term["topologyKey"] == "kubernetes.io/hostname"]
+    replicas = starmap(ReplicaId, product(("worker", "shard", "aggregator"), range(4), range(1, 5)))
+    return {
+        replica
+        for replica, selector in product(replicas, selectors)
+        if _selects(selector, names.replica_labels("digits", "u-1", replica))
+    }

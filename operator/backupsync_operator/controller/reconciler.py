@@ -312,6 +312,11 @@ class Reconciler:
             job_context(self._settings, record, observation.job, planned.status),
             placements=observation.grant.placements,
             suspected=self._observer.suspected_nodes(),
+            pod_nodes={
+                replica.id: replica.node
+                for replica in observation.observed.replicas
+                if replica.phase != "Exited" and not replica.stopping
+            },
         )
         if not any(isinstance(action, Start) for action in planned.actions):
             return context  # scanning all nodes is needed only for new pods

@@ -9,7 +9,7 @@ from backupsync.kube.template_validation import container_of, pod_spec_of, templ
 from backupsync.lifecycle.types import Role
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pod_defaults import resources_with_defaults
-from backupsync_operator.render.scheduling import prefer
+from backupsync_operator.render.scheduling import HOSTNAME_LABEL, prefer
 
 _PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector", "nodeName")
 
@@ -33,9 +33,17 @@ def place_beside(context: JobContext, spec: dict[str, Any], role: Role, other: R
                 spec["tolerations"] = [*own, *copy.deepcopy(added)]
 
 
+def place_apart(context: JobContext, spec: dict[str, Any], other: Role, weight: int) -> None:
+    """Cancel the preference of the pod `spec` and the pods of `other` for each other."""
+    with suppress(AttributeError, TypeError):
+        for _ in range(2):  # the scheduler counts the affinities of both pods
+            term = on_the_same_node(context.selector(other), weight)
+            spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
+
+
 def on_the_same_node(labels: dict[str, str], weight: int) -> dict[str, Any]:
     """Return a weighted term of a pod affinity or anti-affinity to the pods with these labels."""
-    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": "kubernetes.io/hostname"}
+    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": HOSTNAME_LABEL}
     return {"weight": weight, "podAffinityTerm": term}
 
 

@@ -18,7 +18,7 @@ from backupsync.kube.checkpoint_storage import (
 )
 from backupsync.kube.template_validation import fields_of
 from backupsync.lifecycle.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.lifecycle.types import JobStatus, Role
+from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync_operator.k8s.nodes import Taints
@@ -70,6 +70,8 @@ class JobContext:
     """The nodes that have a termination notice, with their taints."""
     suspected: tuple[str, ...] = ()
     """The nodes that any job, also an earlier one, suspects of being slow."""
+    pod_nodes: Mapping[ReplicaId, str] = field(default_factory=dict)
+    """The nodes of the job's pods that have neither ended nor begun to."""
 
     @property
     def name(self) -> str:

@@ -13,6 +13,7 @@ from backupsync.kube.security_context import container_security
 from backupsync.lifecycle.types import Relocation, ReplicaId, Role
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pods import leave_nodes, pod
+from backupsync_operator.render.scheduling import avoid_pods
 
 Object = dict[str, Any]
 SPARE_SECONDS: Final = 3600
@@ -30,12 +31,9 @@ def placeholder_pod(context: JobContext, relocation: Relocation, number: int) ->
     replica = pod(context, ReplicaId(relocation.role, 0, relocation.attempt))
     spec = {key: value for key, value in replica["spec"].items() if key not in ("hostname", "subdomain")}
     _replace_containers(context, relocation.role, spec)
-    leave_nodes(context, relocation.nodes, spec)
+    leave_nodes(context, spec, relocation.role, relocation.nodes)
     if terms := list(_implied_anti_affinity(context, relocation.role, replica)):
-        affinity = spec.get("affinity") or {}
-        anti_affinity = affinity.get("podAntiAffinity") or {}
-        required = [*(anti_affinity.get(_REQUIRED) or ()), *terms]
-        spec["affinity"] = affinity | {"podAntiAffinity": anti_affinity | {_REQUIRED: required}}
+        spec["affinity"] = avoid_pods(spec.get("affinity"), terms)
     spec["automountServiceAccountToken"] = False
     spec["terminationGracePeriodSeconds"] = 0
     spec["readinessGates"] = [{"conditionType": f"{names.GROUP}/never-ready"}]

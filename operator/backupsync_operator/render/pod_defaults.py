@@ -40,15 +40,18 @@ class PodDefaults(_CamelCaseModel):
     resources: Resources = Resources()
 
 
-def apply_defaults(spec: dict[str, Any], defaults: PodDefaults, peers: Mapping[str, str]) -> None:
+def apply_defaults(
+    spec: dict[str, Any], defaults: PodDefaults, peers: Mapping[str, str], *, spreads: bool = True
+) -> None:
     """Apply the defaults to a pod's `spec`; `peers` are the labels of the job's pods of this role.
 
-    A pod with an affinity gets no spread constraints, because the scheduler weighs both equally.
+    A pod with an affinity gets no spread constraints, because the scheduler weighs both equally. Nor does
+    one for which `spreads` is false.
     """
     for field in _UNMERGED_FIELDS:
         if value := getattr(defaults, field):
             spec.setdefault(to_camel(field), copy.deepcopy(value))
-    if defaults.topology_spread_constraints and not spec.get("affinity"):
+    if spreads and defaults.topology_spread_constraints and not spec.get("affinity"):
         selector = {"labelSelector": {"matchLabels": dict(peers)}}
         spread = [{**selector, **constraint} for constraint in defaults.topology_spread_constraints]
         spec.setdefault("topologySpreadConstraints", spread)

@@ -6,8 +6,8 @@ volumes and mounts, and the BACKUPSYNC_* variables. The operator's defaults fill
 
 import copy
 import math
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from backupsync.kube import names
 from backupsync.kube.security_context import pod_security
@@ -15,7 +15,7 @@ from backupsync.kube.template_validation import container_of, effective_template
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shards
-from backupsync_operator.render.colocation import place_beside
+from backupsync_operator.render.colocation import place_apart, place_beside
 from backupsync_operator.render.containers import (
     complete_container,
     environment,
@@ -27,12 +27,30 @@ from backupsync_operator.render.containers import (
 )
 from backupsync_operator.render.context import JobContext, unknown_metadata
 from backupsync_operator.render.pod_defaults import apply_defaults, resources_with_defaults
-from backupsync_operator.render.scheduling import Placement, apply_placement, avoid_nodes, weaken_spread
+from backupsync_operator.render.scheduling import (
+    HOSTNAME_LABEL,
+    Placement,
+    apply_placement,
+    avoid_nodes,
+    avoid_pods,
+    weaken_spread,
+)
 
 _GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60, "chief": 60}
 """Default termination grace periods, in which an aggregator or a chief saves and a shard moves."""
 _PARTNER_WEIGHT = 100
 """The highest weight that Kubernetes allows: partners exchange the whole model in every iteration."""
+
+
+class _Avoidance(NamedTuple):
+    """The nodes on which the planner does not want a new pod."""
+
+    suspected: tuple[str, ...] = ()
+    """Those that it should avoid if it can."""
+    left: tuple[str, ...] = ()
+    """Those that its predecessors leave."""
+    ranks: tuple[int, ...] = ()
+    """The ranks of the predecessors that keep running while it starts."""
 
 
 def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
@@ -58,15 +76,17 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     spec["volumes"] = volumes(context, replica.role, spec)
     if replica.role == "worker":
         context.kind.complete_worker(replica, spec)
-    _avoid_planned_nodes(context, replica, spec)
+    planned = _nodes_to_avoid(context.status, replica)
+    if suspected := [node for node in planned.suspected if node not in planned.left]:
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected)
     peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
-    apply_defaults(spec, context.defaults[replica.role], peers)
-    _avoid_suspected_nodes(context, replica, spec)
+    apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
+    _avoid_suspected_nodes(context, replica.role, planned, spec)
     if replica.role == "shard":
         shards.place(context, spec, replica.rank)
     elif replica.role in ("worker", "chief") and context.status.nodes_without_gpu:
         # Such a chief does not prefer the aggregator's node, which may be one of them.
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu, required=False)
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu)
     elif partner := context.kind.partners.get(replica.role):
         place_beside(context, spec, replica.role, partner, weight=_PARTNER_WEIGHT)
     body = {
@@ -77,23 +97,58 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     }
     result = apply_placement(body, context.placements.get(replica.role, Placement()))
     _avoid_terminating_nodes(context, result["spec"])
-    relocation = context.status.relocation(replica.role)
-    if relocation is not None and (relocation.stage, relocation.attempt) == ("Starting", replica.attempt):
-        leave_nodes(context, relocation.nodes, result["spec"])
-    replacement = context.status.group.replacement
-    if replacement is not None and any(new.id == replica for new in replacement.pods):
-        leave_nodes(context, replacement.nodes, result["spec"])
+    leave_nodes(context, result["spec"], replica.role, planned.left, planned.ranks)
     return result
 
 
-def leave_nodes(context: JobContext, left: Sequence[str], spec: dict[str, Any]) -> None:
-    """Keep a placeholder or a successor off the nodes that are being left, and off others with a notice.
+def leave_nodes(
+    context: JobContext,
+    spec: dict[str, Any],
+    role: Role,
+    left: Sequence[str],
+    ranks: Collection[int] | None = None,
+) -> None:
+    """Keep a new pod off the nodes that the pods of `role` leave; with `ranks`, only those are predecessors.
 
-    A node is named only if no taint does that already, because Karpenter ignores pods that name nodes.
+    Karpenter adds no node for a pod whose requirements name a node, so the pod gets an anti-affinity to its
+    predecessors instead. If they are gone, it only prefers other nodes, because the job is waiting for it.
     """
-    untainted = [node for node in left if node not in context.leaving]
-    if nodes := [*untainted, *tolerated_nodes(spec.get("tolerations"), context.leaving)]:
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=True)
+    nodes = [node for node in left if not _is_excluded_by_taint(context, spec, node)]
+    if not nodes:
+        return
+    predecessors = {
+        replica: node
+        for replica, node in context.pod_nodes.items()
+        if replica.role == role and node in nodes and (ranks is None or replica.rank in ranks)
+    }
+    if predecessors:
+        spec["affinity"] = avoid_pods(spec.get("affinity"), _terms_for(context, role, predecessors))
+    if vacated := [node for node in nodes if node not in predecessors.values()]:
+        _avoid_vacated_nodes(context, spec, role, vacated)
+
+
+def _is_excluded_by_taint(context: JobContext, spec: dict[str, Any], node: str) -> bool:
+    return not tolerated_nodes(spec.get("tolerations"), {node: context.leaving.get(node, ())})
+
+
+def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId]) -> Iterator[dict[str, Any]]:
+    """Yield terms that select exactly these pods. They would keep any later pod that they select away too."""
+    for attempt in sorted({replica.attempt for replica in replicas}):
+        ranks = sorted(str(replica.rank) for replica in replicas if replica.attempt == attempt)
+        selector = {
+            "matchLabels": context.selector(role) | {names.ATTEMPT_LABEL: str(attempt)},
+            "matchExpressions": [{"key": names.RANK_LABEL, "operator": "In", "values": ranks}],
+        }
+        yield {"labelSelector": selector, "topologyKey": HOSTNAME_LABEL}
+
+
+def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, nodes: Sequence[str]) -> None:
+    """Make a pod prefer other nodes, despite the preferences that brought its predecessors to these."""
+    spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, overrides=True)
+    _weaken_default_spread(context, role, spec)
+    partner = context.kind.partners.get(role)
+    if partner and any(other.role == partner and node in nodes for other, node in context.pod_nodes.items()):
+        place_apart(context, spec, partner, _PARTNER_WEIGHT)
 
 
 def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
@@ -144,44 +199,40 @@ def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
     A requirement would outlast the notice, and Karpenter may not provision nodes for pods that name nodes.
     """
     if nodes := tolerated_nodes(spec.get("tolerations"), context.leaving):
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=False)
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
 
 
-def _avoid_suspected_nodes(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
+def _avoid_suspected_nodes(
+    context: JobContext, role: Role, planned: _Avoidance, spec: dict[str, Any]
+) -> None:
     """Make a pod prefer the nodes that no job suspects, even where its default spread would choose one."""
-    forbidden, planned = _nodes_to_avoid(context.status, replica)
-    nodes = [node for node in context.suspected if node not in (*forbidden, *planned)]
-    if not nodes:
-        return
-    spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, required=False)
-    if "topologySpreadConstraints" not in pod_spec_of(context.job, replica.role):
+    if nodes := [node for node in context.suspected if node not in (*planned.left, *planned.suspected)]:
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
+        _weaken_default_spread(context, role, spec)
+
+
+def _weaken_default_spread(context: JobContext, role: Role, spec: dict[str, Any]) -> None:
+    if "topologySpreadConstraints" not in pod_spec_of(context.job, role):
         weaken_spread(spec.get("topologySpreadConstraints", ()), context.job.spec.aggregation.total)
 
 
-def _avoid_planned_nodes(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
-    """Keep a replacement off the nodes that the planner wants it to avoid."""
-    forbidden, suspected = _nodes_to_avoid(context.status, replica)
-    if forbidden or suspected:
-        kept_off = avoid_nodes(spec.get("affinity"), forbidden, required=True)
-        spec["affinity"] = avoid_nodes(kept_off, suspected, required=False)
-
-
-def _nodes_to_avoid(status: JobStatus, replica: ReplicaId) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the nodes that a replica must avoid, and those that it should avoid if it can."""
+def _nodes_to_avoid(status: JobStatus, replica: ReplicaId) -> _Avoidance:
     for shard in status.shards:
         if shard.id == replica:
-            forbidden = (shard.leaves,) if shard.leaves else ()
-            return forbidden, shard.avoid
-    pair = (replica.rank, replica.attempt)
+            return _Avoidance(shard.avoid, (shard.leaves,) if shard.leaves else (), (shard.index,))
     intent = next((worker for worker in status.workers if worker.id == replica), None)
-    if intent is None:
-        return (), ()
+    suspected = () if intent is None else intent.avoid
+    relocation = status.relocation(replica.role)
+    if relocation is not None and (relocation.stage, relocation.attempt) == ("Starting", replica.attempt):
+        return _Avoidance(suspected, relocation.nodes)
     # Only a surge replica must avoid its predecessor's node: a slow worker is better than none, and a small
     # cluster may have only suspected nodes left.
-    is_moving = any((move.rank, move.successor) == pair for move in status.moves)
-    if intent.candidate and not is_moving and status.group.replacement is None:  # that lists its own nodes
-        return intent.avoid[:1], intent.avoid[1:]
-    return (), intent.avoid
+    is_moving = any((move.rank, move.successor) == (replica.rank, replica.attempt) for move in status.moves)
+    if intent is None or not intent.candidate or is_moving:
+        return _Avoidance(suspected)
+    if (replacement := status.group.replacement) is not None:
+        return _Avoidance(suspected, replacement.nodes, replacement.ranks)
+    return _Avoidance(suspected, suspected[:1], (replica.rank,))
 
 
 def _threads(context: JobContext, role: Role) -> int:

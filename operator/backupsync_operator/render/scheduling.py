@@ -1,10 +1,11 @@
-"""Adds scheduling constraints to a pod: node anti-affinity, and the placement that Kueue assigned."""
+"""Adds scheduling constraints to a pod: nodes and pods to avoid, and the placement that Kueue assigned."""
 
 import copy
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
+HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
 _WEIGHT: Final = 100
 """The maximum weight, which makes an avoided node the last choice."""
 _SKEW_PER_POD: Final = 2
@@ -13,15 +14,29 @@ _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
-def avoid_nodes(affinity: Any, nodes: Sequence[str], *, required: bool) -> Any:
+def avoid_nodes(
+    affinity: Any, nodes: Sequence[str], *, required: bool = False, overrides: bool = False
+) -> Any:
     """Extend `affinity` so that the pod avoids `nodes`, as a requirement or as a preference.
 
+    Karpenter adds no node for a pod with such a requirement, so the operator uses `avoid_pods` instead.
+    With `overrides`, the pod's other preferences for nodes no longer count for these.
     A malformed affinity is returned unchanged, because the API server's error for it is more informative.
     """
     try:
-        return _merged(affinity, nodes, required=required)
+        return _merged(affinity, nodes, required=required, overrides=overrides)
     except (AttributeError, TypeError, ValueError):
         return affinity
+
+
+def avoid_pods(affinity: Any, terms: Iterable[Mapping[str, Any]]) -> Any:
+    """Add the `terms` of a required pod anti-affinity. A malformed affinity is returned unchanged."""
+    try:
+        inner = (affinity or {}).get("podAntiAffinity") or {}
+        required = [*(inner.get(_REQUIRED) or ()), *terms]
+    except (AttributeError, TypeError):
+        return affinity
+    return {**(affinity or {}), "podAntiAffinity": {**inner, _REQUIRED: required}}
 
 
 def weaken_spread(constraints: Iterable[dict[str, Any]], pods: int) -> None:
@@ -41,24 +56,30 @@ def prefer(affinity: Mapping[str, Any] | None, kind: str, term: Mapping[str, Any
     return {**(affinity or {}), kind: {**inner, _PREFERRED: [*(inner.get(_PREFERRED) or ()), term]}}
 
 
-def _merged(affinity: Any, nodes: Sequence[str], *, required: bool) -> Any:
+def _merged(affinity: Any, nodes: Sequence[str], *, required: bool, overrides: bool) -> Any:
     result = copy.deepcopy(dict(affinity or {}))
     if not nodes:
         return result
     inner = result.get("nodeAffinity") or {}
     result["nodeAffinity"] = inner
     fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
+    if overrides:
+        _restrict((term.get("preference") for term in inner.get(_PREFERRED) or ()), fields)
     if not required:
         return prefer(result, "nodeAffinity", {"weight": _WEIGHT, "preference": {"matchFields": fields}})
     terms = (inner.get(_REQUIRED) or {}).get("nodeSelectorTerms")
     if not terms:
         inner[_REQUIRED] = {"nodeSelectorTerms": [{"matchFields": fields}]}
         return result
+    _restrict(terms, fields)
+    return result
+
+
+def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any]]) -> None:
+    """Add `fields` to each of the node selector `terms`. An empty term must continue to match no node."""
     for term in terms:
-        # Terms are ORed, so each needs the requirement; an empty term must continue to match no node.
         if any(term.values()):
             term["matchFields"] = [*(term.get("matchFields") or ()), *fields]
-    return result
 
 
 @dataclass(frozen=True, kw_only=True)
