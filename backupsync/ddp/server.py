@@ -484,6 +484,7 @@ class RankServer:
             run_queue_seconds=sum(done.run_queue for done in reports),
             throttled_seconds=sum(done.throttled for done in reports),
             to_the_end=True,
+            threads=max(done.threads for done in passes) or UNSET,
         )
 
 

@@ -84,6 +84,7 @@ class Work:
             compilations=sum(done.compilations for done in reports),
             hooks=reports[-1].hooks,
             modules=reports[-1].modules,
+            threads=reports[-1].threads,
         )
 
 

@@ -146,7 +146,9 @@ def measure_window(
     }
     comparable = measured if len(measured) > spec.minimum_peers else {}
     by_time = limits_of(spec, map(_busy, comparable.values()))
-    limits = {rank: by_time[_busy(reading)] for rank, reading in comparable.items()}
+    limits = {
+        rank: by_time[_busy(reading)] for rank, reading in comparable.items() if not _is_excused(job, reading)
+    }
     slow_count = sum(_busy(measured[rank]) > limit.slow for rank, limit in limits.items())
     if limits:
         slow_count += _count_slow_without_data(readings, records, limits)
@@ -164,6 +166,12 @@ def measure_window(
         urgent_patience=spec.patience.without_slack,
         late_limit=late_limit,
     )
+
+
+def _is_excused(job: JobView, reading: Reading) -> bool:
+    """Whether the break-even rule ignores a worker's time, because a new pod would have its busy thread."""
+    has_busy_thread = reading.sample is not None and reading.sample.extra_busy_threads > 0
+    return has_busy_thread and job.rule is StragglerRule.BREAK_EVEN
 
 
 def required_slow_windows(window: WindowView, record: RankRecord) -> int:

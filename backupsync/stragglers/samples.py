@@ -26,7 +26,7 @@ BLOCKS: Final = "backupsync_analyzed_blocks_total"
 EXAMPLES: Final = "backupsync_examples_applied_total"
 WORKER: Final = "backupsync_worker_"
 LOSSES: Final = ("slow", "slowdown_ratio", "slow_seconds", "lost_seconds")
-COUNTS: Final = ("window_id", "window_samples", "start")
+COUNTS: Final = ("window_id", "window_samples", "start", "extra_busy_threads")
 SECONDS: Final = ("busy_seconds", "compute_seconds", "data_seconds", "push_seconds")
 RATIOS: Final = ("late_ratio", "accepted_ratio", "cpu_ratio", "run_queue_ratio", "throttled_ratio")
 METRICS: Final = (
@@ -73,6 +73,8 @@ class WorkerSample(Struct, frozen=True, kw_only=True):
     """CPU time, run-queue delay and CFS throttling as shares of busy time; above 1 with threads."""
     run_queue_ratio: float | None = None
     throttled_ratio: float | None = None
+    extra_busy_threads: int = 0
+    """The busy threads that its program has and a typical worker's lacks."""
 
 
 class Samples(Struct, frozen=True, kw_only=True):
@@ -293,6 +295,7 @@ def _worker(pair: Pair, values: Mapping[str, float]) -> WorkerSample | None:
         cpu_ratio=_amount(values.get("cpu_ratio")),
         run_queue_ratio=_amount(values.get("run_queue_ratio")),
         throttled_ratio=_amount(values.get("throttled_ratio")),
+        extra_busy_threads=_count(values.get("extra_busy_threads", math.nan)) or 0,
     )
 
 

@@ -6,6 +6,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
+from backupsync.busy_threads import ThreadLoad
 from backupsync.gradient_noise import NoiseSample
 
 TRACE_VERSION = 2
@@ -127,6 +128,9 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     estimate for the skipped passes."""
     can_balance: bool | UnsetType = UNSET
     """In a DDP job, whether `backupsync.ddp.balance` accepts the `DataLoader` of its training data."""
+    threads: tuple[ThreadLoad, ...] | UnsetType = UNSET
+    """The program's other threads that were not idle, the busiest first. Each has the `share` of the time for
+    which it was busy, and its `line`."""
 
 
 class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
@@ -209,6 +213,10 @@ class Excess(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unkno
     """Hooks on the modules and parameters of its model."""
     modules: int = 0
     """Modules in its model."""
+    threads: int = 0
+    """Busy threads in its script."""
+    thread_line: str = ""
+    """The script's line at which one of these was seen."""
 
 
 class Delay(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

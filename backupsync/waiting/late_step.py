@@ -4,9 +4,11 @@ A cause comes with a remedy, so it is named only if the time could not be the si
 Whatever is in doubt is `UNEXPLAINED`.
 """
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
+from backupsync.busy_threads import count_extra_threads
 from backupsync.waiting.slow_ranks import UNEXPLAINED, Slowness
 from backupsync.waiting.steps import MAX_SIZE_EXPONENT, NOISE_SECONDS, SLICE_SECONDS, Step
 
@@ -55,6 +57,8 @@ def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> It
     # A rank that had to wait for a CPU is late in whichever part it happened to be.
     cpu_wait_seconds = min(own.contention + own.throttling, _MAX_CPU_WAIT_SHARE * usual.busy)
     excused_seconds = noise_seconds + cpu_wait_seconds
+    if count_extra_threads(own.threads, usual.threads):  # so is one that had to wait for the GIL
+        excused_seconds = math.inf
     yield _named_above(excused_seconds, "data", (own.data or 0.0) - (usual.data or 0.0))
     # All workers share the server's link, so a transfer must take more than twice the usual time.
     yield _named_above(excused_seconds + usual.push, "push", own.push - usual.push)

@@ -191,6 +191,7 @@ def _step(line: Gradient) -> Step:
         batch_size=line.share or 1.0,
         contention=max(0.0, queued - throttled),
         throttling=throttled,
+        threads=line.threads or (),
     )
 
 

@@ -8,6 +8,7 @@ from operator import attrgetter
 from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
+from backupsync.busy_threads import count_extra_threads, typical_threads
 from backupsync.waiting.steps import (
     MAX_SIZE_EXPONENT,
     NOISE_SECONDS,
@@ -16,6 +17,7 @@ from backupsync.waiting.steps import (
     Steps,
     lower_quartile,
     lower_quartile_index,
+    usual_threads,
 )
 
 UNEXPLAINED: Final = ""
@@ -105,10 +107,17 @@ def slow_ranks(
         slowdown = _slowdown(pairs, exponent, was_slow=was_slow)
         if slowdown > 1 and _slowdown(_equal_system(pairs), exponent, was_slow=was_slow) > 1:
             cause = _bottleneck(pairs)
-            if cause == "compute" and _may_do_more_work(pairs, slowdown):
+            if _has_extra_thread(pairs) or (cause == "compute" and _may_do_more_work(pairs, slowdown)):
                 cause = UNEXPLAINED
             slow[rank] = Slowness(cause, slowdown)
     return slow
+
+
+def _has_extra_thread(pairs: Sequence[tuple[Step, Step]]) -> bool:
+    """Whether a rank mostly has a busy thread that its peer lacks, which takes the GIL or its CPUs."""
+    own_threads = typical_threads(own.threads for own, _ in pairs)
+    peer_threads = typical_threads(peer.threads for _, peer in pairs)
+    return count_extra_threads(own_threads, peer_threads) > 0
 
 
 def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bool:
@@ -236,10 +245,11 @@ def _stalls(iterations: Sequence[Steps], cause: str) -> dict[int, _Stalls]:
         usual = lower_quartile(step.part(cause) for step in steps.values())
         healthy_step = max(NOISE_SECONDS, lower_quartile(step.whole for step in steps.values()))
         noise = max(NOISE_SECONDS, math.expm1(_SLOWER) * healthy_step)
+        threads = usual_threads(steps.values())
         for rank, step in steps.items():
             seen, stalled, share, last = by_rank[rank]
             excess = step.part(cause) - usual
-            if excess > noise:
+            if excess > noise and not count_extra_threads(step.threads, threads):
                 by_rank[rank] = _Stalls(seen + 1, stalled + 1, share + excess / healthy_step, index)
             else:
                 by_rank[rank] = _Stalls(seen + 1, stalled, share, last)

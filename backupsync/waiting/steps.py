@@ -5,6 +5,7 @@ from itertools import chain
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from backupsync.busy_threads import Threads, count_extra_threads, extra_thread_line
 from backupsync.trace import Excess
 
 NOISE_SECONDS: Final = 0.002
@@ -56,6 +57,8 @@ class Step(NamedTuple):
     hooks: int = 0
     modules: int = 0
     """The hooks and modules that its model has."""
+    threads: Threads = ()
+    """The other threads of its script that are not idle."""
 
     @property
     def busy(self) -> float:
@@ -121,6 +124,12 @@ def lower_quartile(values: Iterable[float]) -> float:
     return ordered[lower_quartile_index(len(ordered))]
 
 
+def usual_threads(steps: Iterable[Step]) -> Threads:
+    """Return the threads of one of the faster ranks."""
+    by_time = sorted(steps, key=lambda step: step.whole)
+    return by_time[lower_quartile_index(len(by_time))].threads
+
+
 def usual_step(steps: Steps) -> Step:
     """Return the step of a healthy rank: each part is that of one of the faster ranks."""
     by_compute = sorted(steps.values(), key=lambda step: step.compute)
@@ -130,6 +139,7 @@ def usual_step(steps: Steps) -> Step:
         other=lower_quartile(step.other for step in by_compute),
         push=lower_quartile(step.push for step in by_compute),
         skipped=0.0,
+        threads=usual_threads(steps.values()),
         size=lower_quartile(step.size / step.batch_size for step in by_compute),
         batch_size=1.0,
         loader_start=lower_quartile(step.loader_start for step in by_compute),
@@ -151,4 +161,6 @@ def excess_of(own: Step, usual: Step) -> Excess:
         compilations=own.compilations - usual.compilations,
         hooks=own.hooks - usual.hooks,
         modules=own.modules - usual.modules,
+        threads=count_extra_threads(own.threads, usual.threads),
+        thread_line=extra_thread_line(own.threads, usual.threads),
     )

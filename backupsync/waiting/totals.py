@@ -42,7 +42,9 @@ _MAX_NAMED: Final = 16
 _LISTED_RANGES: Final = 8
 _LISTED_NODES: Final = 4
 _MAX_NODE_NAME: Final = 100
-"""These three keep a message within the 1,024 characters that a job's status allows."""
+"""These three leave room in a message for its cause."""
+_MAX_MESSAGE: Final = 1024
+"""The characters that a job's status allows."""
 
 
 class Finding(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -290,6 +292,8 @@ def _merged_excess(total: Excess | UnsetType, new: Excess | UnsetType) -> Excess
     sums = {name: getattr(total, name) + getattr(new, name) for name in Excess.__struct_fields__}
     sums["hooks"] = max(total.hooks, new.hooks)
     sums["modules"] = max(total.modules, new.modules)
+    sums["threads"] = max(total.threads, new.threads)
+    sums["thread_line"] = total.thread_line or new.thread_line
     return Excess(**sums)
 
 
@@ -316,7 +320,7 @@ def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay]) 
         ratio=round(ratio, 3),
         ranks=tuple(ranks[:_MAX_NAMED]),
         nodes=tuple(nodes[:_MAX_NAMED]),
-        message=message,
+        message=message[:_MAX_MESSAGE],
         remedy=remedy,
         hidden_ratio=round(hidden_ratio, 3),
     )
@@ -352,6 +356,9 @@ def _facts(delay: Delay, excess: Excess) -> str:
         facts.append(f"its model has {_counted(excess.hooks, 'more hook')}")
     if excess.modules > 0:
         facts.append(f"its model has {_counted(excess.modules, 'more module')}")
+    if excess.threads > 0:
+        where = f" ({excess.thread_line})" if excess.thread_line else ""
+        facts.append(f"it has {_counted(excess.threads, 'more busy thread')}{where}")
     return "".join(f"; {fact}" for fact in facts)
 
 

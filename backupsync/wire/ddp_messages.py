@@ -9,10 +9,20 @@ from typing import Annotated, Final, Literal, TypeVar
 from msgspec import Meta, Struct, structs
 from msgspec.msgpack import Decoder
 
-from backupsync.wire.messages import Challenge, Detail, Index, Mac, Message, Nonce, Refused, Short
+from backupsync.wire.messages import (
+    Challenge,
+    Detail,
+    Index,
+    Mac,
+    Message,
+    Nonce,
+    Refused,
+    Short,
+    ThreadLoads,
+)
 
-DDP_PROTOCOL: Final = 5
-SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4, 5)
+DDP_PROTOCOL: Final = 6
+SUPPORTED_DDP_PROTOCOLS: Final = (1, 2, 3, 4, 5, 6)
 IDLE_SECONDS: Final = 4.0
 """How long a rank must have made no progress before its heartbeats have its position."""
 M = TypeVar("M", bound=Message)
@@ -127,8 +137,8 @@ class DoneV3(DoneV2, tag="done-3", frozen=True, kw_only=True):
     """The script's line at which the rank was seen most often during `other`."""
 
 
-class Done(DoneV3, tag="done-4", frozen=True, kw_only=True):
-    """The rank has computed or skipped a backward pass. The inherited times are those of its device."""
+class DoneV4(DoneV3, tag="done-4", frozen=True, kw_only=True):
+    """`Done` in protocols 4 and 5."""
 
     batches: Index = 0
     """The batches of training data that the rank has fetched so far."""
@@ -148,6 +158,13 @@ class Done(DoneV3, tag="done-4", frozen=True, kw_only=True):
     hooks: Index = 0
     """The hooks on the model's modules and parameters."""
     modules: Index = 0
+
+
+class Done(DoneV4, tag="done-6", frozen=True, kw_only=True):
+    """The rank has computed or skipped a backward pass. The inherited times are those of its device."""
+
+    threads: ThreadLoads = ()
+    """The script's other threads that are not idle, the busiest first."""
 
 
 class Counts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -302,6 +319,7 @@ FromRank = (
     | Ready
     | ReadyV1
     | Done
+    | DoneV4
     | DoneV3
     | DoneV2
     | DoneV1
@@ -318,6 +336,8 @@ _OLDER: Final[dict[int, dict[type[Message], type[Message]]]] = {
     1: {Ready: ReadyV1, Done: DoneV1, Pace: PaceV1},
     2: {Done: DoneV2},
     3: {Done: DoneV3, Heartbeat: HeartbeatV3},
+    4: {Done: DoneV4},
+    5: {Done: DoneV4},
 }
 
 

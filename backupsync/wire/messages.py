@@ -10,9 +10,11 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-PROTOCOL: Final = 12
+from backupsync.busy_threads import ThreadLoad
+
+PROTOCOL: Final = 13
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -57,7 +59,10 @@ OVERLAP: Final = 10
 """First version in which a worker can choose the order of its parameters, and announce its progress."""
 EXAMPLE_RANGES: Final = 11
 """First version in which a worker reports its dataset's length, and can be told a ticket's examples."""
+THREADS: Final = 13
+"""First version in which a worker reports how busy its program's other threads are."""
 
+MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
 LOCAL_PARAMETERS: Final = "<frozen parameters>"
@@ -74,6 +79,7 @@ Detail = Annotated[str, Meta(max_length=4096)]
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Mac = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
+ThreadLoads = Annotated[tuple[ThreadLoad, ...], Meta(max_length=MAX_THREADS)]
 Keywords = tuple[dict[str, float | tuple[float, ...]], ...]
 
 
@@ -327,6 +333,8 @@ class Commit(Message, tag="commit", frozen=True):
     """For a chief, the encoded output and the weight of each micro-batch. Since version 6."""
     skipped: Short | UnsetType = UNSET
     """With a chief, why the script skipped the mini-batch. There is no gradient. Since version 8."""
+    threads: ThreadLoads | UnsetType = UNSET
+    """The program's other threads that are not idle, the busiest first. Since version 13."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):

@@ -6,7 +6,18 @@ from msgspec import UNSET
 from protocol_v2 import require_version_2
 from torch import nn
 
-from backupsync.wire.messages import DEVICES, PROTOCOL, Commit, Hello, Proof, RefusalCode, Refused
+from backupsync.busy_threads import ThreadLoad
+from backupsync.wire.messages import (
+    DEVICES,
+    PROTOCOL,
+    THREADS,
+    Commit,
+    Hello,
+    Proof,
+    RefusalCode,
+    Refused,
+)
+from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 
 from .line_training import TRAINING, finish
 
@@ -34,6 +45,20 @@ def test_only_an_aggregator_that_knows_the_field_is_told_the_device(aggregator, 
     assert aggregator.welcome().protocol == version
     proof = next(message for message in aggregator.received if isinstance(message, Proof))
     assert proof.device == ("cpu" if version == DEVICES else UNSET)
+
+
+@pytest.mark.parametrize("version", [THREADS, THREADS - 1])
+def test_only_an_aggregator_that_knows_the_field_is_told_the_threads(aggregator, start, version, monkeypatch):
+    threads = (ThreadLoad(0.5, "train.py, line 3"),)
+    monkeypatch.setattr(SCRIPT_THREADS, "loads", lambda: threads)
+    worker = start()
+    for _ in range(PROTOCOL - version):
+        aggregator.refuse(RefusalCode.PROTOCOL)
+    aggregator.welcome()
+    aggregator.one_iteration(0, 17)
+    commit = next(message for message in aggregator.received if isinstance(message, Commit))
+    assert commit.threads == (threads if version == THREADS else UNSET)
+    finish(aggregator, worker)
 
 
 def test_a_worker_refused_for_its_version_falls_back_to_the_previous_one(aggregator, start):

@@ -54,6 +54,7 @@ def gradient_line(
         throttled_seconds=None if timing is None else timing.throttled,
         injected_seconds=None if timing is None or not timing.injected else timing.injected,
         to_the_end=assignment.to_the_end,
+        threads=UNSET if commit is None else commit.threads,
     )
 
 

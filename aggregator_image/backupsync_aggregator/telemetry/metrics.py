@@ -57,6 +57,8 @@ _WORKER_GAUGES: Final = {
     f"{_IN_WINDOW}.",
     "throttled_ratio": "Time throttled by the CPU limit (CFS quota), as a share of the worker's step time, "
     f"{_IN_WINDOW}.",
+    "extra_busy_threads": "Number of busy threads that the worker's program has and a typical worker's "
+    f"lacks, {_IN_WINDOW}; absent if there are none.",
 }
 _TIMES: Final[dict[Part, str]] = {
     "busy": "Time from sending the parameters to receiving the gradient",

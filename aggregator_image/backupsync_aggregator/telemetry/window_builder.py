@@ -6,6 +6,9 @@ by subtraction when the window closes.
 
 from typing import Final
 
+from msgspec import structs
+
+from backupsync.busy_threads import count_extra_threads, typical_threads
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
 from backupsync.wire.messages import Outcome, Reason
 from backupsync_aggregator.round.events import MemberId
@@ -200,4 +203,16 @@ class WindowBuilder:
                 stats[member] = tally.statistics(
                     self._number, present, iterations, with_order=not self._is_async
                 )
+        for member, count in self._extra_busy_threads().items():
+            if count:
+                stats[member] = structs.replace(stats[member], extra_busy_threads=count)
         return stats
+
+    def _extra_busy_threads(self) -> dict[MemberId, int]:
+        threads = {
+            member: typical_threads(tally.threads.kept)
+            for member, tally in self._tallies.items()
+            if tally.threads.count
+        }
+        usual = typical_threads(threads.values())
+        return {member: count_extra_threads(own, usual) for member, own in threads.items()}

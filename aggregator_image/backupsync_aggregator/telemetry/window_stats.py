@@ -11,6 +11,7 @@ from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import Struct
 
+from backupsync.busy_threads import Threads
 from backupsync.report.stats import quantile
 from backupsync.trace import Gradient
 from backupsync.wire.messages import Outcome, Reason
@@ -49,6 +50,8 @@ class MemberWindow(Struct, frozen=True, kw_only=True):
     """Time its threads were runnable but waited for a CPU, as a share of busy time."""
     throttled_ratio: float | None = None
     """Time throttled by its CFS quota, as a share of busy time."""
+    extra_busy_threads: int | None = None
+    """The busy threads that its program has and a typical worker's lacks; None if there are none."""
 
 
 class Window(Struct, frozen=True, kw_only=True):
@@ -160,6 +163,7 @@ class WorkerTally:
     early: int = 0
     """Accepted gradients that were not the last one needed, and whose batch was not made smaller."""
     samples: BoundedSample[Sample] = field(default_factory=BoundedSample)
+    threads: BoundedSample[Threads] = field(default_factory=BoundedSample)
     busy: float = 0.0
     cpu: float = 0.0
     run_queue: float = 0.0
@@ -169,11 +173,13 @@ class WorkerTally:
         """Reset for the next window."""
         self.present = self.accepted = self.early = 0
         self.samples = BoundedSample()
+        self.threads = BoundedSample()
         self.busy = self.cpu = self.run_queue = self.throttled = 0.0
 
     def add(self, sample: Sample, line: Gradient) -> None:
         """Add a mini-batch that ran to the end."""
         self.samples.add(sample)
+        self.threads.add(line.threads or ())
         if sample.busy is not None and is_duration(sample.busy):
             self.busy += _or_zero(line.busy_seconds)
             self.cpu += _or_zero(line.cpu_seconds)

@@ -13,6 +13,7 @@ A, B = MemberId(0, 0), MemberId(1, 3)
 FULL = MemberWindow(
     window=7, start=2, samples=9, late_ratio=0.25, accepted_ratio=0.75, cpu_ratio=0.5, run_queue_ratio=0.125,
     throttled_ratio=0.0625,
+    extra_busy_threads=1,
     times={
         "busy": (1.0, 2.0), "compute": (0.5, 0.6), "data": (0.1, 0.2), "push": (0.3, 0.4),
         "arrival_lag": (3.0, 4.0),
@@ -52,6 +53,7 @@ def test_all_series_of_a_window_are_exported():
         f"worker_window_id{{{a}}}": 7, f"worker_window_samples{{{a}}}": 9, f"worker_start{{{a}}}": 2,
         f"worker_late_ratio{{{a}}}": 0.25, f"worker_accepted_ratio{{{a}}}": 0.75,
         f"worker_cpu_ratio{{{a}}}": 0.5, f"worker_run_queue_ratio{{{a}}}": 0.125,
+        f"worker_extra_busy_threads{{{a}}}": 1,
         f"worker_throttled_ratio{{{a}}}": 0.0625,
         "worker_busy_seconds{attempt=0,quantile=0.5,rank=0}": 1.0,
         "worker_busy_seconds{attempt=0,quantile=0.9,rank=0}": 2.0,

@@ -4,6 +4,8 @@ import math
 
 import pytest
 
+from backupsync.busy_threads import ThreadLoad
+
 from .windowed_job import A, B, C
 
 
@@ -96,3 +98,14 @@ def test_a_forgotten_worker_has_no_statistics(job):
     job.maker.forget(C)
     assert job.maker.members == {A, B}
     assert C not in job.updates([A, B], [A, B], [A, B]).members
+
+
+@pytest.mark.parametrize(("busy", "extra"), [([C], 1), ([A, B, C], None)])
+def test_a_busy_thread_counts_in_its_window_unless_the_other_workers_have_it_too(job, busy, extra):
+    for member in busy * 9:
+        job.late(member, busy=2.0, threads=(ThreadLoad(1.0),))
+    for expected in (extra, None):
+        for member in (A, B, C):
+            job.late(member, busy=2.0)
+        members = job.updates([A, B], [A, B], [A, B], [A, B]).members
+        assert [members[member].extra_busy_threads for member in (A, B, C)] == [None, None, expected]

@@ -32,6 +32,7 @@ def worker(
         "worker_window_id": 7, "worker_window_samples": 14, "worker_start": 1, "worker_late_ratio": 0.9,
         "worker_accepted_ratio": 0.1, "worker_cpu_ratio": 1.9, "worker_run_queue_ratio": 0.1,
         "worker_throttled_ratio": 0.4,
+        "worker_extra_busy_threads": 2,
     } | changed  # fmt: skip
     place = {"rank": rank, "attempt": attempt}
     yield from (series(name, value, at, target, **place) for name, value in metrics.items())
@@ -70,6 +71,7 @@ def test_a_complete_window_is_read():
     assert (first.busy_p50, first.compute_p50, first.data_p50, first.push_p50) == (0.4, 0.3, 0.06, 0.04)
     assert (first.late_ratio, first.accepted_ratio, first.cpu_ratio) == (0.9, 0.1, 1.9)
     assert (first.run_queue_ratio, first.throttled_ratio) == (0.1, 0.4)
+    assert first.extra_busy_threads == 2
     assert (second.rank, second.attempt) == (11, 2)
 
 

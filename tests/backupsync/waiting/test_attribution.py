@@ -5,6 +5,7 @@ import random
 import pytest
 from message_facts import mentions
 
+from backupsync.busy_threads import ThreadLoad
 from backupsync.ddp.timeline import Pass, Timeline, Work
 from backupsync.trace import Delay
 from backupsync.waiting.attribution import WaitAnalyzer
@@ -411,3 +412,49 @@ def test_no_rank_is_named_for_its_inputs_if_another_had_the_largest_once():
 def test_less_time_in_the_kernel_does_not_make_an_unexplained_delay_stand_out():
     iterations = [[Step(1, system=0.5), Step(3.1)]] + [[Step(1), Step(1)]] * 19
     assert delays_of(iterations).keys() == {("unknown", None)}
+
+
+LOGGER = ThreadLoad(0.9, "train.py, line 40")
+PREFETCHER = ThreadLoad(0.3, "train.py, line 9")
+
+
+@pytest.mark.parametrize("shared", [(), (PREFETCHER,)])
+@pytest.mark.parametrize(
+    "delay",
+    [
+        {"compute": 2},
+        {"compute": 2, "contention": 1},
+        {"compute": 2, "throttling": 1},
+        {"data": 1},
+        {"push": 1},
+    ],
+    ids=str,
+)
+def test_a_rank_with_an_extra_busy_thread_is_named_with_its_line_and_is_no_slow_worker(delay, shared):
+    found = analyze(lambda rank, _: {"threads": shared} if rank else {"threads": (LOGGER, *shared), **delay})
+    (finding,) = found.findings
+    assert (finding.cause, finding.ranks, finding.remedy) == ("unknown", (0,), "")
+    assert "1 more busy thread (train.py, line 40)" in finding.message
+    assert (found.slow_workers, found.slow_worker_seconds) == ((), 0)
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "cause"),
+    [
+        (1, 1, "compute"),
+        (0.39, 0.1, "compute"),
+        (0.4, 0.1, "unknown"),
+        (0.07, 0, "compute"),
+        (0.08, 0, "unknown"),
+    ],
+)
+def test_a_thread_that_is_idle_or_in_all_ranks_hides_no_slow_machine(own, others, cause):
+    slow = {"compute": 2, "threads": (ThreadLoad(own),)}
+    assert named(analyze(lambda rank, _: {"threads": (ThreadLoad(others),)} if rank else slow)) == {
+        cause: (0,)
+    }
+
+
+def test_a_thread_that_is_busy_now_and_then_hides_no_slow_machine():
+    found = analyze(lambda rank, at: rank == 0 and {"compute": 2, "threads": (LOGGER,) * (at % 20 > 14)})
+    assert named(found) == {"compute": (0,)}

@@ -170,3 +170,9 @@ def test_the_least_difference_that_is_among_the_facts_about_a_rank(field, too_li
 
     assert message(too_little).endswith("20.0 s longer in forward and backward")
     assert message(enough) == message(too_little) + fact
+
+
+def test_a_finding_with_long_lines_fits_into_a_status():
+    excess = Excess(iterations=1, compute_seconds=20, threads=1, thread_line="t" * 512)
+    (finding,) = findings(line(Delay(cause="unknown", seconds=20, rank=1, line="m" * 512, excess=excess)))
+    assert len(finding.message) == 1024

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from backupsync.busy_threads import ThreadLoad
 from backupsync.wire import ddp_messages as ddp
 from backupsync.wire.auth import aggregator_proof, attach_proof, derive_key, worker_proof
 from backupsync.wire.frames import decode, decode_from_aggregator, decode_from_worker, encode
@@ -38,7 +39,7 @@ DDP_MESSAGES = (
     ddp.AgentProof(KEY),
     ddp.HeartbeatV3("node", 3, ddp.Position(collective="barrier", group="0", number=4, started={"0": 4})),
     ddp.Stack(3, ddp.Position(line="train.py, line 3", stack="frames", in_loader=True)),
-    ddp.Done(iteration=7, batches=8, can_balance=True),
+    ddp.DoneV4(iteration=7, batches=8, can_balance=True),
     ddp.Heartbeat("node", 3, counts=ddp.Counts(batches=8, backward_passes=7)),
     ddp.SupervisorProof(KEY),
     ddp.SupervisorState(attempt=2, phase="Waiting", exit_code=1, message="failed", called_off=1),
@@ -47,6 +48,7 @@ DDP_MESSAGES = (
     ddp.StopRanks(60.0),
     ddp.StopAfterStep(1, 45.0),
     ddp.Dismiss(),
+    ddp.Done(iteration=7, threads=(ThreadLoad(0.5, "train.py, line 3"),)),
 )
 
 
@@ -97,3 +99,9 @@ def test_the_frozen_bytes_of_shards_still_read_as_the_message(name, golden):
 @pytest.mark.parametrize("name", CHIEF_MESSAGES)
 def test_the_frozen_bytes_of_a_chief_still_read_as_the_message(name, golden):
     assert decode([bytes.fromhex(golden[name])], 0, CHIEF_DECODERS[name]) == (CHIEF_MESSAGES[name], None)
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+def test_an_older_ddp_aggregator_is_not_sent_the_threads(protocol, golden):
+    done = ddp.Done(iteration=7, batches=8, can_balance=True, threads=(ThreadLoad(0.5),))
+    assert bytes(encode(ddp.for_protocol(done, protocol))[0]).hex() == golden["ddp done-4"]

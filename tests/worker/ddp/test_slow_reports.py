@@ -80,3 +80,31 @@ def test_the_start_of_a_loader_is_reported(launch, setup, loader, advised):
     output = launch(EPOCHS.format(setup=setup, loader=loader))
     assert "starting the data loader" in output
     assert ("persistent_workers=True" in output) == advised
+
+
+BUSY_THREAD = """
+import threading, time
+import logger
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        for _ in range(8):
+            time.sleep(0.001)
+        return super().forward(x)
+
+enable(0)
+model = torch.nn.parallel.DistributedDataParallel(Net(1, 1))
+if rank == 0:
+    threading.Thread(target=logger.run, daemon=True).start()
+for step in range(22):
+    model(torch.full((2, 1), 1.0 + rank)).sum().backward()
+"""
+
+
+def test_a_rank_with_a_busy_thread_is_named_with_the_line_of_the_thread(launch, tmp_path):
+    (tmp_path / "logger.py").write_text(
+        "import ctypes\ndef run():\n  while 1: ctypes.PyDLL(None).usleep(15000)"
+    )
+    output = launch(BUSY_THREAD)
+    assert mentions(output, "waiting for rank 0", "unknown cause", "1 more busy thread (logger.py, line 3)")
+    assert "remedy" not in output

@@ -146,7 +146,7 @@ class Batches:
         # Start now: it takes seconds, and an unpicklable dataset should be reported early.
         self._pool = self._start_pool() if self._loader.workers else None
         self._pin_for = pin_for if pin_for and pin_for.type == "cuda" and self._loader.pin_memory else None
-        self._pinning = ThreadPoolExecutor(1, thread_name_prefix="pin-memory")
+        self._pinning = ThreadPoolExecutor(1, thread_name_prefix="backupsync-pin-memory")
         self._pending: dict[int, list[Future[Any]]] = {}
         self._ranges: Mapping[int, ExampleRanges] = {}
         self._epoch = 0

@@ -75,8 +75,8 @@ class LoaderPool:
         self._children = self._start(fetch, finish, processes)
         for child in self._children:
             self._idle.put(child)
-        self._threads = ThreadPoolExecutor(processes, thread_name_prefix="loader")
-        self._combining = ThreadPoolExecutor(4, thread_name_prefix="joining")
+        self._threads = ThreadPoolExecutor(processes, thread_name_prefix="backupsync-loader")
+        self._combining = ThreadPoolExecutor(4, thread_name_prefix="backupsync-joining")
 
     def _start(self, fetch: Fetch, finish: Finish | None, processes: int) -> "list[LoaderProcess]":
         self._shared_pickle = _pack(fetch, finish)

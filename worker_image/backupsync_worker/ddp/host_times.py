@@ -15,6 +15,7 @@ from backupsync.wire.ddp_messages import Done
 from backupsync_worker.ddp.loading_times import LoadingTimes
 from backupsync_worker.ddp.progress import Progress
 from backupsync_worker.runtime.stacks import Frame, user_line
+from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 
 HostPhase = Literal["other", "forward", "backward", "waiting"]
 
@@ -140,6 +141,7 @@ class HostTimes:
             forward_line=most_seen.get("forward", ""),
             backward_line=most_seen.get("backward", ""),
             compilations=max(0, self._compiled_graphs - compiled_before),
+            threads=SCRIPT_THREADS.loads(self.thread),
         )
 
 

@@ -21,6 +21,7 @@ from backupsync.wire.messages import (
     METRIC_WEIGHTS,
     ROLES,
     SKIPPING,
+    THREADS,
     WEIGHTS,
     Abandoned,
     Assign,
@@ -34,6 +35,7 @@ from backupsync_worker.connection.membership import Membership, RestartRequired
 from backupsync_worker.data.batches import Batches, MicroBatch
 from backupsync_worker.runtime.signals_and_restart import Stopped
 from backupsync_worker.telemetry.logged_values import LoggedValues, ProcessLog
+from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 from backupsync_worker.telemetry.step_timing import Stopwatch
 from backupsync_worker.tensors.accumulation import (
     Abandon,
@@ -434,6 +436,7 @@ class GradientTask:
         logs = self._logs()
         metrics = self._logged.means(logs, previous_accepted=not inbox.last_commit_failed)
         metric_weights = self._logged.late_weights if self._member.protocol >= METRIC_WEIGHTS else None
+        threads = SCRIPT_THREADS.loads() if self._member.protocol >= THREADS else ()
         commit = Commit(
             epoch=self.assign.epoch,
             attempt=self._attempt,
@@ -454,6 +457,7 @@ class GradientTask:
             metric_weights=metric_weights or UNSET,
             outputs=tuple(output for log in logs for output in log.outputs) or UNSET,
             skipped=computed.skipped or UNSET,
+            threads=threads or UNSET,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)
