@@ -1,6 +1,5 @@
 """A DDP job keeps its pods, and so its GPUs, through crashes, evictions and replacements."""
 
-import json
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 from support.api import name_of
 from support.cli import Cli
 from support.ddp import ddp_manifest, message_of, training_job
+from support.extended_resources import GPU, set_gpus
 from support.job import Job, alive, uids
 from support.manifest import worker_template
 from support.namespace import Namespace
@@ -19,19 +19,11 @@ from support.warning_events import LOST_WORKER, SLOW_WORKER
 
 pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster]
 
-GPU = "example.com/gpu"
 LOOP: dict[str, Any] = {
     "program": {"module": "stopped_loop", "argv": ["--keep-buckets"], "savesOnSigterm": True},
     "aggregation": {"workers": 3, "backupWorkers": 0},
 }
 REPLACES_QUICKLY = RULE | {"slow": {"ratio": 1.8, "floorSeconds": 0.3}, "breaker": {"slowdown": 100}}
-
-
-def set_gpus(ns: Namespace, node: str, count: int | None) -> None:
-    """Give a node that many of an extended resource, or remove it."""
-    amount = {GPU: None if count is None else str(count)}
-    patch = json.dumps({"status": {"capacity": amount, "allocatable": amount}})
-    ns.api.kubectl("patch", "node", node, "--subresource=status", "--type=merge", "-p", patch)
 
 
 @pytest.fixture

@@ -1,9 +1,10 @@
-"""Training in which one pod is 1.4 times slower in forward and backward: a `Program`, and a DDP script.
+"""Training in which one pod or node is slower in forward and backward: a `Program`, and a DDP script.
 
 The script saves on SIGTERM, and each rank appends its steps to `steps-RANK`.
 """
 
 import itertools
+import os
 import signal
 import socket
 import threading
@@ -20,16 +21,19 @@ from backupsync_worker import Program
 
 PASS_SECONDS = 0.25
 SLOWDOWN = 1.4
+NODE_SLOWDOWN = 4
 
 
 class Model(nn.Linear):
-    """Worker 2 of a job whose name starts with `slow` is slow in its first pod."""
+    """Worker 2 of a job whose name starts with `slow` is slow in its first pod, as is any on SLOW_NODE."""
 
     def __init__(self) -> None:
         super().__init__(4, 1)
         pod = socket.gethostname()
         is_slow = pod.startswith("slow") and pod.endswith("-worker-2-1")
         self.seconds = PASS_SECONDS * (SLOWDOWN if is_slow else 1)
+        if os.environ.get("NODE", "") == os.environ.get("SLOW_NODE"):
+            self.seconds *= NODE_SLOWDOWN
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         time.sleep(self.seconds)
