@@ -11,7 +11,8 @@ than its peers for several metrics windows in a row (`detection`).
 2. Count the latest metrics window, if it is new. Both rules need that, because a worker that exceeds the
    thresholds is also due under the break-even rule.
 3. Apply the job's rule. It gives each worker a verdict, and picks the first straggler that no guard protects
-   (`remediation`). That worker is restarted in place, or replaced by a surge replica.
+   (`remediation`). That worker is restarted in place, or replaced by a surge replica. Under the break-even
+   rule, the other slow workers on its node are replaced with it.
 4. Report what has changed, as events and conditions, and return the history for the next call.
 """
 

@@ -1,7 +1,7 @@
 """Applies the break-even rule to a job: updates the records, explains each worker, and picks a remediation.
 
 The thresholds keep running beside the rule. A worker that exceeds them is due at once, so that no worker
-stays longer than it would under the rule Threshold.
+stays longer than it would under the rule Threshold. The exception is a worker with a busy thread of its own.
 """
 
 from typing import cast

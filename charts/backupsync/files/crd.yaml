@@ -2255,7 +2255,8 @@ spec:
                   replacementSeconds:
                     description: >-
                       Under the rule BreakEven, the time in seconds that a replacement is taken to cost.
-                      If unset, it is the time that this job's pods take to start, and at least 30.
+                      If unset, it is the time for which a replacement stops training, and at least 30.
+                      Only a DDP job stops.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
@@ -2499,8 +2500,8 @@ spec:
                     properties:
                       pendingSeconds:
                         description: >-
-                          Seconds that a replacement may take to take over before it is withdrawn and
-                          the slow worker is kept. An in-place restart that takes longer counts as unsuccessful.
+                          Seconds that a replacement may wait for a node before it is withdrawn and the
+                          slow worker is kept. An in-place restart that takes longer counts as unsuccessful.
                           In any mode, a worker that has not joined after this long while others train
                           is replaced.
                         type: number
@@ -3313,15 +3314,19 @@ spec:
                               description: Its time over that of the faster workers, on equal inputs.
                               type: number
                             seconds:
-                              description: How long it has been slow.
+                              description: >-
+                                How long it has been slow, less half of the time for which it was fast
+                                in between.
                               type: number
                             lostSeconds:
                               description: >-
-                                What it has cost the job since then, including what a backup, a skip or
-                                a smaller batch has hidden.
+                                What it has cost in that time, including what a backup, a skip or a smaller
+                                batch has hidden.
                               type: number
                             isConfirmed:
-                              description: Whether it has been slow for at least 60 iterations and a minute.
+                              description: >-
+                                Whether it has been slow for 60 iterations and a minute, or with long
+                                steps for four minutes.
                               type: boolean
                       slowWorkerSeconds:
                         description: The time by which slow workers have lengthened the job.

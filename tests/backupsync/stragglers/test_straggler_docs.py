@@ -48,5 +48,7 @@ def test_the_times_of_the_break_even_rule_are_those_of_the_page():
     assert len(rows) == 3
     for factor, *minutes in rows:
         for backups, stated in enumerate(minutes):
-            job = PricedJob(4, backups, minimumPeers=10).slow_first(1, factor=float(factor))
+            job = PricedJob(4, backups, minimumPeers=10, replacementSeconds=None).slow_first(
+                1, factor=float(factor)
+            )
             assert job.run_until_action() == pytest.approx(60 * int(stated), abs=30 + BLOCK_SECONDS)
