@@ -1,5 +1,7 @@
 """Diagnostics of a failed worker: the cause, the location in the program, and a readable log."""
 
+import re
+
 import pytest
 
 from support.api import Object
@@ -46,7 +48,7 @@ def test_a_hang_is_reported_with_its_location_and_log(ns: Namespace) -> None:
     )
     job.wait_until_succeeded()
     output = replaced(job)
-    assert output.startswith("worker 0 (attempt 1) hung; attempt 2 starts in 0 s")
+    assert re.match(r"worker 0 \(attempt 1\) on node \S+ hung; attempt 2 starts in 0 s", output)
     assert "it is stuck in fail (/program/linear.py, line " in output
     assert output.endswith("threading.Event().wait()")
     assert "thread MainThread (most recent call last)" in log_of(ns, "hanging-worker-0-1")

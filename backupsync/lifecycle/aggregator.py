@@ -9,7 +9,7 @@ from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED
 from backupsync.lifecycle import failures, structs
 from backupsync.lifecycle.backoff import FailureKind
-from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.descriptions import describe_exit, name_of, on_node
 from backupsync.lifecycle.membership import waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId, Start
@@ -292,7 +292,8 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
         failures.count(draft, old, kind)
     elif not failures.record(draft, old, what, detail, kind):
         return
-    if check_resumable(draft, f"{what}: {detail}"):
+    where = on_node(failures.node_of(draft, old)) if kind == "crash" else ""
+    if check_resumable(draft, f"{what}{where}: {detail}"):
         allocate_epoch(draft)
         if draft.kind.aggregator_origin:
             origin = draft.kind.aggregator_origin
@@ -301,8 +302,8 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
         else:
             origin = "the beginning, as no iteration had completed"
         message = (
-            f"{name_of(old)} {what}; attempt {draft.status.aggregator.attempt} resumes from {origin}; "
-            f"cause: {detail}"
+            f"{failures.describe(draft, old, what, kind)}; attempt {draft.status.aggregator.attempt} "
+            f"resumes from {origin}; cause: {detail}"
         )
         draft.emit_event("Warning", reasons.AGGREGATOR_REPLACED, message)
 

@@ -12,7 +12,7 @@ from backupsync.lifecycle.aggregator import allocate_epoch, mark_dismissed, star
 from backupsync.lifecycle.aggregator_desired_state import send_desired
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.completion import DRAIN_SECONDS
-from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.descriptions import describe_exit, name_of, on_node
 from backupsync.lifecycle.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -81,7 +81,7 @@ def _script_failed(replica: Replica) -> bool:
 
 
 def _fail(draft: PlanBuilder, replica: Replica) -> None:
-    who = name_of(replica.id)
+    who = name_of(replica.id) + on_node(replica.node)
     detail = describe_exit(replica)
     is_new = replica.id.attempt > 1 and draft.status.begun and not _has_connected(draft, replica)
     hint = f" ({describe_possible_edit(draft)})" if is_new else ""
@@ -220,8 +220,8 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
     _restart(draft)
     how = "resumes from the script's latest checkpoint" if draft.status.begun else "starts the script again"
     message = (
-        f"{name_of(old.id)} {what} at iteration {draft.iteration}; attempt {_chief(draft).attempt} {how}; "
-        f"cause: {detail}"
+        f"{failures.describe(draft, old.id, what, kind)} at iteration {draft.iteration}; attempt "
+        f"{_chief(draft).attempt} {how}; cause: {detail}"
     )
     draft.emit_event("Warning", reasons.CHIEF_REPLACED, message)
 

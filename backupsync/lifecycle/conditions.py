@@ -19,7 +19,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.rejections import is_permanent
 from backupsync.lifecycle.shard_redundancy import set_shards_redundant
 from backupsync.lifecycle.suspension import queued, why_refused
-from backupsync.lifecycle.types import JobCondition, Rejection
+from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection
 from backupsync.lifecycle.types.status import ConditionStatus
 from backupsync.run_warnings.checks import SUMMED_UP
 
@@ -256,39 +256,47 @@ def _set_ready_to_train(
     return draft.condition("Ready", "True", reason, summary)
 
 
+def _latest_node(history: RankHistory) -> str:
+    return f", most recently on node {history.crash_node}" if history.crash_node else ""
+
+
+def _describe_crashes(draft: PlanBuilder, who: str, history: RankHistory) -> str:
+    limit = draft.spec.run_policy.backoff_limit
+    return f"{who} crashed {history.crashes} times{_latest_node(history)} (backoffLimit is {limit})"
+
+
 def _describe_crash_loops(draft: PlanBuilder) -> str:
     """Describe the shards and workers that crash repeatedly."""
     ranks = {member.rank for member in draft.status.members}
-    limit = draft.spec.run_policy.backoff_limit
     shards = (("shard", draft.history(shard.index, "shard")) for shard in draft.current_shards)
     workers = (("worker", history) for history in draft.status.ranks if history.rank in ranks)
     loops = []
     for role, history in (*shards, *workers):
+        who = f"{role} {history.rank}"
         if history.crashes >= _CRASHES_IN_A_LOOP:
-            loops.append(f"{role} {history.rank} crashed {history.crashes} times (backoffLimit is {limit})")
+            loops.append(_describe_crashes(draft, who, history))
         elif history.start_failures >= _CRASHES_IN_A_LOOP:
-            loops.append(f"{role} {history.rank} failed {history.start_failures} times before it could train")
+            loops.append(
+                f"{who} failed {history.start_failures} times before it could train{_latest_node(history)}"
+            )
     return "; ".join(loops)
 
 
 def _set_crash_looping(draft: PlanBuilder) -> None:
     """Set CrashLooping, which alerts can use: unlike Ready, it holds until the crash count is reset."""
     status = draft.status
-    limit = draft.spec.run_policy.backoff_limit
-    aggregator_crashes = status.aggregator.history.crashes
-    chief_crashes = draft.history(0, "chief").crashes
+    aggregator_history = status.aggregator.history
+    chief_history = draft.history(0, "chief")
     if draft.finished:
         draft.condition("CrashLooping", "False", reasons.FINISHED, "the job has ended")
     elif status.phase == "Suspended":
         message = "no workers run while the job is suspended"
         draft.condition("CrashLooping", "False", reasons.SUSPENDED, message)
-    elif aggregator_crashes >= _CRASHES_IN_A_LOOP:
-        message = (
-            f"the aggregator crashed {aggregator_crashes} times (backoffLimit is {limit}); {_BACKOFF_NOTE}"
-        )
+    elif aggregator_history.crashes >= _CRASHES_IN_A_LOOP:
+        message = f"{_describe_crashes(draft, 'the aggregator', aggregator_history)}; {_BACKOFF_NOTE}"
         draft.condition("CrashLooping", "True", reasons.AGGREGATOR_CRASHES, message)
-    elif chief_crashes >= _CRASHES_IN_A_LOOP:
-        message = f"the chief crashed {chief_crashes} times (backoffLimit is {limit}); {_BACKOFF_NOTE}"
+    elif chief_history.crashes >= _CRASHES_IN_A_LOOP:
+        message = f"{_describe_crashes(draft, 'the chief', chief_history)}; {_BACKOFF_NOTE}"
         draft.condition("CrashLooping", "True", reasons.CHIEF_CRASHES, message)
     elif looping := _describe_crash_loops(draft):
         shards = any(

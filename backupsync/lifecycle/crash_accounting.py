@@ -7,7 +7,7 @@ from typing import Final, Literal
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import count_progress, with_rank
-from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of
+from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of, on_node
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ReplicaId
@@ -78,7 +78,8 @@ def _check_stopped_worker(
     elif field == "late_attempt" and _crashed(replica):
         return  # it crashed before joining, so it did not hang
     elif replica.message.strip() and draft.observed.pods:  # a local process keeps its log file
-        message = f"{name_of(replica.id)} hung and its pod was deleted; its log ends with: "
+        who = name_of(replica.id) + on_node(replica.node)
+        message = f"{who} hung and its pod was deleted; its log ends with: "
         draft.emit_event(
             "Warning", reasons.WORKER_HUNG, message + location_first(replica.message.strip()[-MESSAGE_LIMIT:])
         )

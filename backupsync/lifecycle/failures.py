@@ -10,7 +10,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.aggregator_desired_state import bump_generation
 from backupsync.lifecycle.backoff import RESET_RULE, FailureKind, count_failure, count_progress, with_rank
-from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, name_of
+from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, name_of, on_node
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
@@ -60,9 +60,23 @@ def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
     return message, "eviction" if replica.disruption else "loss"
 
 
+def node_of(draft: PlanBuilder, id_: ReplicaId) -> str:
+    """Return a replica's node; empty for a process, and for a pod that is gone."""
+    replica = draft.replicas.get(id_)
+    return "" if replica is None else replica.node
+
+
+def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -> str:
+    """Say what happened to a replica, and on which node if it was a crash."""
+    where = on_node(node_of(draft, id_)) if kind == "crash" else ""
+    return f"{name_of(id_)}{where} {what}"
+
+
 def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
     """Count a failure, and set the backoff before the next attempt."""
     history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.pods)
+    if kind == "crash":
+        history = structs.replace(history, crash_node=node_of(draft, id_))
     draft.status = with_rank(draft.status, history, id_.role)
 
 
@@ -75,7 +89,8 @@ def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: Fai
         reason, who = _OVER_LIMIT[id_.role]
         message = (
             f"{who.format(id_.rank)} failed {crashes} times (spec.runPolicy.backoffLimit is {limit}; the "
-            f"count resets after {RESET_RULE}). Most recently, attempt {id_.attempt} {what}: {detail}"
+            f"count resets after {RESET_RULE}). Most recently, attempt {id_.attempt}"
+            f"{on_node(node_of(draft, id_))} {what}: {detail}"
         )
         draft.fail(reason, message)
     return crashes <= limit
@@ -107,7 +122,8 @@ def fail_permanently(
     draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None, hint: str = ""
 ) -> None:
     """Fail the job because of a non-retryable exit. By default, the exit code gives the reason."""
-    message = f"{name_of(replica.id)} failed with a non-retryable error{hint}: {describe_exit(replica)}"
+    who = name_of(replica.id) + on_node(replica.node)
+    message = f"{who} failed with a non-retryable error{hint}: {describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
 
 

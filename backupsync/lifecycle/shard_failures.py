@@ -8,7 +8,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle import failures, structs
 from backupsync.lifecycle.backoff import FailureKind
-from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.descriptions import describe_exit, name_of, on_node
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.shards import candidate_for, replace_shard
 from backupsync.lifecycle.types import Replica, ShardIntent
@@ -102,7 +102,7 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
         detail = next(
             (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt)), ""
         )
-        what = f"was lost on node {replica.node}" if replica.node else "was lost"
+        what = "was lost" if is_crash else f"was lost{on_node(replica.node)}"  # a crash names it anyway
         _replace(draft, shard, what, detail or agg.message, "crash" if is_crash else "loss", replica.node)
     else:
         detail = (
@@ -125,12 +125,14 @@ def _replace(
 ) -> None:
     """Replace a failed shard after its backoff, or fail the job at the backoff limit."""
     if shard.candidate:
-        cancel_move(draft, shard, f"it {what}: {detail}")
+        where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
+        cancel_move(draft, shard, f"it {what}{where}: {detail}")
     elif failures.record(draft, shard.id, what, detail, kind):
         successor = replace_shard(draft, shard, suspect=suspect)
         pause_seconds = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
         when = "replaces it" if successor.seen else f"starts in {pause_seconds:g} s"
-        message = f"{name_of(shard.id)} {what}; attempt {successor.attempt} {when}; cause: {detail}"
+        failure = failures.describe(draft, shard.id, what, kind)
+        message = f"{failure}; attempt {successor.attempt} {when}; cause: {detail}"
         draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
 
 

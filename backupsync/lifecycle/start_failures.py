@@ -9,7 +9,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import delay_after
-from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of, truncate_middle
+from backupsync.lifecycle.descriptions import describe_exit, location_first, truncate_middle
 from backupsync.lifecycle.membership import id_of, replace_worker
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
@@ -42,12 +42,15 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
     hint = describe_possible_edit(draft)
-    _remember(draft, f"{name_of(replica.id)} {_WHAT}: {truncate_middle(detail, _CAUSE_LENGTH)}")
+    failure = failures.describe(draft, replica.id, _WHAT, "crash")
+    _remember(draft, f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}")
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
         history = draft.history(rank)
         retry_at = draft.now + delay_after(history, pods=draft.observed.pods)
-        draft.update_history(rank, crashes_total=history.crashes_total + 1, retry_at=retry_at)
+        draft.update_history(
+            rank, crashes_total=history.crashes_total + 1, crash_node=replica.node, retry_at=retry_at
+        )
         consequence = "training continues, so this does not count against backoffLimit"
     elif failures.record(draft, replica.id, f"{_WHAT} ({hint})", detail, "crash"):
         consequence = "too few other workers train, so this counts against backoffLimit"
@@ -56,7 +59,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     successor = replace_worker(draft, member)
     pause_seconds = max(0.0, draft.history(rank).retry_at - draft.now)
     message = (
-        f"{name_of(replica.id)} {_WHAT}; {hint}; attempt {successor.attempt} starts in {pause_seconds:g} s; "
+        f"{failure}; {hint}; attempt {successor.attempt} starts in {pause_seconds:g} s; "
         f"{consequence}; cause: {detail}"
     )
     draft.emit_event("Warning", reasons.WORKER_CANNOT_START, message)

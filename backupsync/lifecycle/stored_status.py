@@ -10,6 +10,7 @@ FLAT_FIELDS: Final = {
     "aggregator_retry_at": "history.retry_at",
     "aggregator_losses": "history.losses",
     "aggregator_crashes_total": "history.crashes_total",
+    "aggregator_crash_node": "history.crash_node",
     "aggregator_losses_total": "history.losses_total",
     "aggregator_evictions": "history.evictions",
     "aggregator_iteration": "iteration",

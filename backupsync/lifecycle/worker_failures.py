@@ -6,7 +6,7 @@ from backupsync import reasons
 from backupsync.lifecycle import failures, structs
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.crash_accounting import is_broken
-from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of
+from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of, on_node
 from backupsync.lifecycle.gpus import fail_if_too_few_gpus, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of, promote, replace_worker
 from backupsync.lifecycle.pending_pods import below_quorum
@@ -166,8 +166,9 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
             _restart_in_place(draft, member, replica)
         case _ if is_broken(draft, member, replica):
             message = (
-                f"{name_of(replica.id)} failed with the same error as an earlier worker, and no gradient "
-                f"was ever computed; retrying will not help, so fix the program: {describe_exit(replica)}"
+                f"{name_of(replica.id)}{on_node(replica.node)} failed with the same error as an earlier "
+                "worker, and no gradient was ever computed; retrying will not help, so fix the program: "
+                f"{describe_exit(replica)}"
             )
             draft.fail(reasons.PROGRAM_BROKEN, message)
         case _:
@@ -228,9 +229,8 @@ def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica
     elif _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarted as requested")
     elif failures.record(draft, id_of(member), "restarted in place", describe_exit(replica), "crash"):
-        message = (
-            f"{name_of(replica.id)} was restarted in place after a crash (restart number {replica.starts})"
-        )
+        who = name_of(replica.id) + on_node(replica.node)
+        message = f"{who} was restarted in place after a crash (restart number {replica.starts})"
         draft.emit_event("Warning", reasons.WORKER_CRASHED, message)
     if not draft.finished:
         _handle_unresponsive(draft, started, replica)
@@ -320,7 +320,7 @@ def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Rep
 
 def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str) -> None:
     draft.replace_member(candidate)
-    who = name_of(id_of(candidate))
+    who = name_of(candidate.id) + on_node(failures.node_of(draft, candidate.id))
     message = (
         f"the replacement {who} ended before its first gradient, so the old worker is kept; cause: {detail}"
     )
@@ -332,11 +332,8 @@ def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, k
     if member.candidate:
         _drop_surge_replica(draft, member, detail)
     elif failures.record(draft, id_of(member), what, detail, kind):
-        old = id_of(member)
+        failure = failures.describe(draft, member.id, what, kind)
         successor = replace_worker(draft, member)
         pause_seconds = max(0.0, draft.history(member.rank).retry_at - draft.now)
-        message = (
-            f"{name_of(old)} {what}; attempt {successor.attempt} starts in {pause_seconds:g} s; "
-            f"cause: {detail}"
-        )
+        message = f"{failure}; attempt {successor.attempt} starts in {pause_seconds:g} s; cause: {detail}"
         draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.WORKER_REPLACED, message)

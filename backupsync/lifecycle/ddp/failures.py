@@ -119,9 +119,8 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     replica = None
     if first.worker is not None:
         failures.count(draft, first.worker, first.kind)
-        draft.update_history(
-            first.worker.rank, crashes=0, losses=0
-        )  # keep only the totals; the group has the backoff
+        # Keep only the totals; the group has the backoff.
+        draft.update_history(first.worker.rank, crashes=0, crash_node="", losses=0)
         replica = current_attempts(draft).get(first.worker.rank)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)

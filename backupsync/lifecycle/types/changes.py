@@ -94,6 +94,7 @@ class RankHistoryChanges(TypedDict, total=False):
     trained_gradients: int
     pardoned: bool
     crashes_total: int
+    crash_node: str
     commits_seen: int
     retry_at: float
     losses: int

@@ -140,6 +140,8 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     pardoned: bool = False
     """The mini-batch that caused crashes has been skipped, so the next gradient resets the count."""
     crashes_total: int = 0
+    crash_node: str = ""
+    """The node of its latest crash; empty for a process."""
     commits_seen: int = 0
     """The current attempt's COMMIT count at the last reconcile."""
     retry_at: float = 0.0

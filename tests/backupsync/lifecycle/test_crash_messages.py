@@ -1,0 +1,59 @@
+"""Every message about a crash names the node."""
+
+import pytest
+from msgspec import structs
+from simulated_backend import World
+from simulated_chief import ChiefWorld
+
+from backupsync.lifecycle.membership import with_candidate
+from backupsync.lifecycle.types import ReplicaId
+from backupsync.runtime.exit_codes import Exit
+
+SEGFAULT = 139
+
+
+def crash(world, replica, node, code=SEGFAULT):
+    world.replicas[replica] = structs.replace(world.replicas[replica], node=node)
+    world.exit(replica, code)
+
+
+@pytest.mark.parametrize(
+    ("kind", "shards", "current", "event"),
+    [
+        (World, 1, lambda world: world.worker(1), "WorkerReplaced"),
+        (World, 1, lambda world: world.epoch, "AggregatorReplaced"),
+        (World, 2, lambda world: world.shard(1), "ShardReplaced"),
+        (ChiefWorld, 1, lambda world: world.chief, "ChiefReplaced"),
+    ],
+)
+def test_the_event_the_condition_and_the_failure_name_the_node(kind, shards, current, event):
+    world = kind(2, 1, backoffLimit=2)
+    world.pods = True
+    world.aggregation["shards"] = shards
+    world.script_checkpoint = 1  # from which a new chief resumes
+    world.settle()
+    for node in ("a", "b"):
+        crash(world, current(world), node)
+        world.settle()
+        assert f"on node {node} crashed" in world.events(event)[-1].message
+    assert "2 times, most recently on node b" in world.condition("CrashLooping").message
+    crash(world, current(world), "c")
+    world.settle()
+    assert world.condition("Failed").reason.endswith("BackoffLimitExceeded")
+    assert "on node c crashed" in world.condition("Failed").message
+
+
+def test_a_worker_that_cannot_start_is_reported_with_its_node(world):
+    for node in ("a", "b"):
+        crash(world, world.worker(1), node, Exit.BROKEN)
+        world.reconcile()
+        assert f"on node {node} failed" in world.events("WorkerCannotStart")[-1].message
+    assert "on node b" in world.condition("CrashLooping").message
+
+
+def test_a_replacement_that_crashes_before_it_takes_over_is_reported_with_its_node(world):
+    world.status = with_candidate(world.status, 1)
+    world.reconcile()
+    crash(world, ReplicaId("worker", 1, 2), "a")
+    world.reconcile()
+    assert "on node a " in world.events("CandidateFailed")[-1].message
