@@ -5,7 +5,7 @@ A new timer in `JobStatus` must be added here, or it waits until the clock has c
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import map_histories
-from backupsync.lifecycle.types import JobStatus, RankHistory, WorkerGroup
+from backupsync.lifecycle.types import CrashNode, JobStatus, RankHistory, WorkerGroup
 from backupsync.stragglers import shift_back
 
 
@@ -41,6 +41,7 @@ def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
         ),
         moves=tuple(structs.replace(move, at=move.at - seconds) for move in status.moves),
         relocations=tuple(structs.replace(move, since=move.since - seconds) for move in status.relocations),
+        crash_nodes=tuple(_shift_crash_node(record, seconds) for record in status.crash_nodes),
         scripts=scripts,
         group=_shift_group(status.group, seconds),
         stragglers=shift_back(status.stragglers, seconds),
@@ -70,6 +71,15 @@ def _shift_history(history: RankHistory, seconds: float) -> RankHistory:
         trained_since=_shifted(history.trained_since, seconds),
         lost_since=_shifted(history.lost_since, seconds),
         left_since=_shifted(history.left_since, seconds),
+    )
+
+
+def _shift_crash_node(record: CrashNode, seconds: float) -> CrashNode:
+    return structs.replace(
+        record,
+        at=record.at - seconds,
+        previous_at=record.previous_at - seconds,
+        trained_since=_shifted(record.trained_since, seconds),
     )
 
 

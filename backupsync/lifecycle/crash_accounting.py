@@ -7,6 +7,7 @@ from typing import Final, Literal
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import count_progress, with_rank
+from backupsync.lifecycle.crash_nodes import discard_evidence
 from backupsync.lifecycle.descriptions import MESSAGE_LIMIT, describe_exit, location_first, name_of, on_node
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -75,6 +76,7 @@ def _check_stopped_worker(
     went_down = not replica.node_ready or replica.disruption == NODE_RESTARTED
     if went_down and field == "hung_attempt":
         _undo_crash(draft, rank)
+        discard_evidence(draft, replica.node)
     elif field == "late_attempt" and _crashed(replica):
         return  # it crashed before joining, so it did not hang
     elif replica.message.strip() and draft.observed.pods:  # a local process keeps its log file
@@ -114,6 +116,7 @@ def reset_crashes_after_skipped_batch(draft: PlanBuilder) -> None:
         return
     draft.update(left_out=agg.left_out)
     if agg.left_out > skipped_before:
+        discard_evidence(draft)
         for rank in {member.rank for member in draft.status.members}:
             draft.update_history(rank, pardoned=True)
 

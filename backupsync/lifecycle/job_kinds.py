@@ -16,6 +16,7 @@ from backupsync.lifecycle import (
 from backupsync.lifecycle.aggregator_desired_state import pass_on_progress, send_desired, update_desired
 from backupsync.lifecycle.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
 from backupsync.lifecycle.conditions import is_editable, set_ready_with_aggregator
+from backupsync.lifecycle.crash_nodes import judge_crash_nodes
 from backupsync.lifecycle.ddp import failures as ddp_failures
 from backupsync.lifecycle.ddp import hangs as ddp_hangs
 from backupsync.lifecycle.ddp import shutdown as ddp_shutdown
@@ -168,6 +169,7 @@ _STEPS: Final = (
     crash_accounting.count_commits,  # again, for surge replicas that have just taken over
     crash_accounting.reset_crashes_after_skipped_batch,  # including the crashes just counted
     forget_resolved_failures,
+    judge_crash_nodes,
     # Handle missing, slow and pending workers.
     membership.clear_finished_restarts,
     membership.fill_ranks,
@@ -219,6 +221,7 @@ _DDP_STEPS: Final = (
     _set_start_time,
     aggregator.check_aggregator,
     ddp_workers.allocate_workers,
+    judge_crash_nodes,
     ddp_stragglers.replace_straggler,
     wait_for_quota,
     termination_notices.evacuate_ddp_workers,  # first, because losing them costs more

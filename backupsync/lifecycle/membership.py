@@ -6,6 +6,7 @@ An attempt is recorded in the status before its replica starts, and is never reu
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import delay_after, history_of, with_history
+from backupsync.lifecycle.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, Start
@@ -28,6 +29,8 @@ def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) ->
     if any(m.candidate for m in intents):
         return status
     attempt = max(history_of(status, rank).attempts, *(m.attempt for m in intents)) + 1
+    if avoid:  # the first node may be forbidden, which the node of a crash never is
+        avoid = with_crash_nodes(avoid, status, first=avoid[0])
     candidate = MemberIntent(rank=rank, attempt=attempt, candidate=True, avoid=avoid)
     members = sorted((*status.members, candidate), key=lambda m: (m.rank, m.attempt))
     return structs.replace(with_history(status, rank, attempts=attempt), members=tuple(members))
@@ -72,7 +75,8 @@ def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
     replica = draft.replicas.get(id_of(member))
     slow = any(record.straggler for record in history.ranks if record.rank == member.rank)
     node = replica.node if replica is not None and slow else ""
-    return suspect_nodes(history, draft.observed.suspect_nodes, draft.now, first=node)
+    suspected = suspect_nodes(history, draft.observed.suspect_nodes, draft.now)
+    return with_crash_nodes(suspected, draft.status, first=node)
 
 
 def drop_surplus(draft: PlanBuilder) -> None:
@@ -89,7 +93,8 @@ def fill_ranks(draft: PlanBuilder) -> None:
     taken = {m.rank for m in draft.status.members if not m.candidate}
     for rank in range(draft.spec.aggregation.total):
         if rank not in taken:
-            draft.update(members=(*draft.status.members, allocate_attempt(draft, rank)))
+            member = structs.replace(allocate_attempt(draft, rank), avoid=with_crash_nodes((), draft.status))
+            draft.update(members=(*draft.status.members, member))
     ordered = sorted(draft.status.members, key=lambda m: (m.rank, m.attempt))
     draft.update(members=tuple(ordered))
 

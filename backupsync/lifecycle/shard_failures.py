@@ -80,7 +80,10 @@ def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> No
     elif replica.exit in (ExitKind.ASKED, ExitKind.SUCCEEDED):
         _replace(draft, shard, "was terminated", detail, "loss")
     else:
-        _replace(draft, shard, "crashed", detail, "crash")
+        # After one crash it may return, because the other nodes usually have a shard already.
+        history = draft.history(shard.index, "shard")
+        repeats = history.crashes > 0 and history.crash_node == replica.node
+        _replace(draft, shard, "crashed", detail, "crash", replica.node if repeats else "")
 
 
 def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:

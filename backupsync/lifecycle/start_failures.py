@@ -9,6 +9,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import delay_after
+from backupsync.lifecycle.crash_nodes import record_crash
 from backupsync.lifecycle.descriptions import describe_exit, location_first, truncate_middle
 from backupsync.lifecycle.membership import id_of, replace_worker
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -39,6 +40,7 @@ def is_start_failure(
 
 def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     """Replace such a worker. The failure counts against `backoffLimit` only if training depends on it."""
+    record_crash(draft, member, replica)
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
     hint = describe_possible_edit(draft)

@@ -6,6 +6,7 @@ from backupsync import reasons
 from backupsync.lifecycle import failures, structs
 from backupsync.lifecycle.backoff import FailureKind
 from backupsync.lifecycle.crash_accounting import is_broken
+from backupsync.lifecycle.crash_nodes import record_crash
 from backupsync.lifecycle.descriptions import describe_exit, location_first, name_of, on_node
 from backupsync.lifecycle.gpus import fail_if_too_few_gpus, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.membership import id_of, promote, replace_worker
@@ -315,6 +316,9 @@ def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Rep
     detail = describe_exit(replica, draft.kind.memory_advice)
     if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
         detail = f"{describe_possible_edit(draft)}: {detail}"
+    has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping
+    if has_crashed and replica.exit_code != Exit.UNAVAILABLE:
+        record_crash(draft, candidate, replica)
     _drop_surge_replica(draft, candidate, detail)
 
 
@@ -329,6 +333,8 @@ def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str
 
 def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, kind: FailureKind) -> None:
     """Replace a failed worker after its backoff, or fail the job at the backoff limit."""
+    if kind == "crash":
+        record_crash(draft, member, draft.replicas[member.id])
     if member.candidate:
         _drop_surge_replica(draft, member, detail)
     elif failures.record(draft, id_of(member), what, detail, kind):

@@ -31,6 +31,13 @@ WORKER_REPLACED = groups.EVENTS.declare(
     "name and the stack at that moment; for a hung program, the function, file and line where it was stuck.",
     remedy="After a crash, read its log: `backupsync logs NAME --rank R -p`.",
 )
+NODE_SUSPECTED = groups.EVENTS.declare(
+    "NodeSuspected",
+    "Workers have crashed repeatedly on one node and on no other, and the same rank has since trained "
+    "elsewhere. New pods of all jobs prefer other nodes.",
+    remedy="Check the node's GPUs and kernel log, and [clear the node](../advanced/suspected-nodes.md) once "
+    "it is repaired.",
+)
 WORKER_CANNOT_START = groups.EVENTS.declare(
     "WorkerCannotStart",
     "A new worker failed before its first gradient, although earlier workers could train. Usually the "

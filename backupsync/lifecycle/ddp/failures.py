@@ -8,6 +8,7 @@ from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.lifecycle import failures
 from backupsync.lifecycle.backoff import FailureKind
+from backupsync.lifecycle.crash_nodes import record_crash
 from backupsync.lifecycle.ddp import hangs
 from backupsync.lifecycle.ddp.failed_saves import expect_no_save
 from backupsync.lifecycle.ddp.in_place import unanswering_workers, waits_in_old_pod
@@ -126,13 +127,26 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         record_unusable_gpu(draft, replica)
     if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
         expect_no_save(draft)
+    failing_node = ""
+    if first.kind == "crash" and replica is not None:
+        failing_node = replica.node if _follows_crash_in_other_pod(draft, replica) else ""
+        record_crash(draft, draft.status.members[replica.id.rank], replica)
     outcome = _outcome(draft, first, replica)
     if outcome is None:
-        _restart(draft, first)
+        _restart(draft, first, failing_node)
     return outcome
 
 
-def _restart(draft: PlanBuilder, failure: _Failure) -> None:
+def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the job's previous crash was on the same node, but in another pod."""
+    previous = next(iter(draft.status.crash_nodes), None)
+    if previous is None or previous.node != replica.node or not previous.crashes:
+        return False
+    member = draft.status.members[replica.id.rank]
+    return previous.rank != member.rank or previous.attempt < member.id.attempt
+
+
+def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
     """Restart in the pods that have survived, unless the last such restart has brought no iteration."""
     group = draft.status.group
     attempts = current_attempts(draft)
@@ -158,7 +172,8 @@ def _restart(draft: PlanBuilder, failure: _Failure) -> None:
     update_group(draft, follows_hang=failure.hung, abandoned=tuple(sorted(silent)))
     if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
         update_group(draft, failed_first=culprit)
-    move_during_restart(draft, failed_twice=culprit if culprit == group.failed_first else None)
+    failed_twice = culprit if culprit == group.failed_first else None
+    move_during_restart(draft, failed_twice, failing_node)
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:

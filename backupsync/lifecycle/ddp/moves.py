@@ -7,6 +7,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.ddp import replacement as new_pods
 from backupsync.lifecycle.ddp import stragglers
 from backupsync.lifecycle.ddp.pods import assign_pods, has_room
@@ -70,6 +71,7 @@ def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None
         cause=request.cause,
         ranks=tuple(replica.id.rank for replica in request.replicas),
         nodes=tuple(sorted({replica.node for replica in request.replicas})),
+        avoid=with_crash_nodes((), draft.status),
     )
     _await_room(draft, new_pods.store(draft, new_pods.with_pods(draft, current)))
 
@@ -87,8 +89,11 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
 
-def move_during_restart(draft: PlanBuilder, failed_twice: int | None) -> None:
-    """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice."""
+def move_during_restart(draft: PlanBuilder, failed_twice: int | None, failing_node: str = "") -> None:
+    """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice.
+
+    All workers leave `failing_node`, because moving them one by one would cost a restart for each.
+    """
     if not (draft.observed.pods and draft.status.group.awaits_start) or draft.observed.single_node:
         return
     causes = {}
@@ -98,6 +103,8 @@ def move_during_restart(draft: PlanBuilder, failed_twice: int | None) -> None:
             causes[pod] = notice_text(pod)
         elif pod is not None and member.rank == failed_twice:
             causes[pod] = f"worker {member.rank} has failed first twice in a row on node {pod.node}"
+        elif pod is not None and failing_node and pod.node == failing_node:
+            causes[pod] = f"the last two crashes were in different pods on node {pod.node}"
     pods = list(causes)[:BEYOND_QUOTA] if draft.observed.quota else list(causes)
     if pods:
         move = Replacement(
@@ -105,6 +112,7 @@ def move_during_restart(draft: PlanBuilder, failed_twice: int | None) -> None:
             cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
             ranks=tuple(pod.id.rank for pod in pods),
             nodes=tuple(sorted({pod.node for pod in pods})),
+            avoid=with_crash_nodes((), draft.status),
             since=draft.now,
         )
         new_pods.store(draft, new_pods.with_pods(draft, move))

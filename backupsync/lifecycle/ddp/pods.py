@@ -3,10 +3,11 @@
 from collections.abc import Collection
 
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.ddp.supervisors import reports, started_attempt
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
-from backupsync.stragglers.remediation_history import MAX_NODES, suspect_nodes
+from backupsync.stragglers.remediation_history import suspect_nodes
 
 
 def is_alive(pod: Replica | None) -> bool:
@@ -41,7 +42,8 @@ def assign_pods(
 ) -> None:
     """Give all workers the same attempt, and a pod for it. This ends the replacement in progress, if any.
 
-    The ranks in `leaving` give up their pods. New pods avoid the nodes in `avoid`, and all suspected ones.
+    The ranks in `leaving` give up their pods. New pods avoid the nodes in `avoid`, those of recent crashes,
+    and all suspected ones.
     """
     pods = _pods_to_keep(draft, leaving) if keeps_pods else {}
     ranks = range(draft.spec.aggregation.total)
@@ -88,7 +90,7 @@ def _nodes_to_avoid(draft: PlanBuilder, first: tuple[str, ...]) -> tuple[str, ..
     replacement = draft.status.group.replacement
     planned = () if replacement is None else replacement.avoid
     suspected = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now)
-    return tuple(dict.fromkeys((*first, *planned, *suspected)))[:MAX_NODES]
+    return with_crash_nodes((*first, *planned, *suspected), draft.status)
 
 
 def _end_replacement(draft: PlanBuilder, members: list[MemberIntent]) -> None:

@@ -13,6 +13,7 @@ from backupsync.lifecycle.types.status import (
     AggregatorIntent,
     AggregatorMove,
     ChiefIntent,
+    CrashNode,
     Downtime,
     Halt,
     JobCondition,
@@ -76,6 +77,7 @@ class JobStatusChanges(TypedDict, total=False):
     remarked: tuple[str, ...]
     left_out: int
     fault: str
+    crash_nodes: tuple[CrashNode, ...]
     nodes_without_gpu: tuple[str, ...]
     gpu_problem: str
     scripts: ScriptWait | None

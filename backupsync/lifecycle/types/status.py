@@ -179,6 +179,26 @@ class RankHistory(Struct, frozen=True, kw_only=True):
         return self.pod_attempt or self.attempts
 
 
+class CrashNode(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node on which workers have crashed or hung, and the latest such crash."""
+
+    node: str
+    rank: int
+    attempt: int = 0
+    steps: int = 0
+    """The steps that this attempt had completed."""
+    at: float
+    previous_at: float
+    """The time of the crash before it; `at` if there was none."""
+    crashes: int = 0
+    """Reset when the rank recovers on this node, or the node becomes suspected."""
+    unexplained: int = 0
+    """How many of the latest crashes had no known cause, such as a lack of memory."""
+    trained_since: float | None = None
+    """Since when a later attempt of the rank has been training."""
+    suspected: bool = False
+
+
 class AggregatorIntent(Struct, frozen=True, kw_only=True):
     """The job's latest aggregator. A field is stored only if `FLAT_FIELDS` lists it."""
 
@@ -474,6 +494,8 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """The number of mini-batches that the aggregator had skipped at the last reconcile."""
     fault: str = ""
     """Digest of the last worker error before the job's first gradient, if any."""
+    crash_nodes: tuple[CrashNode, ...] = ()
+    """The node of the latest crash comes first."""
     nodes_without_gpu: tuple[str, ...] = ()
     """Nodes on which a pod could not use its GPU. Later workers and chiefs avoid them if they can."""
     gpu_problem: str = ""

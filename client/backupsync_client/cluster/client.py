@@ -316,7 +316,7 @@ class Client:
         return operator_warning(job, leases, self._connection.now())
 
     def suspected_nodes(self) -> Sequence[Suspicion]:
-        """List the nodes that the cluster's operators suspect of being slow.
+        """List the nodes that the cluster's operators suspect of being slow or faulty.
 
         A user who may not list the Leases of all namespaces needs a client for the operator's namespace.
 

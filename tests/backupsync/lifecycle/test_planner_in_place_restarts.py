@@ -111,7 +111,8 @@ def test_every_replacement_avoids_suspected_nodes(end):
     world.now += 61
     world.reconcile()
     (member,) = (m for m in world.status.members if m.rank == 1)
-    assert (member.attempt, member.avoid) == (2, ("n7", "n8"))
+    crashed_on = ("n1",) if end in ("exit", "freeze") else ()
+    assert (member.attempt, member.avoid) == (2, (*crashed_on, "n7", "n8"))
 
 
 def test_a_stragglers_replacement_also_avoids_its_node():

@@ -26,7 +26,7 @@ def nodes(
     ] = None,
     output: OutputOption = Output.TEXT,
 ) -> None:
-    """List the nodes that are suspected of being slow, or clear one.
+    """List the nodes that are suspected of being slow or faulty, or clear one.
 
     New pods of all jobs prefer other nodes until the suspicion expires. The operator keeps the list in its
     Lease. If you may not list the Leases of all namespaces, pass the operator's namespace.
