@@ -1,4 +1,4 @@
-"""A node on which a worker was slow is remembered beyond its job and the operator's leader."""
+"""A node on which a worker was slow or crashed is remembered beyond its job and the operator's leader."""
 
 import pytest
 
@@ -7,11 +7,11 @@ from support.cli import Cli
 from support.cpu_throttling import Throttler
 from support.fault_injection import FaultInjector
 from support.manifest import endless, on_node, pod_template, worker_template
-from support.namespace import Namespace
+from support.namespace import Namespace, NodeLabel
 from support.operator import NAMESPACE, Operator
 from support.stragglers import detection_spec, wait_until_healthy
 from support.waiting import wait
-from support.warning_events import SLOW_WORKER
+from support.warning_events import CRASHED_WORKER, SLOW_WORKER
 
 pytestmark = [pytest.mark.needs_own_cluster, pytest.mark.allow_warnings(*SLOW_WORKER)]
 
@@ -64,3 +64,29 @@ def test_later_jobs_prefer_other_nodes_until_the_node_is_cleared(
     assert cli("nodes", "--clear", slow_node).code == 0
     wait(lambda: not operator.has_suspicions())
     assert slow_node in placement(ns, "cleared"), "its workers are spread over both nodes again"
+
+
+@pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER)
+def test_a_worker_leaves_the_node_on_which_it_crashes_once_another_has_room(
+    ns: Namespace, cli: Cli, operator: Operator, faults: FaultInjector, node_label: NodeLabel
+) -> None:
+    bad_node = faults.victim
+    ns.api.patch("node", None, bad_node, {"metadata": {"labels": {node_label.key: "yes"}}})
+    variable = {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+    job = ns.start(
+        "crashing",
+        program={"entrypoint": "linear:CrashingOnNode", "args": {"node": bad_node}},
+        training=endless()["training"],
+        worker={"template": worker_template({"nodeSelector": {node_label.key: "yes"}}, {"env": [variable]})},
+    )
+    job.wait(lambda: job.holds("CrashLooping"))  # the worker has returned to the only node with room
+    node_label.set("yes")
+
+    assert f"on node {bad_node}" in job.condition("CrashLooping")["message"]
+    job.wait(lambda: any(f"on node {bad_node} crashed" in event.message for event in job.events()))
+    job.wait(operator.has_suspicions, timeout=300)
+    assert job.wait(lambda: job.worker(0))["spec"]["nodeName"] != bad_node
+    (suspicion,) = cli("nodes", "-o", "json").json
+    assert suspicion["node"] == bad_node
+    assert "crashes" in suspicion["evidence"]

@@ -100,6 +100,14 @@ class Crashing(Linear):
         raise ValueError(f"the cat sat on rank {self.rank}")
 
 
+class CrashingOnNode(Crashing):
+    """Rank 0 raises in its third step if the variable NODE is `node`."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(at=3, step_seconds=0.05)
+        self.faulty = self.faulty and os.environ["NODE"] == node
+
+
 class Segfaulting(Crashing):
     """Segfaults instead of raising."""
 
