@@ -50,7 +50,7 @@ from backupsync.stragglers import (
     StragglerHistory,
     WorkerSample,
 )
-from backupsync.stragglers.types import BreakEvenHistory, FollowUp, ProgressMark
+from backupsync.stragglers.types import BreakEvenHistory, FollowUp, ProgressMark, RoomWait
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import (
@@ -143,9 +143,9 @@ def in_order(conditions: list[JobCondition]) -> tuple[JobCondition, ...]:
     return built
 
 
-STEPS = some(RemediationRecord, at=TIME)
+STEPS = some(RemediationRecord, at=TIME, progressed_after=TIME)
 MARKS = st.none() | some(ProgressMark, at=TIME, examples=TIME)
-FOLLOW_UPS = some(FollowUp, slowdown=TIME, examples_per_second=TIME, arrived=MARKS, warm=MARKS)
+FOLLOW_UPS = some(FollowUp, at=TIME, slowdown=TIME, examples_per_second=TIME, arrived=MARKS, warm=MARKS)
 HISTORIES = some(
     StragglerHistory,
     ranks=st.lists(some(RankRecord, peers=TIME), max_size=3).map(tuple),
@@ -160,6 +160,7 @@ HISTORIES = some(
         follow_ups=st.lists(FOLLOW_UPS, max_size=2).map(tuple),
         slow_since=MARKS,
         missed_saving=TIME,
+        room_wait=some(RoomWait, **times_of(RoomWait)),
     ),
 )
 CONDITIONS = st.lists(some(JobCondition, last_transition_time=TIME), max_size=3, unique_by=lambda c: c.type)
@@ -168,7 +169,7 @@ NEW_POD = MemberIntent(rank=1, attempt=3, candidate=True, supervised=True)
 MEMORIES = some(
     JobStatus,
     stragglers=HISTORIES,
-    start_timer=some(StartTimer, seconds=TIME, since=st.none() | TIME),
+    start_timer=some(StartTimer, seconds=TIME, since=st.none() | TIME, **times_of(StartTimer)),
     time=some(TimeAccount, since=TIME, rate=TIME, **times_of(TimeAccount)),
     conditions=CONDITIONS.map(in_order),
     members=st.lists(some(MemberIntent, **times_of(MemberIntent)), max_size=3).map(tuple),
