@@ -23,7 +23,9 @@ from backupsync.lifecycle.replacement_room import (
 from backupsync.lifecycle.straggler_remediation import assess_stragglers, is_enforcing
 from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.runtime.exit_codes import Exit
+from backupsync.spec import StragglerRule
 from backupsync.stragglers import Remediation
+from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
 from backupsync.stragglers.surges import UNTRIED_NODE, tried_nodes, waiting_for
 
 
@@ -113,6 +115,9 @@ def _forget(draft: PlanBuilder) -> None:
 
 def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
     needs_old_room = [pod.rank for pod in replacement.pods if _needs_room_of_old_pod(draft, pod)]
+    if needs_old_room and (why := _why_pull_costs_too_much(draft, replacement)):
+        cancel_replacement(draft, why, waits_for="room and quota for one more worker")
+        return
     replacement = new_pods.store(draft, new_pods.without_pods(replacement, needs_old_room))
     if problem := next(filter(None, (new_pods.describe_problem(draft, pod) for pod in replacement.pods)), ""):
         if EXCEEDED_QUOTA in problem:
@@ -126,6 +131,26 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
         cancel_replacement(draft, why, waits_for=UNTRIED_NODE)
     else:
         _await_pods(draft, replacement)
+
+
+def _why_pull_costs_too_much(draft: PlanBuilder, replacement: Replacement) -> str:
+    """If the slow pod must go first, training also stops for the image pull, which the price has left out."""
+    timer = draft.status.start_timer
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    if (
+        not is_break_even
+        or draft.spec.stragglers.replacement_seconds
+        or timer.pull_seconds < MIN_PRICE_SECONDS
+    ):
+        return ""
+    verdicts = () if draft.assessment is None else draft.assessment.verdicts
+    lost_seconds = sum(v.lost_seconds or 0.0 for v in verdicts if v.rank in replacement.ranks)
+    if lost_seconds >= PRICE_MULTIPLE * timer.seconds:
+        return ""
+    return (
+        f"the slow pod would have to go first, which stops training for about {timer.seconds:,.0f} s; that "
+        f"pays once it has cost {PRICE_MULTIPLE * timer.seconds:,.0f} s"
+    )
 
 
 def _tried_node(draft: PlanBuilder, replacement: Replacement) -> str:

@@ -311,3 +311,12 @@ def test_another_try_does_not_return_to_a_node_on_which_the_rank_was_slow(is_ddp
     world.reconcile()
     assert mentions(message(world, "SurgeCancelled"), "n3", "already been slow")
     assert (len(world.status.workers), used_budget(world)) == (3, 0)
+
+
+@pytest.mark.parametrize(("pull_seconds", "is_replaced"), [(100, True), (200, False)])
+def test_a_ddp_job_that_must_delete_first_counts_the_image_pull(pull_seconds, is_replaced):
+    world = SupervisedWorld(nodes=4).up()
+    world.pod_quota = 3
+    timer = StartTimer(seconds=pull_seconds + 40, pull_seconds=pull_seconds, timed_attempts=3)
+    world.status = structs.replace(world.status, start_timer=timer)
+    assert (run_ddp(world, 200).node_of(2) == "n3") == is_replaced
