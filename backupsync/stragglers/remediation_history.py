@@ -46,7 +46,7 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
     if job.restarts_all:  # the planner ends it if it is cancelled
         if member is None or not member.ready or member.attempt == under_way.attempt:
             return Outcome(history=history)
-        notice = replaced_event(under_way, member)
+        notice = replaced_event(history, under_way, member)
         return Outcome(history=with_room_wait(finished, RoomWait()), notices=(notice,))
     if member is not None and member.attempt != under_way.attempt:
         return Outcome(history=finished)

@@ -54,7 +54,7 @@ def check_surge(
 ) -> Outcome:
     """Report the new pods that have taken over, and withdraw those that have run out of time."""
     pods = _new_pods(job, surge)
-    notices = [replaced_event(surge, pod) for pod in pods.training]
+    notices = [replaced_event(history, surge, pod) for pod in pods.training]
     if job.rule is StragglerRule.BREAK_EVEN:
         surge = _with_progress(surge, pods.starting, now)
         history, wait_notices = _note_wait(history, pods)
@@ -117,15 +117,16 @@ def describe_retry(wait: RoomWait, now: float) -> str:
     return f"{retry}, and waits for {wait.waits_for}" if wait.waits_for else retry
 
 
-def replaced_event(surge: RemediationRecord, member: MemberView) -> Event:
+def replaced_event(history: StragglerHistory, surge: RemediationRecord, member: MemberView) -> Event:
     """Report that a new pod has taken over."""
     where = f" on node {member.node}" if member.node else ""
     message = (
         f"the slow worker {member.rank} has been replaced: attempt {member.attempt}{where} has taken over "
         f"from attempt {surge.attempts[member.rank]}"
     )
-    if member.node and member.node == surge.fault_domain:
-        message += "; that is the slow node again, probably because no other node had room"
+    slow_nodes = {follow_up.rank: follow_up.node for follow_up in history.break_even.follow_ups}
+    if member.node and member.node == slow_nodes.get(member.rank):
+        message += "; that is the same node, probably because no other node had room"
     return Event(kind="Normal", reason=reasons.STRAGGLER_REPLACED, message=message)
 
 

@@ -236,7 +236,7 @@ def test_under_a_full_quota_the_slow_pod_goes_first_and_is_replaced_only_once_th
 def test_a_pod_that_was_deleted_first_can_come_back():
     world = Cluster({"fast": 2, "slow": 1}, 2, 1, pod_quota=3).run(100)
     assert world.placement() == {"fast": 2, "slow": 1}
-    assert "the slow node again" in message(world, "StragglerReplaced")
+    assert "the same node" in message(world, "StragglerReplaced")
 
 
 @pytest.mark.parametrize(("backups", "pod_quota"), [(1, 6), (2, 6), (0, 7)])
@@ -296,6 +296,7 @@ def test_a_ddp_job_does_not_fail_if_another_pod_takes_the_node_that_it_gave_up_u
     world.has_rival = False
     world.taken.clear()
     assert run_ddp(world, 100).running_attempts() == [2] * 3
+    assert "the same node" in message(world, "StragglerReplaced")
 
 
 @pytest.mark.parametrize("is_ddp", [False, True])
