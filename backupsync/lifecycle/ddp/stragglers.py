@@ -5,6 +5,7 @@ The stop is optional: it waits for the step to end, and is called off if that ta
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.ddp import replacement as new_pods
 from backupsync.lifecycle.ddp.pods import can_stay, has_room
 from backupsync.lifecycle.ddp.supervisors import reports
@@ -74,8 +75,9 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     nodes = (
         () if draft.observed.single_node else tuple(sorted({pod.node for pod in pods if pod and pod.node}))
     )
+    avoid = with_crash_nodes(remedy.avoid, draft.status)
     replacement = Replacement(
-        purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=remedy.avoid, since=draft.now
+        purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
     if new_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
         replacement = new_pods.with_pods(draft, replacement)
