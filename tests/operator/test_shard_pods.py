@@ -16,6 +16,7 @@ from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     JobStatus,
+    MemberIntent,
     Plan,
     RankHistory,
     Replica,
@@ -204,6 +205,16 @@ def test_a_moving_shard_must_leave_its_node_and_keeps_its_preferences():
     (wish,) = affinity["nodeAffinity"][PREFERRED]
     assert wish["preference"]["matchFields"][0]["values"] == ["n2"]
     assert "podAffinity" in affinity
+
+
+def test_a_shard_does_not_draw_a_worker_back_to_the_node_that_it_avoids():
+    worker = MemberIntent(rank=0, attempt=2, avoid=("n1",))
+    context = context_of(sharded(), status=JobStatus(members=(worker,)))
+    context = replace(context, pod_nodes={ReplicaId("shard", 0, 1): "n2", SHARD: "n1"})
+    (attraction,) = pod(context, SHARD)["spec"]["affinity"]["podAffinity"][PREFERRED]
+    (repulsion,) = pod(context, worker.id)["spec"]["affinity"]["podAntiAffinity"][PREFERRED]
+    assert repulsion["weight"] == attraction["weight"]
+    assert repelled_by({"podAntiAffinity": {REQUIRED: [repulsion["podAffinityTerm"]]}}) == {SHARD}
 
 
 def test_mistakes_in_a_sharded_job_are_named():

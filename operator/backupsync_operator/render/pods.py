@@ -7,6 +7,7 @@ volumes and mounts, and the BACKUPSYNC_* variables. The operator's defaults fill
 import copy
 import math
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from backupsync.kube import names
@@ -33,6 +34,7 @@ from backupsync_operator.render.scheduling import (
     apply_placement,
     avoid_nodes,
     avoid_pods,
+    prefer,
     weaken_spread,
 )
 
@@ -82,6 +84,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
     apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
     _avoid_suspected_nodes(context, replica.role, planned, spec)
+    if replica.role == "worker":
+        _avoid_shards_on(context, spec, suspected)
     if replica.role == "shard":
         shards.place(context, spec, replica.rank)
     elif replica.role in ("worker", "chief") and context.status.nodes_without_gpu:
@@ -140,6 +144,18 @@ def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId])
             "matchExpressions": [{"key": names.RANK_LABEL, "operator": "In", "values": ranks}],
         }
         yield {"labelSelector": selector, "topologyKey": HOSTNAME_LABEL}
+
+
+def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collection[str]) -> None:
+    """Keep the shards on these nodes from drawing a worker back.
+
+    The scheduler counts their affinity to workers for the worker too, and as highly as its own preference.
+    """
+    there = [other for other, node in context.pod_nodes.items() if other.role == "shard" and node in nodes]
+    with suppress(AttributeError, TypeError):  # the API server explains a malformed field better
+        for term in _terms_for(context, "shard", there):
+            weighted = {"weight": shards.BESIDE_WEIGHT, "podAffinityTerm": term}
+            spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", weighted)
 
 
 def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, nodes: Sequence[str]) -> None:

@@ -15,7 +15,7 @@ from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.scheduling import prefer
 
 _SPREAD_WEIGHT: Final = 100
-_BESIDE_WEIGHT: Final = 50
+BESIDE_WEIGHT: Final = 50
 """Below the weight of spreading, so that a free node is better than one with a worker and another shard."""
 _CREDENTIAL_VOLUMES: Final = ("secret", "configMap", "projected")
 
@@ -91,4 +91,4 @@ def place(context: JobContext, spec: dict[str, Any], index: int) -> None:
         others = {"key": names.RANK_LABEL, "operator": "NotIn", "values": [str(index)]}
         term["podAffinityTerm"]["labelSelector"]["matchExpressions"] = [others]
         spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
-    place_beside(context, spec, "shard", "worker", _BESIDE_WEIGHT)
+    place_beside(context, spec, "shard", "worker", BESIDE_WEIGHT)
