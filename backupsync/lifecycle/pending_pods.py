@@ -106,8 +106,8 @@ def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
     if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
         return False
     not_running = {id_ for id_ in draft.needed() if not draft.is_running(id_)}
-    is_scheduled = any(draft.replicas[id_].node for id_ in not_running & draft.replicas.keys())
-    return bool(not_running) and not is_scheduled and not_running <= _straggler_replacements(draft)
+    scheduled = {replica.id for replica in draft.observed.replicas if replica.node}
+    return bool(not_running - scheduled) and not_running <= _straggler_replacements(draft)
 
 
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:

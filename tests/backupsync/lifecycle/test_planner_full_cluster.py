@@ -321,3 +321,13 @@ def test_a_ddp_job_that_must_delete_first_counts_the_image_pull(pull_seconds, is
     timer = StartTimer(seconds=pull_seconds + 40, pull_seconds=pull_seconds, timed_attempts=3)
     world.status = structs.replace(world.status, start_timer=timer)
     assert (run_ddp(world, 200).node_of(2) == "n3") == is_replaced
+
+
+def test_a_ddp_job_does_not_fail_while_one_new_pod_pulls_and_another_has_no_room():
+    world = SupervisedWorld(4, nodes=4, pendingDeadlineSeconds=100).up()
+    world.replicas[world.worker(3)] = structs.replace(world.replicas[world.worker(3)], node="n2")
+    world.nodes.remove("n3")
+    world.pod_quota = 4
+    world.loading = True
+    assert run_ddp(world, 400).status.phase == "Running"
+    assert (world.pod_names()[:2], {world.node_of(2), world.node_of(3)}) == ([1, 1], {"n2", ""})
