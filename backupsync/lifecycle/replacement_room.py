@@ -16,6 +16,7 @@ from backupsync.lifecycle.rejections import EXCEEDED_QUOTA, fits_after_deletion,
 from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.types import MemberIntent, ReplicaId
 from backupsync.spec import StragglerRule
+from backupsync.stragglers.break_even_records import STANDS_OUT
 from backupsync.stragglers.surges import name_workers, waiting_for, with_retry
 
 ROOM_ON_ANOTHER_NODE: Final = "room on another node; free one, or add a node"
@@ -28,7 +29,7 @@ def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
     if replica is not None:
         return ROOM_ON_ANOTHER_NODE if replica.reason == reasons.UNSCHEDULABLE else ""
     if refusal := _quota_refusal(draft):
-        obstacle = _why_slow_pod_stays(draft, refusal)
+        obstacle = _why_slow_pod_stays(draft, candidate.rank, refusal)
         is_next = not obstacle or _awaits_other_pod(draft)
         return "" if is_next else describe_quota_wait(refusal, obstacle)
     for rejection in draft.observed.rejections:
@@ -54,8 +55,8 @@ def free_quota_for_replacements(draft: PlanBuilder) -> None:
     if draft.aggregator is None or draft.aggregator.phase != "Training":  # a slow worker may be evaluating
         return
     for candidate in _candidates(draft):
-        if _why_slow_pod_stays(draft, refusal):
-            return
+        if _why_slow_pod_stays(draft, candidate.rank, refusal):
+            continue
         slow = next(m for m in draft.status.members if m.rank == candidate.rank and not m.candidate)
         replace_worker(draft, slow)
         message = (
@@ -85,24 +86,41 @@ def _awaits_other_pod(draft: PlanBuilder) -> bool:
     return any(pod.id not in wanted and pod.node_ready for pod in draft.running_replicas("worker"))
 
 
-def _why_slow_pod_stays(draft: PlanBuilder, refusal: str) -> str:
-    """Return why deleting one more slow pod could harm the job, or an empty string."""
+def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: str) -> str:
+    """Return why deleting this rank's slow pod could harm the job, or an empty string."""
     if not fits_after_deletion(refusal):
         return OVER_QUOTA
     if has_start_failures(draft):
         return "new workers fail to load the program"
-    if _dependable_workers(draft) <= draft.spec.aggregation.workers:
+    covering = _dependable_ranks(draft) - _slower_ranks(draft, rank) - {rank}
+    if len(covering) < draft.spec.aggregation.workers:
         return "no backup worker is free to cover for it (see spec.aggregation.backupWorkers)"
     return ""
 
 
-def _dependable_workers(draft: PlanBuilder) -> int:
-    """Count the workers that train, and whose nodes are not about to be removed."""
+def _dependable_ranks(draft: PlanBuilder) -> set[int]:
+    """Return the ranks that train, and whose nodes are not about to be removed."""
     progress = draft.status.progress
     reported = () if progress is None else progress.members
     live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
     pods = (draft.replicas.get(m.id) for m in draft.status.members if (m.rank, m.attempt) in live)
-    return sum(pod is not None and pod.node_ready and not pod.notice for pod in pods)
+    return {pod.id.rank for pod in pods if pod is not None and pod.node_ready and not pod.notice}
+
+
+def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
+    """Return the ranks that are clearly slower than this one. Without it, the job would wait for them."""
+    samples = draft.observed.samples
+    if samples is None:
+        return set()
+    current = {(member.rank, member.attempt) for member in draft.status.members}
+    slowdowns = {w.rank: w.slowdown for w in samples.slow_workers if (w.rank, w.attempt) in current}
+    # A worker whose gradients are dropped is seldom timed, so it may not have been found slow yet.
+    busy_seconds = {w.rank: w.busy_p50 for w in samples.workers if (w.rank, w.attempt) in current}
+    slower = set()
+    for measures in (slowdowns, busy_seconds):
+        if own := measures.get(rank):
+            slower |= {other for other, measure in measures.items() if measure > STANDS_OUT * own}
+    return slower
 
 
 def yield_to_training(draft: PlanBuilder) -> None:

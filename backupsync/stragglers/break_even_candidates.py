@@ -57,7 +57,10 @@ def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], lis
     history = records.history
     replaceable = []
     blocked = []
-    for worker in sorted(records.slow_workers.values(), key=lambda slow: (-slow.lost_seconds, slow.rank)):
+    workers = sorted(records.slow_workers.values(), key=lambda slow: (-slow.lost_seconds, slow.rank))
+    if history.break_even.room_wait.waits_for:  # under a full quota, backups cover only for the slowest
+        workers.sort(key=lambda slow: -slow.slowdown)
+    for worker in workers:
         if not worker.is_confirmed or records.is_being_measured(worker.rank):
             continue
         if rank_guard(ctx, history, worker.rank) is None and not records.is_one_of_many(worker.rank):

@@ -21,12 +21,18 @@ TICK_SECONDS = 20
 def scrape(world, slow_node, lost_seconds=300):
     """Report the workers on a node as slow. They share the lost time."""
     pods = {member: world.replicas.get(member.id) for member in world.status.members if not member.candidate}
-    slow = [member for member, pod in pods.items() if pod is not None and pod.node == slow_node]
-    facts = SlowWorker(
-        slowdown=1.4, seconds=1000, lost_seconds=lost_seconds / max(1, len(slow)), is_confirmed=True
+    nodes = {member: pod.node for member, pod in pods.items() if pod is not None}
+    share = lost_seconds / max(1, list(nodes.values()).count(slow_node))
+    facts = {
+        slow_node: SlowWorker(slowdown=1.4, seconds=1000, lost_seconds=share, is_confirmed=True),
+        "slowest": SlowWorker(slowdown=4, seconds=1000, lost_seconds=100, is_confirmed=True),
+    }
+    workers = tuple(
+        structs.replace(facts[node], rank=member.rank, attempt=member.attempt)
+        for member, node in nodes.items()
+        if node in facts
     )
-    workers = (structs.replace(facts, rank=member.rank, attempt=member.attempt) for member in slow)
-    world.samples = Samples(at=world.now, epoch=1, blocks=int(world.now), slow_workers=tuple(workers))
+    world.samples = Samples(at=world.now, epoch=1, blocks=int(world.now), slow_workers=workers)
 
 
 def used_budget(world):
@@ -279,6 +285,13 @@ def test_no_slow_pod_goes_first_while_new_workers_cannot_load_the_program():
     world.exit(world.worker(0), Exit.BROKEN, "SyntaxError")
     assert not world.run(200).events("StragglerDeleted")
     assert "fail to load the program" in message(world, "ReplacementPending")
+
+
+def test_a_backup_covers_only_for_the_slowest_worker_so_that_one_goes_first():
+    world = Cluster({"fast": 2, "slow": 1, "slowest": 1, "new": 2}, 3, 1, pod_quota=4).run(600)
+    first, second = world.events("StragglerDeleted")
+    assert ("worker 3" in first.message, "worker 2" in second.message) == (True, True)
+    assert world.placement() == {"fast": 2, "new": 2}
 
 
 def test_a_backup_that_covers_for_a_lost_worker_covers_for_no_slow_one():
