@@ -62,7 +62,9 @@ def test_without_its_predecessor_it_prefers_other_nodes_whatever_the_template_pr
 def test_a_replacement_of_a_deleted_worker_only_prefers_to_avoid_nodes():
     intent = MemberIntent(rank=1, attempt=3, avoid=("n1",))
     preferred = [{"weight": 100, "preference": {"matchFields": [OFF_N1]}}]
-    assert affinity_of(intent) == {"nodeAffinity": {PREFERRED: preferred}}
+    affinity = affinity_of(intent)
+    assert list(affinity.pop("podAntiAffinity")) == [PREFERRED], "to the shard on that node"
+    assert affinity == {"nodeAffinity": {PREFERRED: preferred}}
 
 
 def test_the_templates_affinity_is_preserved():
