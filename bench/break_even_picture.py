@@ -57,7 +57,7 @@ def record() -> Recording:
         if ended > 60 * SHOWN_MINUTES:
             break
         iteration_times.append(Point(ended / 60, ended - began))
-        if world.ends_block:
+        if 0 in world.ended_blocks:
             slow_workers = detector.metrics.slow_workers.current()
             losses += [Point(ended / 60, worker.lost_seconds) for worker in slow_workers]
         began = float(world.now[0])

@@ -107,7 +107,7 @@ class Simulation:
 
     def _decide(self, row: int, window: Window | None) -> None:
         detector = self.detectors[row]
-        if self.world.ends_block and isinstance(detector, BreakEvenDetector):
+        if row in self.world.ended_blocks and isinstance(detector, BreakEvenDetector):
             state = self._state(row)
             detector.measure(self.world.block(row), state)
             if window is None and not self._is_lost(row, self.world.windows.open_number(row)):

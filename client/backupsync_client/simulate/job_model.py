@@ -6,6 +6,7 @@ step time and delays the worker's next one. Communication, the update and evalua
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -232,6 +233,10 @@ class JobSimulator:
             dropped=np.full((count, losses.BLOCK, workers), np.nan),
         )
         """The current block of every row."""
+        self._block_iterations: Counts = np.zeros(count, dtype=np.int64)
+        self._block_seconds: Floats = np.zeros(count)
+        self.ended_blocks: dict[int, int] = {}
+        """By row, the iterations of the blocks that the last iteration has completed."""
         self._episodes = EpisodeFactors([row.episodes for row in rows], workers)
         self.windows = WindowAccumulator(count, workers, shape.window_iterations, shape.window_seconds)
 
@@ -247,21 +252,26 @@ class JobSimulator:
         while self.iteration < self.shape.iterations:
             if self.iteration % BLOCK == 0:
                 progress(self.iteration / self.shape.iterations)
-                self._enter_block()
-            self._promote()
-            self._kill()
-            self._iterate()
-            self.iteration += 1
-            yield self.windows.close(self.now)
+            yield self.advance()
+
+    def advance(self) -> list[tuple[int, Window]]:
+        """Run one iteration of every row, and return the windows that it closes."""
+        if self.iteration % BLOCK == 0:
+            self._enter_block()
+        self._promote()
+        self._kill()
+        self._iterate()
+        self.iteration += 1
+        return self.windows.close(self.now)
 
     @property
     def ends_block(self) -> bool:
-        """Whether the last iteration has completed a block."""
-        return self.iteration % losses.BLOCK == 0
+        """Whether the last iteration has completed the block of any row."""
+        return bool(self.ended_blocks)
 
     def block(self, row: int) -> Block:
         """Return the row's block that has just ended. It is valid until the next iteration."""
-        return Block(*(values[row] for values in self._blocks))
+        return Block(*(values[row, : self.ended_blocks[row]] for values in self._blocks))
 
     def restart(self, row: int, rank: int) -> None:
         """Restart the rank's process in place."""
@@ -335,11 +345,25 @@ class JobSimulator:
         self._free_at[runs_on] = arrivals[runs_on]
         own = np.where(accepted & completes, seconds, np.nan)
         self.windows.add(end - self.now, own, carried, accepted, ~early)
-        in_block = self.iteration % losses.BLOCK
-        self._blocks.seconds[:, in_block] = end - self.now
-        self._blocks.accepted[:, in_block] = np.where(accepted, seconds, np.nan)
-        self._blocks.dropped[:, in_block] = carried
+        self._add_to_blocks(end - self.now, np.where(accepted, seconds, np.nan), carried)
         self.now = end
+
+    def _add_to_blocks(self, seconds: Floats, accepted: Floats, dropped: Floats) -> None:
+        position = np.arange(len(self.rows)), self._block_iterations
+        self._blocks.seconds[position] = seconds
+        self._blocks.accepted[position] = accepted
+        self._blocks.dropped[position] = dropped
+        self._block_iterations += 1
+        self._block_seconds += seconds
+        iterations = self._block_iterations.tolist()
+        has_ended = map(losses.ends_block, iterations, self._block_seconds.tolist())
+        self.ended_blocks = dict(compress(enumerate(iterations), has_ended))
+        for row in self.ended_blocks:
+            self._open_block(row)
+
+    def _open_block(self, row: int) -> None:
+        self._block_iterations[row] = 0
+        self._block_seconds[row] = 0.0
 
     def _enter_block(self) -> None:
         block = self.iteration // BLOCK

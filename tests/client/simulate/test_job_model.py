@@ -188,3 +188,11 @@ def test_every_iteration_accepts_n_gradients_under_any_actions(required, backups
         for _, rank, surges in (step for step in steps if step[0] == window.number and step[1] < workers):
             (world.surge if surges else world.restart)(0, rank)
     assert all(who.attempt >= 1 for who in world.processes[0])
+
+
+def test_each_row_ends_its_blocks_by_its_own_clock(world):
+    world = world([], [{"kind": "Persistent", "factor": 60.0}], iterations=20)
+    blocks = [
+        (row, world.block(row).seconds.tolist()) for _ in world.iterations() for row in world.ended_blocks
+    ]
+    assert sorted(blocks) == [(0, [1.0] * 20)] + [(1, [60.0] * 5)] * 4
