@@ -7,7 +7,7 @@ step time and delays the worker's next one. Communication, the update and evalua
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,8 @@ from backupsync_client.simulate.step_times import BLOCK, Flags, Floats, ProcessI
 Counts = NDArray[np.int64]
 ProgressCallback = Callable[[float], None]
 """Called periodically with the completed fraction."""
+NO_PROCESS: Final = ProcessId(attempt=0)
+"""Stands for a rank that has no worker."""
 
 
 class Window(NamedTuple):
@@ -237,6 +239,8 @@ class JobSimulator:
         self._block_seconds: Floats = np.zeros(count)
         self.ended_blocks: dict[int, int] = {}
         """By row, the iterations of the blocks that the last iteration has completed."""
+        self.node_factors: Floats = np.ones((count, workers))
+        """On a finite cluster, the current slowdown of each rank's node."""
         self._episodes = EpisodeFactors([row.episodes for row in rows], workers)
         self.windows = WindowAccumulator(count, workers, shape.window_iterations, shape.window_seconds)
 
@@ -298,6 +302,16 @@ class JobSimulator:
         for rank in ranks:
             self._move(row, rank, cold_iterations=0)
 
+    def continue_with(self, row: int, now: float, processes: Sequence[ProcessId]) -> None:
+        """Begin the row's next iteration at `now` with these processes, of which at least N must exist."""
+        self.now[row] = now
+        changed = [rank for rank, process in enumerate(self.processes[row]) if process != processes[rank]]
+        for rank in changed:
+            ready_at = np.inf if processes[rank] == NO_PROCESS else now
+            self._replace(row, rank, processes[rank], ready_at, cold_iterations=0)
+        if len(changed) == len(processes):
+            self._open_block(row)
+
     def cancel(self, row: int, rank: int) -> None:
         """Cancel the rank's surge replica."""
         self._surge_ready_at[row, rank] = np.inf
@@ -324,7 +338,7 @@ class JobSimulator:
     def _iterate(self) -> None:
         """Advance every row by one iteration."""
         index = self.iteration % BLOCK
-        seconds = self._seconds[:, index] * self._episodes.at(self.now)
+        seconds = self._seconds[:, index] * self._episodes.at(self.now) * self.node_factors
         completes = self._completes[:, index]
         starts = np.maximum(self.now[:, None], self._free_at)
         arrivals = starts + seconds

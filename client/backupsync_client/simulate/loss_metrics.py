@@ -39,7 +39,8 @@ class LossMetrics:
             durations, block.accepted.tolist(), block.dropped.tolist(), strict=True
         ):
             steps = _steps(accepted)
-            self._meter.add(steps, seconds, _steps(dropped))
+            if steps:  # otherwise all its workers have been replaced
+                self._meter.add(steps, seconds, _steps(dropped))
             self.examples += len(steps)
         losses = [structs.replace(loss, attempt=processes[loss.rank][0]) for loss in self._meter.flush()]
         self.slow_workers.take(losses, sum(durations))

@@ -5,7 +5,7 @@ rules replace a worker in the same way (the originals kill and restart, which co
 only their decisions differ.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import numpy as np
@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.stragglers import JobView, MemberView, Samples, StragglerHistory, WorkerSample, assess
-from backupsync_client.simulate.job_model import Block, JobShape, Window
+from backupsync_client.simulate.job_model import NO_PROCESS, Block, JobShape, Window
 from backupsync_client.simulate.loss_metrics import LossMetrics
 from backupsync_client.simulate.scoring import STRAGGLER_FACTOR
 from backupsync_client.simulate.step_times import Flags, Floats, ProcessId
@@ -334,12 +334,20 @@ class BreakEvenDetector(BackupSyncDetector):
 
 def to_samples(window: Window, state: JobState) -> Samples:
     """Return the window as a scrape of the aggregator's metrics would report it."""
+    processes = [
+        ProcessId(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)
+    ]
+    return window_samples(window, processes, START_TIME + state.now)
+
+
+def window_samples(window: Window, processes: Sequence[ProcessId], at: float) -> Samples:
+    """Return the window's metrics for these processes, as scraped at the Unix time `at`."""
     count = window.samples.tolist()
     busy = window.busy.tolist()
     late = window.late.tolist()
     accepted = window.accepted.tolist()
     return Samples(
-        at=START_TIME + state.now,
+        at=at,
         window_id=window.number,
         window_iterations=window.iterations,
         window_seconds=window.seconds,
@@ -348,7 +356,7 @@ def to_samples(window: Window, state: JobState) -> Samples:
         workers=tuple(
             WorkerSample(
                 rank=rank,
-                attempt=state.attempt(rank),
+                attempt=process.attempt,
                 start=process.start,
                 window_id=window.number,
                 samples=count[rank],
@@ -356,7 +364,8 @@ def to_samples(window: Window, state: JobState) -> Samples:
                 late_ratio=late[rank],
                 accepted_ratio=accepted[rank],
             )
-            for rank, process in enumerate(state.processes)
+            for rank, process in enumerate(processes)
+            if process != NO_PROCESS
         ),
     )
 

@@ -1,0 +1,66 @@
+"""The job that runs on a simulated cluster, and its manifest."""
+
+from typing import Any, NamedTuple
+
+from backupsync.spec import BackupSyncJob, QuorumSpec, RunPolicy, StragglerMode, StragglerSpec
+from backupsync.spec.job import API_VERSION, KIND
+
+
+class Job(NamedTuple):
+    """A job's size, timing and settings."""
+
+    workers: int = 4
+    backups: int = 0
+    hours: float = 4.0
+    """The sum of its steps on healthy machines."""
+    step_seconds: float = 2.0
+    start_seconds: float = 50.0
+    """From the start of a worker's process until it trains at full speed."""
+    save_seconds: float = 10.0
+    """The time in which a DDP script writes a checkpoint when it is stopped."""
+    checkpoint_seconds: float = 1800.0
+    """The time between periodic checkpoints, on healthy machines."""
+    is_ddp: bool = False
+    resumes: bool = True
+    saves_on_sigterm: bool = True
+    """This and `resumes` describe a DDP script, like the fields of `spec.program`."""
+    stragglers: StragglerSpec = StragglerSpec()
+    run_policy: RunPolicy = RunPolicy()
+
+    @property
+    def iterations(self) -> int:
+        """The steps that it trains for."""
+        return max(1, round(self.hours * 3600 / self.step_seconds))
+
+    @property
+    def pods(self) -> int:
+        """N + b."""
+        return self.workers + self.backups
+
+    @property
+    def quorum_deadline_seconds(self) -> float:
+        """`belowQuorum.deadlineSeconds`. With the default alone, a long start would fail the job."""
+        return QuorumSpec().deadline_seconds + self.start_seconds
+
+    def manifest(self) -> BackupSyncJob:
+        """Return the manifest for the planner, in mode Enforce."""
+        spec: dict[str, Any] = {
+            "aggregation": {"workers": self.workers, "backupWorkers": self.backups},
+            "checkpoint": {"path": "checkpoints"},
+            "runPolicy": {
+                "backoffLimit": self.run_policy.backoff_limit,
+                "pendingDeadlineSeconds": self.run_policy.pending_deadline_seconds,
+                "suspendGraceSeconds": self.run_policy.suspend_grace_seconds,
+            },
+        }
+        if self.is_ddp:
+            saving = {"resumes": self.resumes, "savesOnSigterm": self.saves_on_sigterm}
+            spec["program"] = {"script": "train.py", "ddp": True, **saving}
+        else:
+            spec["program"] = {"entrypoint": "train:Model"}
+            spec["training"] = {"iterations": self.iterations, "batchSize": 1, "optimizer": {"lr": 0.1}}
+            spec["aggregation"]["belowQuorum"] = {"deadlineSeconds": self.quorum_deadline_seconds}
+        document = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "simulated"}, "spec": spec}
+        job = BackupSyncJob.model_validate(document)
+        stragglers = self.stragglers.model_copy(update={"mode": StragglerMode.ENFORCE})
+        return job.model_copy(update={"spec": job.spec.model_copy(update={"stragglers": stragglers})})
