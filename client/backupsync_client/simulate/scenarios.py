@@ -288,7 +288,10 @@ def _named(names: Sequence[str]) -> Sequence[Scenario]:
     }
     by_name[BREAK_EVEN] = BREAK_EVEN_SCENARIOS
     if unknown := [name for name in names if name not in by_name]:
-        raise BackupSyncError(f"unknown scenario {unknown[0]}; choose from {', '.join(by_name)}")
+        raise BackupSyncError(
+            f"unknown scenario {unknown[0]}; choose from {', '.join(by_name)}, or cluster, which runs and "
+            "lists the scenarios on a finite cluster"
+        )
     return [scenario for name in names for scenario in by_name[name]] or SCENARIOS
 
 

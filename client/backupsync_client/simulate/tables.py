@@ -1,10 +1,12 @@
 """Simulation results as aligned Markdown tables."""
 
 from collections.abc import Callable, Iterator, Sequence
+from statistics import fmean
 
 from backupsync.formatting import format_count
 from backupsync.markdown import markdown_table
 from backupsync_client.simulate.backup_sweep import Sweep
+from backupsync_client.simulate.cluster.scenarios import ScenarioResult
 from backupsync_client.simulate.comparison import Comparison, RuleResult
 from backupsync_client.simulate.straggler_rules import NEVER, ORACLE
 
@@ -68,6 +70,49 @@ def _job_times(result: Comparison) -> Iterator[str]:
             result, lambda line: f"{1 - line.saved:.3f}" if line.scenario in incurable else NONE
         )
         yield ""
+
+
+def render_cluster(results: Sequence[ScenarioResult]) -> str:
+    """Return the results on finite clusters as text."""
+    jobs = format_count(len(results[0].jobs), "job")
+    lines = [f"Simulated {jobs} per row in mode Enforce (first random seed: {results[0].first_seed}).", ""]
+    for is_ddp, title in ((False, "With a parameter server:"), (True, "In DDP mode:")):
+        if rows := [_cluster_row(result) for result in results if result.ddp == is_ddp]:
+            lines += [title, "", *table(_CLUSTER_HEADINGS, rows), ""]
+    lines += [*_CLUSTER_LEGEND, ""]
+    descriptions = {result.scenario: result.description for result in results}
+    width = max(map(len, descriptions))
+    lines += [f"{name:{width}}  {what}" for name, what in descriptions.items()]
+    return "\n".join([*lines, ""])
+
+
+def _cluster_row(result: ScenarioResult) -> tuple[str, ...]:
+    ratios = (result.time_ratio, result.time_over_never_acting)
+    failures = [job.failure for job in result.jobs if job.failure]
+    return (
+        result.scenario,
+        *(NONE if ratio is None else f"{ratio:.3f}" for ratio in ratios),
+        f"{fmean(job.replacements for job in result.jobs):.1f}",
+        f"{fmean(job.withdrawals for job in result.jobs):.1f}",
+        str(sum(job.repeated_steps for job in result.jobs)),
+        f"{len(failures)} ({', '.join(sorted(set(failures)))})" if failures else "0",
+    )
+
+
+_CLUSTER_HEADINGS = (
+    "scenario",
+    "over healthy",
+    "over never acting",
+    "replacements",
+    "withdrawals",
+    "repeated steps",
+    "failures",
+)
+_CLUSTER_LEGEND = (
+    "The time of the jobs that finished is given over their time on healthy machines, and over their time if",
+    "no worker is replaced. Replacements are new pods that trained, and withdrawals are those deleted before",
+    "that, both per job. Repeated steps and failures are totals. `-o json` adds each job's events.",
+)
 
 
 def render_sweep(swept: Sequence[Sweep]) -> str:

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from documents import manifest_text
+from documents import job_document, manifest_text
 from message_facts import mentions
 from typer.testing import CliRunner
 
@@ -169,3 +169,90 @@ def test_usage_errors_name_the_remedy(arguments, expected):
     assert done.exit_code == 2
     assert mentions(done.stderr, *expected)
     assert "Traceback" not in done.output
+
+
+def rows_of(done, scenario):
+    assert done.exit_code == 0, done.output
+    lines = (line for line in done.stdout.splitlines() if line.startswith(f"| {scenario}"))
+    return [[cell.strip() for cell in line.split("|")[2:-1]] for line in lines]
+
+
+def test_a_scenario_on_a_finite_cluster_runs_both_kinds_of_job():
+    parameter_server, ddp = rows_of(run("long-steps", "--jobs", "2"), "long-steps")
+    assert parameter_server[2:] == ddp[2:] == ["1.0", "0.0", "0", "0"]
+    assert float(ddp[1]) < 1 < float(ddp[0])
+
+
+def test_a_failed_job_has_a_reason_and_no_time():
+    rows = rows_of(run("--nodes", "4x1", "--pull-seconds", "4000", *FEW), "your-cluster")
+    assert rows == [["-", "-", "0.0", "0.0", "0", "1 (PendingDeadlineExceeded)"]] * 2
+
+
+def test_options_describe_a_cluster_for_the_job_of_a_manifest(tmp_path):
+    manifest = tmp_path / "job.yaml"
+    manifest.write_text(manifest_text("workers: 5") + "  stragglers: {replacementSeconds: 77}\n")
+    cluster = "--nodes 2x1,1.5 --slots 2 --quota 7 --competing-pods 1 --add-node-seconds 90 --pull-seconds 20"
+    timing = "--start-seconds 15 --step-seconds 10"
+    done = run("-f", str(manifest), *cluster.split(), *timing.split(), *FEW, "-o", "json")
+    [result] = json.loads(done.stdout)
+    assert (result["ddp"], result["workers"], result["iterations"], result["startSeconds"]) == (
+        False,
+        5,
+        360,
+        15,
+    )
+    assert result["cluster"] == {
+        "nodes": [{"slowdown": 1}, {"slowdown": 1}, {"slowdown": 1.5}],
+        "slots": 2,
+        "quota": 7,
+        "competingPods": [{"arrivalSeconds": 0, "runSeconds": 7200, "sharesQuota": False}],
+        "addNodeSeconds": 90,
+        "pullSeconds": 20,
+    }
+    [job] = result["jobs"]
+    assert job["replacements"] == 1
+    assert any("77 s" in event["message"] for event in job["events"])
+
+
+@pytest.mark.parametrize(
+    ("program", "replaces", "repeats"),
+    [
+        ({}, False, False),
+        ({"resumes": True}, True, True),
+        ({"resumes": True, "savesOnSigterm": True}, True, False),
+    ],
+)
+def test_a_ddp_manifest_says_what_a_stop_loses(tmp_path, program, replaces, repeats):
+    spec = {
+        "program": {"script": "train.py", "ddp": True, **program},
+        "aggregation": {"workers": 5},
+        "training": {},
+        "checkpoint": {"path": "out"},
+    }
+    manifest = tmp_path / "job.yaml"
+    manifest.write_text(json.dumps(job_document({}, spec)))
+    (tmp_path / "train.py").touch()
+    [row] = rows_of(run("-f", str(manifest), "--nodes", "2,5x1", *FEW), "your-cluster")
+    assert (float(row[2]) > 0, int(row[4]) > 0) == (replaces, repeats)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "facts"),
+    [
+        ("--quota 4", ("--quota 4", "--nodes")),
+        ("--nodes 1,fast", ("--nodes", "'fast'", "1.4,5x1")),
+        ("--nodes 4x0.5", ("--nodes", "'4x0.5'", "1 to 20")),
+        ("--nodes 4x21", ("--nodes", "'4x21'", "1 to 20")),
+        ("--nodes 8", ("--nodes 8", "1 node", "4 workers", "--slots")),
+        ("--nodes 4x1 --quota 3", ("--quota 3", "at least 4")),
+        ("--nodes 4x1 --hours 10000", ("too large", "--hours")),
+        ("--nodes 4x1 healthy", ("healthy", "--nodes", "only one")),
+        ("autoscaler healthy", ("healthy", "autoscaler", "separately")),
+        ("8-of-16 --backup-workers 0", ("--backup-workers", "8-of-16", "--nodes")),
+        ("cluster --sweep-backups 2", ("--sweep-backups", "omit")),
+    ],
+)
+def test_an_impossible_cluster_or_an_option_without_effect_is_refused(arguments, facts):
+    done = run(*arguments.split())
+    assert done.exit_code == 2
+    assert mentions(done.stderr, *facts)

@@ -11,20 +11,23 @@ from msgspec import structs
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.ddp.saving import why_stop_loses
 from backupsync.lifecycle.types import JobStatus
-from backupsync.spec import Mode, StragglerRule, StragglerSpec
+from backupsync.spec import JobSpec, Mode, StragglerRule, StragglerSpec
 from backupsync_client.cli.backend import CommandResult
+from backupsync_client.cli.commands import simulate_cluster
 from backupsync_client.cli.options import Output, OutputOption, PlotOption
 from backupsync_client.cli.output import print_message, print_result, show_progress
 from backupsync_client.cli.validation import read_job
 
 if TYPE_CHECKING:
     from backupsync_client.simulate import JobShape, NamedSetting
+    from backupsync_client.simulate.cluster.scenarios import ClusterScenario
 
 # Modules that need numpy or matplotlib are imported late, to keep the other commands fast.
 # ruff: noqa: PLC0415
 
 MAX_WORKER_ITERATIONS: Final = 20_000_000
 """Limit on worker-iterations per rule and scenario. More is probably a typo."""
+DEFAULT_STEP_SECONDS: Final = 2.0
 
 
 class Seeds(StrEnum):
@@ -40,7 +43,8 @@ Scenarios = Annotated[
         metavar="[SCENARIO]...",
         help="Names of the built-in straggler scenarios to simulate, such as persistent or pauses. "
         "break-even selects those that show when a replacement pays: a slightly slow machine in a small "
-        "job that a replacement stops for a minute. (default: all the others)",
+        "job that a replacement stops for a minute. cluster selects those in which the operator has a finite "
+        "cluster, with shared nodes, a quota or competing pods. (default: all the others)",
     ),
 ]
 ManifestOption = Annotated[
@@ -50,7 +54,7 @@ ManifestOption = Annotated[
         "-f",
         metavar="JOB.yaml",
         help="Take the number of workers and the straggler detection settings (spec.stragglers) from this "
-        "manifest.",
+        "manifest. On a finite cluster, also take the kind of job and its limits in spec.runPolicy.",
     ),
 ]
 ProfileOption = Annotated[
@@ -75,7 +79,7 @@ Workers = Annotated[
         max=10_000,
         metavar="N",
         help="Number of workers, not counting backup workers. Each iteration averages this many gradients. "
-        "(default: 8, or 4 in the break-even scenarios)",
+        "(default: 8, or 4 in the break-even scenarios and with --nodes)",
     ),
 ]
 Backups = Annotated[
@@ -85,7 +89,7 @@ Backups = Annotated[
         max=10_000,
         metavar="B",
         help="Number of backup workers: extra workers that let each iteration skip the B slowest. "
-        "(default: 2, or 0 in the break-even scenarios)",
+        "(default: 2, or 0 in the break-even scenarios and with --nodes)",
     ),
 ]
 Hours = Annotated[
@@ -101,13 +105,13 @@ Jobs = Annotated[
     int, typer.Option(min=1, max=1000, metavar="COUNT", help="Number of jobs to simulate per scenario.")
 ]
 StepSeconds = Annotated[
-    float,
+    float | None,
     typer.Option(
         min=0.001,
         max=3600,
         metavar="SECONDS",
         help="Seconds that a healthy worker needs for one training step, unless --profile or --trace sets "
-        "them.",
+        "them. (default: 2)",
     ),
 ]
 SeedsOption = Annotated[
@@ -174,25 +178,38 @@ def simulate(
     backup_workers: Backups = None,
     hours: Hours = None,
     jobs: Jobs = 4,
-    step_seconds: StepSeconds = 2.0,
+    step_seconds: StepSeconds = None,
     seeds: SeedsOption = Seeds.JUDGING,
     lost_scrapes: LostScrapes = 0.0,
     peers_patience: PeersPatience = 1,
     sweep_backups: SweepBackups = None,
     plot: PlotOption = None,
     output: OutputOption = Output.TEXT,
+    nodes: simulate_cluster.Nodes = None,
+    slots: simulate_cluster.Slots = None,
+    quota: simulate_cluster.Quota = None,
+    competing_pods: simulate_cluster.CompetingPods = None,
+    add_node_seconds: simulate_cluster.AddNodeSeconds = None,
+    pull_seconds: simulate_cluster.PullSeconds = None,
+    start_seconds: simulate_cluster.StartSeconds = None,
 ) -> None:
     """Simulate slow workers (stragglers) and compare ways to detect them.
 
     Ranks BackupSync's two straggler rules and baseline rules from other systems by the time that the jobs
-    take. The simulation is deterministic, trains no model, and needs no cluster.
+    take. With --nodes or the scenario cluster, shows instead what the operator achieves where room is scarce.
+    The simulation is deterministic, trains no model, and needs no cluster.
     """
     if sum(map(bool, (scenarios, profile, trace))) > 1:
         raise BackupSyncError(
             "scenario names, --profile and --trace are mutually exclusive: each of them sets the simulated "
             "step times; pass only one"
         )
-    spec, job_workers, job_backups = _job(manifest)
+    cluster = simulate_cluster.ClusterOptions(
+        nodes, slots, quota, competing_pods, add_node_seconds, pull_seconds, start_seconds
+    )
+    cluster.check()
+    job_spec = None if manifest is None else _read_spec(manifest)
+    spec, job_workers, job_backups = _job(job_spec)
     request = SimulationRequest(
         scenarios=scenarios or [],
         profile=profile,
@@ -204,11 +221,23 @@ def simulate(
         spec=spec,
         hours=hours,
         jobs=jobs,
-        step_seconds=step_seconds,
+        step_seconds=step_seconds or DEFAULT_STEP_SECONDS,
         tuning=seeds is Seeds.TUNING,
         lost_scrapes=lost_scrapes,
     )
-    if sweep_backups is None:
+    sizing = {"--workers": workers, "--backup-workers": backup_workers, "--step-seconds": step_seconds}
+    if on_cluster := _cluster_scenarios(request, cluster, sizing):
+        unsupported = {
+            "--profile": profile is not None,
+            "--trace": trace is not None,
+            "--lost-scrapes": lost_scrapes > 0,
+            "--peers-patience": peers_patience > 1,
+            "--sweep-backups": sweep_backups is not None,
+            "--plot": plot is not None,
+        }
+        simulate_cluster.refuse_options(unsupported, "does not apply to a finite cluster; omit it")
+        _run_on_cluster(request, on_cluster, job_spec, output)
+    elif sweep_backups is None:
         _compare(request, peers_patience, plot, output)
     elif plot is None:
         _sweep(request, sweep_backups, output)
@@ -217,6 +246,50 @@ def simulate(
             "--plot and --sweep-backups are mutually exclusive: the plot compares straggler detection "
             "rules, not numbers of backup workers"
         )
+
+
+def _cluster_scenarios(
+    request: SimulationRequest, cluster: simulate_cluster.ClusterOptions, sizing: dict[str, float | None]
+) -> "list[ClusterScenario]":
+    """Return the scenarios on a finite cluster, if any. The built-in ones exclude the options in `sizing`."""
+    if cluster.nodes is not None:
+        if request.scenarios:
+            raise BackupSyncError(
+                f"the scenario {request.scenarios[0]} and --nodes are mutually exclusive: each of them says "
+                "which machines are slow; pass only one"
+            )
+        return [simulate_cluster.own_scenario(cluster, request.sizes, request.step_seconds)]
+    scenarios = simulate_cluster.named_scenarios(request.scenarios)
+    if scenarios:
+        simulate_cluster.refuse_options(
+            {option: value is not None for option, value in sizing.items()},
+            f"is set by the scenario {scenarios[0].name}; omit it, or describe your own cluster with --nodes",
+        )
+    return scenarios
+
+
+def _run_on_cluster(
+    request: SimulationRequest, scenarios: "list[ClusterScenario]", spec: JobSpec | None, output: Output
+) -> None:
+    """Let the planner run each scenario's jobs, and print the results."""
+    from backupsync_client.simulate.job_model import partial_progress
+    from backupsync_client.simulate.scenarios import default_iterations
+    from backupsync_client.simulate.tables import render_cluster
+
+    window = request.spec.window
+    variants = []
+    for scenario in scenarios:
+        step_seconds = scenario.job.step_seconds
+        default_seconds = step_seconds * default_iterations(step_seconds, window.iterations, window.seconds)
+        job = scenario.job._replace(hours=request.hours or default_seconds / 3600)
+        _check_size(request.jobs, job.iterations, job.pods)
+        variants += [scenario._replace(job=variant) for variant in simulate_cluster.job_variants(job, spec)]
+    with show_progress("simulating") as on_progress:
+        results = [
+            scenario.simulate(_seeds(request), partial_progress(on_progress, done, len(variants)))
+            for done, scenario in enumerate(variants)
+        ]
+    print_result(CommandResult(text=render_cluster(results).splitlines(), data=results), output)
 
 
 def _compare(request: SimulationRequest, patience: int, plot: Path | None, output: Output) -> None:
@@ -282,30 +355,49 @@ def _sweep(request: SimulationRequest, max_backups: int, output: Output) -> None
     )
 
 
-def _job(manifest: Path | None) -> tuple[StragglerSpec, int | None, int | None]:
-    """Return a manifest's straggler settings, N and b, or the defaults if there is no manifest."""
-    if manifest is None:
-        return StragglerSpec(), None, None
+def _read_spec(manifest: Path) -> JobSpec:
     spec = read_job(manifest).spec
     if spec.aggregation.mode is Mode.ASYNC:
         raise BackupSyncError(
             f"{manifest}: spec.aggregation.mode Async cannot be simulated, because it never waits for "
             "workers; use Sync"
         )
+    return spec
+
+
+def _job(spec: JobSpec | None) -> tuple[StragglerSpec, int | None, int | None]:
+    """Return a manifest's straggler settings, N and b, or the defaults if there is no manifest."""
+    if spec is None:
+        return StragglerSpec(), None, None
     stragglers = spec.stragglers
     if stragglers.rule is None and spec.is_ddp and why_stop_loses(spec, JobStatus()):
         stragglers = stragglers.model_copy(update={"rule": StragglerRule.THRESHOLD})
     return stragglers, spec.aggregation.workers, spec.aggregation.backup_workers
 
 
+def _seeds(request: SimulationRequest) -> range:
+    from backupsync_client.simulate import FIRST_SEED
+
+    first_seed = 0 if request.tuning else FIRST_SEED
+    return range(first_seed, first_seed + request.jobs)
+
+
+def _check_size(jobs: int, iterations: int, workers: int) -> None:
+    if jobs * iterations * workers > MAX_WORKER_ITERATIONS:
+        raise BackupSyncError(
+            f"the simulation is too large: {jobs} jobs × {iterations} iterations × "
+            f"{workers} workers exceed the limit of {MAX_WORKER_ITERATIONS} worker-iterations: lower "
+            "--jobs or --hours, or raise --step-seconds"
+        )
+
+
 def _resolve(
     request: SimulationRequest, *, whole_windows: bool = True
 ) -> "tuple[list[NamedSetting], JobShape]":
     """Resolve the options to the jobs to simulate. Straggler rules need `whole_windows`."""
-    from backupsync_client.simulate import FIRST_SEED, JobShape, scenarios
+    from backupsync_client.simulate import JobShape, scenarios
 
-    first_seed = 0 if request.tuning else FIRST_SEED
-    seeds = range(first_seed, first_seed + request.jobs)
+    seeds = _seeds(request)
     step_seconds = request.step_seconds
     sizes = scenarios.default_sizes(request.scenarios)
     named_settings = []
@@ -331,12 +423,7 @@ def _resolve(
         window_iterations=window.iterations,
         window_seconds=window.seconds,
     )
-    if shape.iterations * shape.workers * request.jobs > MAX_WORKER_ITERATIONS:
-        raise BackupSyncError(
-            f"the simulation is too large: {request.jobs} jobs × {shape.iterations} iterations × "
-            f"{shape.workers} workers exceed the limit of {MAX_WORKER_ITERATIONS} worker-iterations: lower "
-            "--jobs or --hours, or raise --step-seconds"
-        )
+    _check_size(request.jobs, shape.iterations, shape.workers)
     named_settings = named_settings or scenarios.builtin_scenarios(
         request.scenarios, shape, seeds, step_seconds
     )
