@@ -12,7 +12,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import CrashNode, JobStatus, MemberIntent, Replica
-from backupsync.runtime.exit_codes import ExitKind
+from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.stragglers.remediation_history import MAX_NODES, with_suspicion
 
 _REPEATED_CRASHES: Final = 2
@@ -36,7 +36,9 @@ def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
     earlier = next((record for record in draft.status.crash_nodes if record.node == replica.node), None)
     if earlier is None or not earlier.crashes:
         earlier = CrashNode(node=replica.node, rank=member.rank, at=draft.now, previous_at=draft.now)
-    if not _may_be_node_fault(draft, replica):
+    # A later worker may run an edited program, which those on other nodes have never loaded.
+    may_be_edit = replica.exit_code == Exit.BROKEN and member.attempt > 1 and not earlier.unexplained
+    if may_be_edit or not _may_be_node_fault(draft, replica):
         unexplained = 0
     elif earlier.rank == member.rank or _has_workers_elsewhere(draft, replica.node):
         unexplained = earlier.unexplained + 1

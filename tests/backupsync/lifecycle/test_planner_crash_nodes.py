@@ -329,3 +329,13 @@ def test_a_new_ddp_pod_that_had_to_return_to_the_node_moves_at_its_first_crash()
     world.nodes.append("spare")
     raise_in(world, 1)
     assert world.node_of(1) == "spare"
+
+
+def test_a_program_that_was_broken_by_an_edit_and_then_fixed_makes_no_node_suspected():
+    world = job()
+    world.vanish(world.worker(1))
+    restart_on(world, "n1")
+    crash_twice_and_move(world, Exit.BROKEN)
+    train(world)
+    train(world)
+    assert suspected(world) == []
