@@ -49,8 +49,7 @@ def describe_quota_wait(refusal: str, obstacle: str) -> str:
 def free_quota_for_replacements(draft: PlanBuilder) -> None:
     """Delete slow pods before their replacements exist, if only a quota refuses these and backups cover."""
     refusal = _quota_refusal(draft)
-    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
-    if not refusal or not is_break_even or _awaits_other_pod(draft):
+    if not refusal or _awaits_other_pod(draft):
         return
     if draft.aggregator is None or draft.aggregator.phase != "Training":  # a slow worker may be evaluating
         return
@@ -148,9 +147,10 @@ def retry_later(draft: PlanBuilder, ranks: Collection[int], waits_for: str = "")
 
 
 def _candidates(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the new pods of the stragglers' replacement, as far as their slow workers still run."""
+    """Return the new pods that the break-even rule has asked for, as far as their slow workers still run."""
     under_way = draft.status.stragglers.under_way
-    if under_way is None or under_way.kind != "Surge":
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    if under_way is None or under_way.kind != "Surge" or not is_break_even:
         return []
     ranks = under_way.attempts.keys() - {move.rank for move in draft.status.moves if move.successor}
     return [member for member in draft.status.members if member.candidate and member.rank in ranks]

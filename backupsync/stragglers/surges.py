@@ -138,7 +138,7 @@ def _new_pods(job: JobView, surge: RemediationRecord) -> _NewPods:
         if member.rank in seen_ranks or member.attempt == slow_attempts.get(member.rank, member.attempt):
             continue
         seen_ranks.add(member.rank)
-        awaits_join = not member.ready and job.rule is StragglerRule.BREAK_EVEN
+        awaits_join = not member.ready and bool(surge.fault_domain)  # the slow pod may have gone first
         if member.candidate or awaits_join:
             pods.starting.append(member)
         else:
