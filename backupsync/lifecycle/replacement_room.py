@@ -15,6 +15,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
 from backupsync.lifecycle.start_failures import has_start_failures
 from backupsync.lifecycle.types import MemberIntent, ReplicaId
+from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import StragglerRule
 from backupsync.stragglers.break_even_records import STANDS_OUT
 from backupsync.stragglers.surges import name_workers, waiting_for, with_retry
@@ -89,12 +90,37 @@ def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: str) -> str:
     """Return why deleting this rank's slow pod could harm the job, or an empty string."""
     if not fits_after_deletion(refusal):
         return OVER_QUOTA
-    if has_start_failures(draft):
+    if has_start_failures(draft) or _has_failed_candidate(draft):
         return "new workers fail to load the program"
+    if not any(record.straggler and record.rank == rank for record in draft.status.stragglers.ranks):
+        return "it is not slow at the moment"
+    if _would_come_back(draft, rank):
+        return "another worker's new pod has come back to that node, so no other node seems to have room"
     covering = _dependable_ranks(draft) - _slower_ranks(draft, rank) - {rank}
     if len(covering) < draft.spec.aggregation.workers:
         return "no backup worker is free to cover for it (see spec.aggregation.backupWorkers)"
     return ""
+
+
+def _has_failed_candidate(draft: PlanBuilder) -> bool:
+    """Whether the latest pod of a rank has ended before it could take over. It is kept for its log."""
+    attempts = {member.rank: member.attempt for member in draft.status.members if not member.candidate}
+    ended = (pod for pod in draft.observed.replicas if pod.id.role == "worker" and pod.phase == "Exited")
+    failed = (pod.id for pod in ended if pod.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT))
+    return any(id_.attempt > attempts.get(id_.rank, id_.attempt) for id_ in failed)
+
+
+def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
+    """Whether another worker has just tried in vain to leave this rank's node. That one tries again."""
+    history = draft.status.stragglers
+    pods = filter(None, (draft.replicas.get(m.id) for m in draft.status.members if not m.candidate))
+    node = next((f.node for f in history.break_even.follow_ups if f.rank == rank), "")
+    attempts = {pod.id.rank: pod.id.attempt for pod in pods if pod.node == node}
+    returned = {r.rank for r in history.ranks if r.useless_moves and r.places == (node,)}
+    for follow_up in history.break_even.follow_ups:
+        if follow_up.node == node and attempts.get(follow_up.rank, 0) > follow_up.attempt:
+            returned.add(follow_up.rank)
+    return rank not in returned and not returned.isdisjoint(attempts)
 
 
 def _dependable_ranks(draft: PlanBuilder) -> set[int]:

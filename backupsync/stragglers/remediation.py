@@ -151,7 +151,8 @@ def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> I
 
 def _useless_move_guards(ctx: Context, record: RankRecord) -> Iterator[GuardRefusal]:
     follows_rank = len(record.places) > 1
-    if not follows_rank and not (record.useless_moves and ctx.job.restarts_all):
+    is_free = ctx.job.single_node and not ctx.job.restarts_all  # the old pod trains until the new one does
+    if not follows_rank and (is_free or not record.useless_moves):
         return
     was_slow = f"it was slow on {' and on '.join(record.places)}"
     if ctx.job.rule is StragglerRule.THRESHOLD:

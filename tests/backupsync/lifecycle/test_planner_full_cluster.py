@@ -344,3 +344,25 @@ def test_a_ddp_job_does_not_fail_while_one_new_pod_pulls_and_another_has_no_room
     world.loading = True
     assert run_ddp(world, 400).status.phase == "Running"
     assert (world.pod_names()[:2], {world.node_of(2), world.node_of(3)}) == ([1, 1], {"n2", ""})
+
+
+def test_no_slow_pod_goes_first_after_another_replacement_has_failed():
+    world = Cluster({"fast": 3, "slow": 2, "new": 2}, 4, 1, pod_quota=6)
+    world.is_loading = True
+    (new,) = [pod for pod in world.run(60).worker_pods() if pod.node == "new"]
+    world.exit(new.id, Exit.BROKEN, "NameError")
+    assert (world.run(100).events("StragglerDeleted"), world.fewest_live) == ([], 5)
+
+
+def test_without_a_spare_node_only_one_worker_tries_to_leave_and_keeps_its_budget():
+    world = Cluster({"fast": 3, "slow": 3}, 5, 1, pod_quota=6).run(1600)
+    assert (len(world.events("StragglerDeleted")), world.events("StragglerBudgetExhausted")) == (1, [])
+
+
+def test_a_worker_that_recovers_while_it_waits_for_its_turn_is_not_deleted():
+    world = Cluster({"fast": 3, "slow": 2, "new": 2}, 4, 1, pod_quota=5)
+    world.is_pulling = True
+    (waiting,) = [pod for pod in world.run(100).worker_pods() if pod.node == "slow"]
+    world.replicas[waiting.id] = structs.replace(waiting, node="recovered")
+    world.run(20).is_pulling = False
+    assert len(world.run(400).events("StragglerDeleted")) == 1
