@@ -12,6 +12,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.quota_order import describe_wait
 from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.stragglers.surges import follow_ups_in_progress
 
 VOLUME_SECONDS = 60.0
 """After this time, a scheduled aggregator that has not started is assumed to be waiting for its volume."""
@@ -94,10 +95,7 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
 
 def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
     """Return the new pods of the slow workers that the break-even rule is replacing."""
-    history = draft.status.stragglers
-    if history.under_way is None:
-        return set()
-    slow_attempts = {f.rank: f.attempt for f in history.break_even.follow_ups if f.at == history.under_way.at}
+    slow_attempts = {f.rank: f.attempt for f in follow_ups_in_progress(draft.status.stragglers)}
     return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
 
 

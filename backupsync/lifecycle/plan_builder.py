@@ -33,6 +33,7 @@ from backupsync.lifecycle.types.status import ConditionStatus, ConditionType
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.stragglers import Assessment
+from backupsync.stragglers.surges import abandon
 
 BUSY_CHIEF_SECONDS = 10.0
 """A chief that is busy for longer is probably evaluating or saving."""
@@ -388,7 +389,7 @@ class PlanBuilder:
 
     def clear_members(self) -> None:
         """Remove all workers and shards, and all restarts, migrations and remediations in progress."""
-        history = structs.replace(self.status.stragglers, under_way=None)
+        history = abandon(self.status.stragglers, self.now)
         self.update(members=(), shards=(), restarts=(), moves=(), stragglers=history)
         self.update(pending_since=None, quota_wait=None)  # the job no longer waits for them
         self.update(group=structs.replace(self.status.group, replacement=None, downtime=None))

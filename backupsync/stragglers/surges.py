@@ -13,6 +13,7 @@ from backupsync import reasons
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.stragglers.types import (
     Event,
+    FollowUp,
     JobView,
     MemberView,
     Remediation,
@@ -98,7 +99,27 @@ def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) ->
     wait = history.break_even.room_wait
     backoff_seconds = min(MAX_RETRY_SECONDS, 2 * wait.backoff_seconds or RETRY_SECONDS)
     wait = structs.replace(wait, backoff_seconds=backoff_seconds, retry_at=now + backoff_seconds)
-    return with_room_wait(structs.replace(history, steps=tuple(filter(None, steps))), wait)
+    history = structs.replace(history, steps=tuple(filter(None, steps)))
+    return with_room_wait(without_follow_ups(history, ranks), wait)
+
+
+def follow_ups_in_progress(history: StragglerHistory) -> list[FollowUp]:
+    """Return those of the remediation in progress, which has one for each rank under the break-even rule."""
+    under_way = history.under_way
+    return [f for f in history.break_even.follow_ups if under_way is not None and f.at == under_way.at]
+
+
+def without_follow_ups(history: StragglerHistory, ranks: Collection[int]) -> StragglerHistory:
+    """Stop watching ranks that were not replaced. Their next attempt would count as a useless replacement."""
+    follow_ups = tuple(f for f in history.break_even.follow_ups if f.rank not in ranks)
+    return structs.replace(history, break_even=structs.replace(history.break_even, follow_ups=follow_ups))
+
+
+def abandon(history: StragglerHistory, now: float) -> StragglerHistory:
+    """End a remediation that a restart or a suspension has interrupted. The break-even rule tries again."""
+    if ranks := [f.rank for f in follow_ups_in_progress(history) if f.arrived is None]:
+        history = with_retry(history, ranks, now)
+    return structs.replace(history, under_way=None)
 
 
 def with_room_wait(history: StragglerHistory, wait: RoomWait) -> StragglerHistory:

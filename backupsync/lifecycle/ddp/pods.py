@@ -8,6 +8,7 @@ from backupsync.lifecycle.ddp.supervisors import reports, started_attempt
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
 from backupsync.stragglers.remediation_history import suspect_nodes
+from backupsync.stragglers.surges import abandon, follow_ups_in_progress, without_follow_ups
 
 
 def is_alive(pod: Replica | None) -> bool:
@@ -100,8 +101,13 @@ def _end_replacement(draft: PlanBuilder, members: list[MemberIntent]) -> None:
     remediation = history.under_way
     if remediation is None or remediation.rank >= len(members):
         return
-    if members[remediation.rank].id.attempt <= remediation.attempt:
-        draft.update(stragglers=structs.replace(history, under_way=None))
+    ranks = {remediation.rank, *(follow_up.rank for follow_up in follow_ups_in_progress(history))}
+    moved = [m.rank for m in members if m.rank in ranks and m.id.attempt > remediation.attempt]
+    if not moved:
+        history = abandon(history, draft.now)
+    elif remediation.rank not in moved:
+        history = structs.replace(history, under_way=structs.replace(remediation, rank=moved[0]))
+    draft.update(stragglers=without_follow_ups(history, ranks.difference(moved)))
 
 
 def _record_pod(draft: PlanBuilder, member: MemberIntent) -> None:

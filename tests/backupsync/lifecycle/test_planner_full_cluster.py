@@ -366,3 +366,14 @@ def test_a_worker_that_recovers_while_it_waits_for_its_turn_is_not_deleted():
     world.replicas[waiting.id] = structs.replace(waiting, node="recovered")
     world.run(20).is_pulling = False
     assert len(world.run(400).events("StragglerDeleted")) == 1
+
+
+@pytest.mark.parametrize("interruption", ["crash", "suspension"])
+def test_an_interrupted_replacement_is_not_one_that_did_not_help(interruption):
+    world = run_ddp(SupervisedWorld().up(), 100)
+    if interruption == "crash":
+        world.crash(0)
+    else:
+        world.policy["suspend"] = True
+    world.run_for(40)
+    assert (used_budget(world), world.status.stragglers.break_even.follow_ups) == (0, ())
