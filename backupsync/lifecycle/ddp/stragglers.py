@@ -3,6 +3,8 @@
 The stop is optional: it waits for the step to end, and is called off if that takes too long.
 """
 
+from collections.abc import Collection
+
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.crash_nodes import with_crash_nodes
@@ -27,7 +29,8 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import StragglerRule
 from backupsync.stragglers import Remediation
 from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
-from backupsync.stragglers.surges import UNTRIED_NODE, tried_nodes, waiting_for
+from backupsync.stragglers.break_even_records import STANDS_OUT
+from backupsync.stragglers.surges import UNTRIED_NODE, follow_ups_in_progress, tried_nodes, waiting_for
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -80,11 +83,18 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
     if new_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
-        replacement = new_pods.with_pods(draft, replacement)
+        replacement = _slowest_first(draft, new_pods.with_pods(draft, replacement))
         message = f"{cause}; training continues until the replacement is ready"
         draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
     update_group(draft, replacement=replacement)
     draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
+
+
+def _slowest_first(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """Create the pods in this order, because there may not be room for all."""
+    slowdowns = _slowdowns(draft)
+    pods = sorted(replacement.pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0))
+    return structs.replace(replacement, pods=tuple(pods))
 
 
 def _exceeds_kueues_quota(draft: PlanBuilder, extra_pods: int) -> bool:
@@ -193,10 +203,22 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
     staying = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
     kept_nodes = {nodes.get(rank) for rank in staying}
     staying |= {rank for rank, node in nodes.items() if node in kept_nodes}
-    if staying.issuperset(pod.rank for pod in replacement.pods):
+    if staying.issuperset(pod.rank for pod in replacement.pods) or _stays_as_slow(draft, staying):
         return replacement
     ranks = tuple(rank for rank in replacement.ranks if rank not in staying)
     return new_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
+
+
+def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
+    """Whether the job would wait almost as long for the slow workers that stay, despite its backups."""
+    slowdowns = _slowdowns(draft)
+    remaining = sorted((slowdowns[rank] for rank in staying if rank in slowdowns), reverse=True)
+    awaited = remaining[draft.spec.aggregation.backup_workers :]
+    return bool(awaited) and max(slowdowns.values()) < STANDS_OUT * awaited[0]
+
+
+def _slowdowns(draft: PlanBuilder) -> dict[int, float]:
+    return {f.rank: f.slowdown for f in follow_ups_in_progress(draft.status.stragglers)}
 
 
 def _await_step(draft: PlanBuilder) -> None:

@@ -377,3 +377,25 @@ def test_an_interrupted_replacement_is_not_one_that_did_not_help(interruption):
         world.policy["suspend"] = True
     world.run_for(40)
     assert (used_budget(world), world.status.stragglers.break_even.follow_ups) == (0, ())
+
+
+def run_with_slow_nodes(world, slowdowns, seconds):
+    world.stragglers = {"mode": "Enforce"}
+    facts = SlowWorker(seconds=1000, lost_seconds=300, is_confirmed=True)
+    for _ in range(seconds // TICK_SECONDS):
+        nodes = {m: world.replicas[m.id].node for m in world.status.members if m.id in world.replicas}
+        workers = tuple(
+            structs.replace(facts, rank=member.rank, attempt=member.attempt, slowdown=slowdowns[node])
+            for member, node in nodes.items()
+            if node in slowdowns
+        )
+        world.samples = Samples(at=world.now, epoch=1, blocks=int(world.now), slow_workers=workers)
+        world.run_for(TICK_SECONDS, step=TICK_SECONDS)
+    return world
+
+
+@pytest.mark.parametrize(("slowdown", "node"), [(1.25, "n1"), (1.6, "n4")])
+def test_a_ddp_job_with_room_for_one_of_two_restarts_only_for_a_clearly_slower_worker(slowdown, node):
+    world = run_with_slow_nodes(SupervisedWorld(4, nodes=5).up(), {"n0": 1.2, "n1": slowdown}, 420)
+    assert (world.node_of(0), world.node_of(1)) == ("n0", node)
+    assert len(world.events("StragglerReplaced")) == len(world.events("WorkersRestarted")) == (node == "n4")
