@@ -10,7 +10,13 @@ from typing import Final
 from msgspec import structs
 
 from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
-from backupsync.stragglers.surges import Outcome, check_surge, replaced_event, with_room_wait
+from backupsync.stragglers.surges import (
+    Outcome,
+    check_surge,
+    follow_ups_in_progress,
+    replaced_event,
+    with_room_wait,
+)
 from backupsync.stragglers.types import (
     BreakEvenHistory,
     JobView,
@@ -30,6 +36,8 @@ AVOIDED_ABOVE: Final = 0.25
 """Nodes above this suspicion are avoided: for two hours after one straggler, three hours after two."""
 MAX_NODES: Final = 16
 """At most this many nodes are remembered and avoided, so that pods can still be scheduled."""
+_USEFUL_SHARE: Final = 0.5
+"""A worker moves to a node that is known to be slow only if at most this share of its delay would remain."""
 
 
 def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> Outcome:
@@ -38,7 +46,9 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
     if under_way is None:
         return Outcome(history=history)
     if under_way.kind == "Surge" and not job.restarts_all:
-        return check_surge(spec, job, history, under_way, now)
+        nodes = {member.rank: member.node for member in job.members if not member.candidate}
+        slow_nodes = useless_nodes(history, nodes, now)
+        return check_surge(spec, job, history, under_way, now, slow_nodes=slow_nodes)
     member = next((m for m in job.members if m.rank == under_way.rank and not m.candidate), None)
     finished = structs.replace(history, under_way=None)
     if member is None and under_way.rank >= job.workers + job.backups:
@@ -53,6 +63,25 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
     has_restarted = member is not None and member.start > under_way.start and member.ready
     is_overdue = now - under_way.at >= spec.surge.pending_seconds
     return Outcome(history=finished if has_restarted or is_overdue else history)
+
+
+def useless_nodes(history: StragglerHistory, nodes: Mapping[int, str], now: float) -> set[str]:
+    """Return the nodes on which the break-even rule's replacement in progress would gain nothing.
+
+    These are the nodes that its ranks have tried in vain, and those that the job has recently found about
+    as slow, unless a worker is fast there. `nodes` has each rank's current node.
+    """
+    follow_ups = {follow_up.rank: follow_up for follow_up in follow_ups_in_progress(history)}
+    if not follow_ups:
+        return set()
+    excess = max(follow_up.slowdown for follow_up in follow_ups.values()) - 1
+    recent = (suspicion for suspicion in history.nodes if weight_of(suspicion, now) > AVOIDED_ABOVE)
+    useless = {suspicion.node for suspicion in recent if suspicion.slowdown - 1 > _USEFUL_SHARE * excess}
+    useless -= {nodes.get(record.rank) for record in history.ranks if not record.straggler}
+    for record in history.ranks:
+        if record.rank in follow_ups and len(record.places) > 1:
+            useless.update(record.places)
+    return useless - {follow_up.node for follow_up in follow_ups.values()}  # the only node, if it gets there
 
 
 def with_record(history: StragglerHistory, remediation: RemediationRecord) -> StragglerHistory:
@@ -151,7 +180,13 @@ def decayed_at(suspicions: Sequence[NodeSuspicion]) -> float:
 
 
 def with_suspicion(
-    history: StragglerHistory, node: str, now: float, weight: float = 1.0, evidence: str = ""
+    history: StragglerHistory,
+    node: str,
+    now: float,
+    weight: float = 1.0,
+    evidence: str = "",
+    *,
+    slowdown: float = 1.0,
 ) -> StragglerHistory:
     """Return the history with `weight`, which may be negative, added to a node's suspicion.
 
@@ -165,7 +200,7 @@ def with_suspicion(
     before = 0.0 if earlier is None else weight_of(earlier, now)
     after = before + weight
     if weight > 0:
-        by_node[node] = NodeSuspicion(node=node, weight=after, at=now, evidence=evidence)
+        by_node[node] = NodeSuspicion(node=node, weight=after, at=now, evidence=evidence, slowdown=slowdown)
     elif earlier is not None and after > AVOIDED_ABOVE:
         by_node[node] = structs.replace(earlier, weight=earlier.weight * after / before)
     ranked = _worst_first(by_node.values(), now)
@@ -213,7 +248,10 @@ def with_suspicions(
             for place in earlier.places:
                 history = with_suspicion(history, place, now, weight=-1.0)
         elif new_places:
-            history = with_suspicion(history, new_places[0], now, evidence=_evidence(verdicts[record.rank]))
+            verdict = verdicts[record.rank]
+            history = with_suspicion(
+                history, new_places[0], now, evidence=_evidence(verdict), slowdown=verdict.ratio or 1.0
+            )
         elif earlier.places == (nodes.get(record.rank),) and not record.places:
             # It has recovered on the same node.
             history = with_suspicion(history, earlier.places[0], now, weight=-1.0)

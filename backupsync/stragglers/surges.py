@@ -32,7 +32,7 @@ RETRY_SECONDS: Final = 60.0
 """The first backoff is short, because an autoscaler may just have added a node for the withdrawn pod."""
 MAX_RETRY_SECONDS: Final = 900.0
 """The backoff doubles up to this. A try costs only a pending pod, and a node may become free at any time."""
-UNTRIED_NODE: Final = "room on a node on which it has not been slow; free one, or add a node"
+UNTRIED_NODE: Final = "room on a node that has not been slow; free one, or add a node"
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
@@ -51,21 +51,26 @@ class _NewPods(NamedTuple):
 
 
 def check_surge(
-    spec: StragglerSpec, job: JobView, history: StragglerHistory, surge: RemediationRecord, now: float
+    spec: StragglerSpec,
+    job: JobView,
+    history: StragglerHistory,
+    surge: RemediationRecord,
+    now: float,
+    *,
+    slow_nodes: Collection[str],
 ) -> Outcome:
-    """Report the new pods that have taken over, and withdraw those that have run out of time."""
+    """Report the new pods that have taken over, and withdraw those that are overdue or on `slow_nodes`."""
     pods = _new_pods(job, surge)
     notices = [replaced_event(history, surge, pod) for pod in pods.training]
     if job.rule is StragglerRule.BREAK_EVEN:
         surge = _with_progress(surge, pods.starting, now)
         history, wait_notices = _note_wait(history, pods)
         notices += wait_notices
-    tried = tried_nodes(history, surge.attempts) if job.rule is StragglerRule.BREAK_EVEN else set()
-    useless = [pod for pod in pods.starting if pod.candidate and pod.node in tried and not job.silent]
+    useless = [pod for pod in pods.starting if pod.candidate and pod.node in slow_nodes and not job.silent]
     ending = useless or _overdue(spec, job, pods.starting, now - surge.at - surge.progressed_after)
     remedy = None
     if withdrawn := [pod for pod in ending if pod.candidate]:
-        remedy = _withdrawal(withdrawn, _describe_state(withdrawn[0], tried, now - surge.at))
+        remedy = _withdrawal(withdrawn, _describe_state(withdrawn[0], slow_nodes, now - surge.at))
         without_room = [pod.rank for pod in withdrawn if useless or not _has_room(job, pod)]
         message = remedy.reason
         if useless:
@@ -77,12 +82,6 @@ def check_surge(
     continuing = {pod.rank for pod in pods.starting if pod not in ending}
     history = structs.replace(history, under_way=surge.without(surge.attempts.keys() - continuing))
     return Outcome(history=history, notices=tuple(notices), remedy=remedy)
-
-
-def tried_nodes(history: StragglerHistory, ranks: Collection[int]) -> set[str]:
-    """Return the nodes on which these ranks have been slow, if a replacement has already failed to help."""
-    records = (record for record in history.ranks if record.rank in ranks and len(record.places) > 1)
-    return {node for record in records for node in record.places}
 
 
 def scheduled_limit(spec: StragglerSpec, start_seconds: float) -> float:
@@ -217,9 +216,9 @@ def _is_overdue(spec: StragglerSpec, job: JobView, pod: MemberView, waited_secon
     return waited_seconds >= pending_seconds
 
 
-def _describe_state(pod: MemberView, tried: Collection[str], seconds: float) -> str:
-    if pod.node in tried:
-        return f"was scheduled on {pod.node}, where that worker has already been slow"
+def _describe_state(pod: MemberView, slow_nodes: Collection[str], seconds: float) -> str:
+    if pod.node in slow_nodes:
+        return f"was scheduled on {pod.node}, which has already been slow"
     state = "is running but has delivered no gradient" if pod.ready else "has not started"
     return f"{state} after {seconds:.0f} s"
 

@@ -235,6 +235,8 @@ class NodeSuspicion(Struct, frozen=True, kw_only=True):
     """Unix time of the latest evidence, from which `weight` decays."""
     evidence: str = ""
     """A sentence that names the worker, its slowdown and the cause."""
+    slowdown: float = 1.0
+    """That worker's slowdown; 1 if it is unknown."""
 
 
 class ProgressMark(Struct, frozen=True, kw_only=True):

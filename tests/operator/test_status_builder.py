@@ -151,7 +151,7 @@ HISTORIES = some(
     ranks=st.lists(some(RankRecord, peers=TIME), max_size=3).map(tuple),
     steps=st.lists(STEPS, max_size=2).map(tuple),
     under_way=st.none() | STEPS,
-    nodes=st.lists(some(NodeSuspicion, weight=TIME, at=TIME), max_size=2).map(tuple),
+    nodes=st.lists(some(NodeSuspicion, weight=TIME, at=TIME, slowdown=TIME), max_size=2).map(tuple),
     baseline=TIME,
     break_even=some(
         BreakEvenHistory,

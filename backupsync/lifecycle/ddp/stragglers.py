@@ -30,7 +30,8 @@ from backupsync.spec import StragglerRule
 from backupsync.stragglers import Remediation
 from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
 from backupsync.stragglers.break_even_records import STANDS_OUT
-from backupsync.stragglers.surges import UNTRIED_NODE, follow_ups_in_progress, tried_nodes, waiting_for
+from backupsync.stragglers.remediation_history import useless_nodes
+from backupsync.stragglers.surges import UNTRIED_NODE, follow_ups_in_progress, waiting_for
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -138,8 +139,8 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
             cancel_replacement(draft, problem, has_failed=True)
     elif replacement.stage == "Stopping":
         _await_step(draft)
-    elif node := _tried_node(draft, replacement):
-        why = f"its new pod was scheduled on {node}, where it has already been slow"
+    elif node := _useless_node(draft, replacement):
+        why = f"its new pod was scheduled on {node}, which has already been slow"
         cancel_replacement(draft, why, waits_for=UNTRIED_NODE)
     else:
         _await_pods(draft, replacement)
@@ -165,11 +166,16 @@ def _why_pull_costs_too_much(draft: PlanBuilder, replacement: Replacement) -> st
     )
 
 
-def _tried_node(draft: PlanBuilder, replacement: Replacement) -> str:
+def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
     """Return the node of a new pod if moving there would gain nothing, or an empty string."""
-    tried = tried_nodes(draft.status.stragglers, replacement.ranks)
+    useless = useless_nodes(draft.status.stragglers, _current_nodes(draft), draft.now)
     pods = filter(None, (draft.replicas.get(pod.id) for pod in replacement.pods))
-    return next((pod.node for pod in pods if pod.node in tried), "")
+    return next((pod.node for pod in pods if pod.node in useless), "")
+
+
+def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
+    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    return {pod.id.rank: pod.node for pod in pods}
 
 
 def _needs_room_of_old_pod(draft: PlanBuilder, pod: MemberIntent) -> bool:
@@ -198,8 +204,7 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
     """
     if draft.now < replacement.since + draft.spec.stragglers.surge.pending_seconds:
         return replacement
-    old_pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
-    nodes = {pod.id.rank: pod.node for pod in old_pods if pod.node in replacement.nodes}
+    nodes = {rank: node for rank, node in _current_nodes(draft).items() if node in replacement.nodes}
     staying = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
     kept_nodes = {nodes.get(rank) for rank in staying}
     staying |= {rank for rank, node in nodes.items() if node in kept_nodes}

@@ -12,7 +12,7 @@ from slow_workers import message
 from backupsync import reasons
 from backupsync.lifecycle.types import Rejection, Start, StartTimer
 from backupsync.runtime.exit_codes import Exit
-from backupsync.stragglers import RankRecord, Samples, remaining_budget
+from backupsync.stragglers import NodeSuspicion, RankRecord, Samples, remaining_budget
 from backupsync.waiting.slow_workers import SlowWorker
 
 TICK_SECONDS = 20
@@ -399,3 +399,18 @@ def test_a_ddp_job_with_room_for_one_of_two_restarts_only_for_a_clearly_slower_w
     world = run_with_slow_nodes(SupervisedWorld(4, nodes=5).up(), {"n0": 1.2, "n1": slowdown}, 420)
     assert (world.node_of(0), world.node_of(1)) == ("n0", node)
     assert len(world.events("StragglerReplaced")) == len(world.events("WorkersRestarted")) == (node == "n4")
+
+
+@pytest.mark.parametrize(
+    ("node", "slowdown", "age", "moves"),
+    [("spare", 1.25, 0, False), ("spare", 1.15, 0, True), ("spare", 3, 7200, True), ("fast", 3, 0, True)],
+)
+def test_a_worker_does_not_move_to_a_node_that_is_known_to_be_about_as_slow(node, slowdown, age, moves):
+    world = Cluster({"fast": 2, "slow": 1})
+    world.slots[node] = 3
+    world.is_loading = True
+    suspicion = NodeSuspicion(node=node, weight=1, at=world.now - age, slowdown=slowdown)
+    history = structs.replace(world.status.stragglers, nodes=(suspicion,))
+    world.status = structs.replace(world.status, stragglers=history)
+    world.run(40).is_loading = False
+    assert ("slow" not in world.run(40).placement()) == moves
