@@ -184,7 +184,7 @@ SCENARIOS: Final = (
         "leak", "random slow steps, and one worker is 2 × slower until it restarts", _slow(GUMBEL, 2.0), True
     ),
     Scenario(
-        "slightly-slow", "one worker is 1.1 × slower, which is not worth a replacement", _slow(HEALTHY, 1.10)
+        "slightly-slow", "one worker is 1.1 × slower, which a backup worker hides", _slow(HEALTHY, 1.10)
     ),
     Scenario("pauses", "workers pause for garbage collection about every 500 steps", _pauses),
     Scenario("episodes", "workers are 1.5-3 × slower for 30 s to 10 min, then recover", _episodes),
