@@ -26,11 +26,19 @@ for step in range(65):
     length = step if rank == {compiling} and step in (10, 20) else 2
     model(torch.full((length, 1), 1.0 + rank)).sum().backward()
 """
+UNTIL_REPORTED = """
+from pathlib import Path
+for _ in range(600):
+    if any(" iterations:" in log.read_text() for log in Path().glob("*.log")):
+        break
+    time.sleep(0.05)
+"""
+"""An aggregator that is behind when the script ends prints only its summary."""
 
 
 def test_a_rank_with_a_slow_hook_is_named_with_the_line_of_the_hook(launch, tmp_path):
     (tmp_path / "logger.py").write_text("import time\ndef log(step): time.sleep(3 if step == 10 else 0)")
-    output = launch(LATE_RANKS.format(hooked=0, compiling=None))
+    output = launch(LATE_RANKS.format(hooked=0, compiling=None) + UNTIL_REPORTED)
     assert mentions(output, "waiting for rank 0", "in backward (logger.py, line 2)", "1 more hook")
     assert "waiting for rank 0" in output.partition("after 62 iterations:")[2].partition("65 iterations")[0]
     assert "remedy" not in output
