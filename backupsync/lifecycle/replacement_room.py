@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Final
 
 from backupsync import reasons
+from backupsync.lifecycle import structs
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import replace_worker
 from backupsync.lifecycle.node_drain import blocked_replica, refused_replicas
@@ -18,7 +19,7 @@ from backupsync.lifecycle.types import MemberIntent, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import StragglerRule
 from backupsync.stragglers.break_even_records import STANDS_OUT
-from backupsync.stragglers.surges import name_workers, waiting_for, with_retry
+from backupsync.stragglers.surges import name_workers, waiting_for, with_retry, with_room_wait
 
 ROOM_ON_ANOTHER_NODE: Final = "room on another node; free one, or add a node"
 OVER_QUOTA: Final = "the namespace already uses more than its quota"
@@ -52,6 +53,11 @@ def free_quota_for_replacements(draft: PlanBuilder) -> None:
     refusal = _quota_refusal(draft)
     if not refusal or _awaits_other_pod(draft):
         return
+    # A refused pod holds nothing, and a user who raises the quota should not wait for a long backoff.
+    history = draft.status.stragglers
+    if _candidates(draft):
+        wait = structs.replace(history.break_even.room_wait, backoff_seconds=0.0)
+        draft.update(stragglers=with_room_wait(history, wait))
     if draft.aggregator is None or draft.aggregator.phase != "Training":  # a slow worker may be evaluating
         return
     for candidate in _candidates(draft):

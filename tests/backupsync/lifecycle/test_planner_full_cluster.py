@@ -414,3 +414,8 @@ def test_a_worker_does_not_move_to_a_node_that_is_known_to_be_about_as_slow(node
     world.status = structs.replace(world.status, stragglers=history)
     world.run(40).is_loading = False
     assert ("slow" not in world.run(40).placement()) == moves
+
+
+def test_the_backoff_does_not_grow_while_a_quota_refuses_the_pod():
+    world = Cluster({"fast": 2, "slow": 1, "new": 1}, pod_quota=3).run(800)
+    assert ["again in 60 s" in event.message for event in world.events("SurgeCancelled")] == [True, True]
