@@ -117,3 +117,8 @@ def test_the_input_is_not_modified():
 def test_a_cluster_has_a_single_node_if_all_others_belong_to_the_control_plane(taints, single):
     nodes = {f"n{i}": {"spec": {"taints": [{"key": key} for key in keys]}} for i, keys in enumerate(taints)}
     assert is_single_node(nodes) == single
+
+
+def test_a_replacement_of_a_deleted_worker_prefers_another_suspected_node_to_its_old_one():
+    both, old = affinity_of(MemberIntent(rank=1, attempt=3, avoid=("n1", "n2")))["nodeAffinity"][PREFERRED]
+    assert (len(both["preference"]["matchFields"]), old["preference"]["matchFields"]) == (2, [OFF_N1])

@@ -86,6 +86,9 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     _avoid_suspected_nodes(context, replica.role, planned, spec)
     if replica.role == "worker":
         _avoid_shards_on(context, spec, suspected)
+        if len(suspected) > 1 and not planned.left:
+            # The first is the node that it has just left. If all are suspected, any other is still better.
+            spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected[:1])
     if replica.role == "shard":
         shards.place(context, spec, replica.rank)
     elif replica.role in ("worker", "chief") and context.status.nodes_without_gpu:
