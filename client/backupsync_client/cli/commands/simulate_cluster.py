@@ -37,7 +37,9 @@ Slots = Annotated[
 ]
 Quota = Annotated[
     int | None,
-    _option(min=1, metavar="PODS", help="Number of workers that a ResourceQuota allows. (default: no quota)"),
+    _option(
+        min=1, metavar="WORKERS", help="Number of workers that a ResourceQuota allows. (default: no quota)"
+    ),
 ]
 CompetingPods = Annotated[
     int | None,
@@ -130,10 +132,13 @@ def own_scenario(
     room = f"{format_count(len(cluster.nodes), 'node')} with {format_count(cluster.slots, 'slot')} each"
     if len(cluster.nodes) * cluster.slots < job.pods:
         raise BackupSyncError(
-            f"--nodes {options.nodes} gives {room}, too few for {size}; list more nodes, or raise --slots"
+            f"--nodes {options.nodes} gives {room}, too few for {size}; list a slowdown for each node, as in "
+            "1.4,5x1, or raise --slots"
         )
     if cluster.quota is not None and cluster.quota < job.pods:
         raise BackupSyncError(f"--quota {cluster.quota} is too low for {size}; pass at least {job.pods}")
+    if cluster.quota is not None:
+        room += f", under a quota of {format_count(cluster.quota, 'worker')}"
     return ClusterScenario("your-cluster", f"{size} on {room}; steps take {step_seconds:g} s", cluster, job)
 
 
