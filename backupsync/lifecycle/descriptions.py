@@ -34,6 +34,8 @@ STRAGGLER_EVENTS: Final = (
     reasons.STRAGGLER_RECOVERED,
     reasons.STRAGGLER_RESTARTED,
     reasons.STRAGGLER_SURGED,
+    reasons.REPLACEMENT_PENDING,
+    reasons.STRAGGLER_DELETED,
     reasons.STRAGGLER_DRY_RUN,
     reasons.STRAGGLER_REPLACED,
     reasons.SURGE_CANCELLED,
@@ -153,7 +155,7 @@ def _describe_desired(desired: Desired, shutdown_request: str) -> str:
         f"train with {desired.workers} workers and {desired.backup_workers} backup workers (ranks {ranks})"
     ]
     if taking_over := format_ranks(member.rank for member in desired.members if member.candidate):
-        parts.append(f"a replacement for worker {taking_over} is waiting to take over")
+        parts.append(f"a replacement for worker {taking_over} has been requested")
     if desired.chief:
         parts.append(f"send the mean gradient to chief attempt {desired.chief}")
     if desired.shards:

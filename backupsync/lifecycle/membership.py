@@ -188,7 +188,7 @@ def stop_unwanted(draft: PlanBuilder) -> None:
                 "list"
             )
         else:
-            reason = "the job was scaled down" if scaled_away else "a newer worker has replaced it"
+            reason = "the job was scaled down" if scaled_away else "a newer worker replaces it"
             # A frozen or disconnected worker would not react to SIGTERM.
             is_lost = (replica.id.rank, replica.id.attempt) in draft.lost
             draft.stop(replica, reason, 0.0 if is_lost else STOP_GRACE_SECONDS)

@@ -104,7 +104,10 @@ def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: str) -> str:
         return "another worker's new pod has come back to that node, so no other node seems to have room"
     covering = _dependable_ranks(draft) - _slower_ranks(draft, rank) - {rank}
     if len(covering) < draft.spec.aggregation.workers:
-        return "no backup worker is free to cover for it (see spec.aggregation.backupWorkers)"
+        return (
+            "no backup worker covers for it; one less in spec.aggregation.workers and one more in "
+            "backupWorkers would need no quota"
+        )
     return ""
 
 
