@@ -22,6 +22,7 @@ from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
+from backupsync.waiting.totals import Finding
 from backupsync_client.formatting import count
 from backupsync_client.relevance import Condition, current_breakdown, is_about_a_machine
 
@@ -278,6 +279,14 @@ def _replacement(job: JobFacts, member: Member, slow: SlowWorker | None) -> str:
     return f"nothing to do; it is replaced automatically {when}"
 
 
+def _unconfirmed_slowdown(job: JobFacts) -> Finding | None:
+    """Return a finding about a current worker whose slowdown has either just begun or ended by itself."""
+    breakdown = current_breakdown(job.progress.time_breakdown if job.progress else None, job.workers)
+    if breakdown is None or breakdown.slow_workers:
+        return None
+    return next((f for f in breakdown.findings if f.remedy and is_about_a_machine(f)), None)
+
+
 def _healthy(job: JobFacts) -> _Answer:
     ready = job.condition("Ready")
     why = ready.message if ready is not None else ""
@@ -289,6 +298,9 @@ def _healthy(job: JobFacts) -> _Answer:
         return _Answer(f"is training without {name_workers(absent)}", why, next_step)
     if job.progress is None or not job.progress.iteration:
         return _Answer("has not completed an iteration yet", why, _REMEDIES[reasons.JOINING])
+    if finding := _unconfirmed_slowdown(job):
+        next_step = "nothing to do unless it lasts; no worker is confirmed to be slow at present"
+        return _Answer("is training, but has lost time to a slow worker", finding.message, next_step)
     if job.condition("StragglersPresent", "False"):
         why += "; no slow worker was found"
     next_step = "nothing to do"

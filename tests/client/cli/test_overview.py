@@ -85,6 +85,14 @@ def test_a_slow_worker_has_its_gain_and_the_time_of_its_replacement():
     assert mentions(next_step, "nothing to do", "60 s", "4 min")
 
 
+def test_the_answer_does_not_deny_a_slowdown_that_is_not_confirmed():
+    how, why, next_step = answer(timeBreakdown=PAST)
+    assert "lost time" in how
+    assert FINDING["message"] in why
+    assert "nothing to do" in next_step
+    assert "normally" in answer(timeBreakdown=PAST, last_worker={"attempt": 2})[0]
+
+
 def test_no_replacement_is_promised_that_will_not_come():
     assert "set stragglers.mode" in answer(timeBreakdown=SLOW, mode="Observe")[2]
     refused = {"reason": f"it is slow{DECISION}a replacement waits for a node"}
