@@ -149,8 +149,8 @@ def _parse_lease(document: dict[str, Any]) -> Lease:
 
 def explain_job(connection: Connection, job: Job) -> list[str]:
     """Return all details as lines, the most informative first."""
-    lines, _ = _details(connection, job, list_leases(connection, job.namespace), everything=True)
-    return lines + [f"operator decision: {decision.text}" for decision in _decisions(job, lines)]
+    lines, events = _details(connection, job, list_leases(connection, job.namespace), everything=True)
+    return lines + [f"operator decision: {decision.text}" for decision in _decisions(job, lines, events)]
 
 
 def explain_with_overview(connection: Connection, job: Job, flags: str, *, everything: bool) -> list[str]:
@@ -158,7 +158,7 @@ def explain_with_overview(connection: Connection, job: Job, flags: str, *, every
     leases = list_leases(connection, job.namespace)
     lines, events = _details(connection, job, leases, everything=everything)
     if everything:
-        for decision in _decisions(job, lines):
+        for decision in _decisions(job, lines, events):
             at = f"{decision.time:%Y-%m-%d %H:%M:%S} UTC " if decision.time else ""
             lines.append(f"{at}operator decision: {decision.text}")
     answer = overview(facts_of(job, flags, events, operator_warning(job, leases, connection.now())))
@@ -226,13 +226,14 @@ def _current_events(job: Job, events: Sequence[Event]) -> list[Event]:
     return current
 
 
-def _decisions(job: Job, lines: Sequence[str]) -> list[Decision]:
+def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[Decision]:
     """Return the latest decisions that `lines` do not already give."""
-    messages = [line.partition(": ")[2] for line in lines]
+    shown = "\n".join(lines)
+    messages = tuple(event.message for event in events if event.message and event.message in shown)
     decisions = [
-        d
-        for d in job.decisions
-        if not any(line.endswith(d.text) for line in lines) and not _ends_with(d.text, messages)
+        decision
+        for decision in job.decisions
+        if not decision.text.endswith(messages) and not any(line.endswith(decision.text) for line in lines)
     ]
     return decisions[-_DECISIONS:]
 
@@ -245,11 +246,6 @@ def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
         return any("ErrImagePull: " in line for line in lines)
     about_image = event.message.startswith(("Error: ErrImagePull", "Error: ImagePullBackOff", _BACK_OFF))
     return about_image and any("ImagePull" in line for line in lines)
-
-
-def _ends_with(decision: str, messages: Sequence[str]) -> bool:
-    """Whether a decision only adds a prefix to an event's message, as in `Restart for worker 1: …`."""
-    return any(text and decision.endswith(f": {text}") for text in messages)
 
 
 def explain_status(
