@@ -87,8 +87,9 @@ def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: Fai
     limit = draft.spec.run_policy.backoff_limit
     if crashes > limit:
         reason, who = _OVER_LIMIT[id_.role]
+        how_often = "once" if crashes == 1 else f"{crashes} times"
         message = (
-            f"{who.format(id_.rank)} failed {crashes} times (spec.runPolicy.backoffLimit is {limit}); "
+            f"{who.format(id_.rank)} failed {how_often} (spec.runPolicy.backoffLimit is {limit}); "
             f"attempt {id_.attempt}{on_node(node_of(draft, id_))} {what}: {detail}"
         )
         draft.fail(reason, message)
