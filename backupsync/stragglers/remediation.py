@@ -422,7 +422,7 @@ def _build_remediation(ctx: Context, history: StragglerHistory, candidate: Candi
     avoid = avoided_nodes(ctx.job, history, member.node, ctx.now)
     if avoid and len(record.places) > 1:  # those are no longer suspected, but have been tried
         avoid = tuple(dict.fromkeys((member.node, *record.places, *avoid)))[:MAX_NODES]
-    where = f", avoiding {_list_nodes(avoid)}" if avoid else ""
+    where = _describe_avoided(avoid)
     why = ", because restarting it did not help" if record.restarted else ""
     if record.urgent and not candidate.facts:
         why = (
@@ -462,7 +462,7 @@ def _event(remedy: Remediation) -> Event:
     action = "it is restarted in place" if remedy.kind == "Restart" else "a replacement is requested"
     if remedy.others:
         action = f"replacements are requested for {name_workers((remedy.rank, *remedy.others))}"
-    where = f", avoiding {_list_nodes(remedy.avoid)}" if remedy.avoid else ""
+    where = _describe_avoided(remedy.avoid)
     return Event(kind="Normal", reason=reason, message=f"{remedy.facts}, so {action}{where}")
 
 
@@ -474,10 +474,16 @@ def _observed_event(candidate: Candidate) -> Event:
     return Event(kind="Normal", reason=_OBSERVED, message=message)
 
 
-def _list_nodes(nodes: Sequence[str]) -> str:
-    """List the first few nodes, to keep an event short."""
-    more = f" and {len(nodes) - NODES_LISTED} more" if len(nodes) > NODES_LISTED else ""
-    return ", ".join(nodes[:NODES_LISTED]) + more
+def _describe_avoided(nodes: Sequence[str]) -> str:
+    """List the first few nodes. Only the first is ruled out; a pod uses the others if no other has room."""
+    if not nodes:
+        return ""
+    text = f", avoiding {nodes[0]}"
+    if len(nodes) > 1:
+        text += f" and, if possible, {', '.join(nodes[1:NODES_LISTED])}"
+    if len(nodes) > NODES_LISTED:
+        text += f" and {len(nodes) - NODES_LISTED} more"
+    return text
 
 
 def _was_reported(history: StragglerHistory, rank: int, reason: str) -> bool:

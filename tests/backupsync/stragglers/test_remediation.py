@@ -102,7 +102,7 @@ def test_a_message_lists_only_a_few_of_many_nodes():
     job.close(2)
     assert len(job.steps[0].avoid) == 16
     assert job.steps[0].avoid[0] == "node-a"
-    assert "node-a, node-0, node-1 and 13 more" in job.steps[0].reason
+    assert "node-a and, if possible, node-0, node-1 and 13 more" in job.steps[0].reason
 
 
 def test_suspicion_of_a_node_halves_and_is_gone():
