@@ -29,7 +29,8 @@ from backupsync_client.relevance import Condition, current_breakdown, is_about_a
 _LONGEST_CAUSE: Final = 234
 """With its label, a cause fills at most three rows of 80 columns. `--all` has the whole message."""
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
-_COMMAND: Final = re.compile(r"(backupsync [a-z-]+) NAME")
+_JOB_NAME: Final = re.compile(r"(backupsync [a-z-]+ )?\bNAME\b")
+"""The placeholder in a remedy. In one of our commands, the job's flags follow it."""
 _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.QUEUED: "wait; the job starts when its queue admits it",
     reasons.UNSCHEDULABLE: "it starts once its pods fit; add or free nodes, or correct its requests, "
@@ -94,11 +95,13 @@ class _Answer(NamedTuple):
 def overview(job: JobFacts) -> list[str]:
     """Return three lines about the job's most urgent matter."""
     answer = _ended(job) or _inactive(job) or _blocked(job) or _at_risk(job) or _slow(job) or _healthy(job)
-    next_step = _COMMAND.sub(lambda command: f"{command[1]} {job.name} {job.flags}", answer.next_step)
+    next_step = _JOB_NAME.sub(
+        lambda match: f"{match[1]}{job.name} {job.flags}" if match[1] else job.name, answer.next_step
+    )
     lines = (
         f"{job.name} {answer.how}{_position(job)}",
         f"why:  {truncate_middle(_one_line(answer.why), _LONGEST_CAUSE)}",
-        f"next: {_one_line(next_step).replace('NAME', job.name)}",
+        f"next: {_one_line(next_step)}",
     )
     return [printable(line) for line in lines]
 

@@ -10,6 +10,7 @@ from backupsync.reasons import groups
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.cluster_status import render_job
+from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cluster.explain import facts_of
 from backupsync_client.cluster.types import job_of
 from backupsync_client.overview import overview
@@ -130,6 +131,13 @@ def test_a_crash_shows_its_error_and_its_log():
     assert mentions(why, "worker 2", "KeyError")
     assert len(why) <= 3 * 80
     assert "`backupsync logs first-job -n team --rank 2`" in next_step
+
+
+def test_a_suggested_command_finds_a_job_in_another_state_directory(tmp_path):
+    backend = LocalBackend(tmp_path / "NAME of mine")
+    succeeded = job(("Succeeded", "True", "Completed", ""), state="Succeeded")
+    next_step = overview(facts_of(succeeded, backend.flags))[2]
+    assert f"`backupsync get-model first-job --state-dir '{backend.root}'`" in next_step
 
 
 @pytest.mark.parametrize(
