@@ -75,6 +75,8 @@ class SaveHooks(NamedTuple):
     writing: Callable[[], AbstractContextManager[None]] = nullcontext
     """Entered while a checkpoint or the model is written, which may take minutes."""
     trace: Path | None = None
+    keep_alive: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Like `writing`, but the iteration is still measured as an ordinary one."""
 
 
 def read_progress(directory: Checkpoints | None) -> Progress:
@@ -134,8 +136,12 @@ class Saver:
         self._is_outdated = True
 
     def busy(self) -> AbstractContextManager[None]:
-        """Return a context in which the aggregator counts as alive while it copies the job's state."""
+        """Return a context for copying the job's state, which is treated like writing a checkpoint."""
         return self._hooks.writing()
+
+    def keep_alive(self) -> AbstractContextManager[None]:
+        """Return a context in which the aggregator counts as alive, for work that every iteration does."""
+        return self._hooks.keep_alive()
 
     def verify(self) -> None:
         """Raise Fenced if a newer aggregator has taken over."""

@@ -194,7 +194,7 @@ class Service(ABC):
         self._shards = self._listen_for_shards(key, secret)
         self._mailbox = Mailbox(self._desired, wake.wake)
         trace = Path(launch.trace_file) if launch.trace_file else None
-        hooks = SaveHooks(self._progress, self._recorder.flush, self._writing, trace)
+        hooks = SaveHooks(self._progress, self._recorder.flush, self._writing, trace, self._mailbox.writing)
         checkpoint = self._spec.checkpoint
         self._saver = Saver(
             directory,

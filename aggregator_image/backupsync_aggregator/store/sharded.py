@@ -143,7 +143,7 @@ class ShardedStore(OptimizerStore):
         model.updates += 1
         model.buffers.fit(rescaled, lambda position: model.state.fetch(model.schema.trainable[position]))
         model.publish_buffers()
-        with self._saver.busy():
+        with self._saver.keep_alive():  # it may wait for a part to reach a new shard
             self._placement.after_update()
         return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
 
