@@ -22,6 +22,8 @@ settings.load_profile("fixed")
 # The lowest dependency versions are tested without the Kubernetes client, which needs newer ones.
 EXTRAS = {
     "operator": "kopf",
+    "backupsync/lifecycle/test_planner_node_failures.py": "kopf",
+    "backupsync/lifecycle/test_planner_quota.py": "kopf",
     "stores": "moto",
     "fakes": "aiohttp",
     "client/cluster": "kubernetes",
@@ -30,6 +32,11 @@ EXTRAS = {
 }
 MISSING = [folder for folder, module in EXTRAS.items() if find_spec(module) is None]
 collect_ignore = MISSING
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Old versions of Hypothesis cannot see the references that `gc.freeze()` hides, and warn by mistake."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -3,7 +3,10 @@
 from itertools import product, starmap
 from typing import Any, TypeVar
 
+import pytest
 from documents import Object, job_document
+
+pytest.importorskip("kopf", reason="needs the extra `operator`")
 
 from backupsync.kube import names
 from backupsync.kube.names import ROLE_LABEL

@@ -3,6 +3,7 @@
 Its model has batch normalization inside activation checkpointing, whose tensor names have since changed.
 """
 
+import re
 import shutil
 from pathlib import Path
 
@@ -81,9 +82,10 @@ def test_a_job_resumes_with_current_names_and_the_buffers_of_a_worker(resumed):
     flat = FlatModel(model, "float32", 4096)
     job.state, new = migrate_names(resumed(), flat.schema, flat.initial()[0])
     assert new == ["1.1.running_mean", "1.1.running_var", "1.1.num_batches_tracked"]
-    averages = {name: value for name, value in stored().items() if name.startswith("average.")}
-    for name, view in zip(averages, job.state.average.views, strict=True):
-        assert torch.equal(averages[name], view)
+    saved = stored()
+    for entry, view in zip(job.state.schema.trainable, job.state.average.views, strict=True):
+        former_name = re.sub(f"^{re.escape(TODAY)}", FORMER, entry.name)
+        assert torch.equal(saved[f"average.{former_name}"], view)
     job.step([batch])
     plain = step_in_plain_pytorch(batch)
     assert job.model.keys() == plain.keys()

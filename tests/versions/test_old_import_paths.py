@@ -7,6 +7,7 @@ those that a page, an example or an `__all__` showed at 3e08917, da1a0e5f and c1
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,8 @@ FILES = sorted((Path(__file__).parent / "data").glob("names-*.txt"))
 LINES = [line.split() for file in FILES for line in file.read_text().splitlines()]
 FRAMEWORKS = ("lightning", "transformers")
 OFFERED = [line for line in LINES if not line[0].endswith(FRAMEWORKS)]
+if find_spec("kopf") is None:
+    OFFERED = [line for line in OFFERED if not line[0].startswith("backupsync_operator")]
 
 
 @pytest.mark.parametrize("package", sorted({module.partition(".")[0] for module, *_ in OFFERED}))
@@ -53,6 +56,7 @@ for package, names in zip(packages, before):
 
 
 def test_a_renamed_class_is_the_same_class():
+    pytest.importorskip("kopf")
     from backupsync_aggregator.hands import Hands, RoundHands
     from backupsync_operator.api import NoSuchObject, NotFound
 

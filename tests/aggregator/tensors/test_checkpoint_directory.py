@@ -84,6 +84,8 @@ def claimed(path: Path, keep: int = 3, epoch: int = 1) -> CheckpointDirectory:
 
 @pytest.mark.parametrize("training", JOBS.values(), ids=JOBS.keys())
 def test_ten_updates_equal_five_a_checkpoint_and_five_to_the_last_bit(toys, tmp_path, training):
+    if training is JOBS["classes"] and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this torch has no Muon")
     spec = toys.spec(**training)
     through, stopped = fresh(toys, spec), fresh(toys, spec)
     train(toys, through, 0, 10)

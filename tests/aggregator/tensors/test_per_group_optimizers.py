@@ -7,6 +7,8 @@ from torch import nn
 
 from backupsync_aggregator.tensors.optimizer_checks import group_problems, optimizer_problems
 
+pytestmark = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
+
 REST = {"match": ["*.bias"], "name": "AdamW", "lr": 0.003, "betas": [0.8, 0.9]}
 MUON = {"name": "Muon", "lr": 0.02, "weight_decay": 0.1}
 

@@ -125,6 +125,7 @@ def reference_rates(steps: int, make) -> list[float]:
     ],
     ids=lambda value: value["name"] if isinstance(value, dict) else "",
 )
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # torch 2.6's SequentialLR passes it itself
 def test_a_schedule_without_a_length_equals_that_of_an_equally_long_loop(schedule, make):
     expected = reference_rates(30, make)
     spec = job(schedule, iterations=30)

@@ -50,6 +50,7 @@ def test_a_sent_gradient_frees_its_memory(deep):
     assert push.finish().absent == ()
 
 
+@pytest.mark.skipif(torch.__version__ < "2.7", reason="autograd still holds the gradient during the hook")
 def test_a_gradient_with_its_own_chunks_is_sent_without_a_copy(deep, receiver):
     places, got = {}, receiver()
     for name, parameter in deep.named_parameters():
