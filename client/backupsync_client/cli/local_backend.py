@@ -39,7 +39,7 @@ from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.explain import explain_job, explain_with_overview
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
-from backupsync_client.local.state_directory import FINISHED, JobDirectory, state_dir_option, status_document
+from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options, status_document
 from backupsync_client.local.validation import validate_update
 
 
@@ -163,7 +163,7 @@ class LocalBackend(Struct, frozen=True):
     @property
     def flags(self) -> str:
         """The options that select this backend, for use in hints."""
-        return state_dir_option(self.root) or "--local"
+        return local_options(self.root)
 
     def job(self, name: str) -> JobDirectory:
         """Return a job's directory. Raises BackupSyncError if the job does not exist."""

@@ -15,7 +15,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.trace import read_trace
 from backupsync_client.local.events import Observer, Snapshot
 from backupsync_client.local.progress.summary import RunSummary
-from backupsync_client.local.state_directory import FINISHED, JobDirectory, state_dir_option
+from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options
 
 
 class Outputs:
@@ -108,7 +108,7 @@ class Outputs:
             report_path=self.report_path,
             logs=str(self._directory.logs),
             go_on=go_on,
-            place=state_dir_option(self._directory.root) or "--local",
+            place=local_options(self._directory.root),
         )
 
     def _write_report(self, source: Path) -> None:

@@ -107,6 +107,11 @@ def state_dir_option(root: Path) -> str:
     return "" if root == state_root() else f"--state-dir {shlex.quote(str(root))}"
 
 
+def local_options(root: Path) -> str:
+    """Return the options with which a command that also serves clusters finds the jobs in `root`."""
+    return f"--local {state_dir_option(root)}".rstrip()
+
+
 class JobDirectory:
     """The state folder of one job. Its documents are written atomically."""
 

@@ -1,14 +1,18 @@
 """`explain` begins with the answer, and `status` shows only what needs attention."""
 
+import shlex
+
 import pytest
 from message_facts import mentions
 from rich.console import Console
+from typer.testing import CliRunner
 
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.lifecycle.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
+from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import render_job
 from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cluster.explain import facts_of
@@ -137,7 +141,10 @@ def test_a_suggested_command_finds_a_job_in_another_state_directory(tmp_path):
     backend = LocalBackend(tmp_path / "NAME of mine")
     succeeded = job(("Succeeded", "True", "Completed", ""), state="Succeeded")
     next_step = overview(facts_of(succeeded, backend.flags))[2]
-    assert f"`backupsync get-model first-job --state-dir '{backend.root}'`" in next_step
+    assert f"`backupsync get-model first-job {backend.flags}`" in next_step
+    listed = CliRunner().invoke(app, ["list", *shlex.split(backend.flags)])
+    assert listed.exit_code == 0, listed.output
+    assert str(backend.root) in shlex.split(backend.flags)
 
 
 @pytest.mark.parametrize(

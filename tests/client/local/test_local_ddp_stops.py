@@ -187,7 +187,7 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
     assert ("a passing error" in previous, "checkpoint: True" in previous) == (True, False)
     (job.directory / "last-step").write_text("1")
     assert job.finish() == 0, job.explain()
-    assert f"logs {job.name} --state-dir {job.state} --all" in " ".join(job.output.split())
+    assert f"logs {job.name} --local --state-dir {job.state} --all" in " ".join(job.output.split())
     assert "worker 1 (attempt 2) exited with code 0" in job.call("events", job.name, "--local").stdout
     explanation = job.call("explain", job.name, "--local").stdout
     assert "worker 1: 1 crash; started 2 times" in explanation
