@@ -125,6 +125,15 @@ def train_more(job, count):
     job.wait_for_iteration(job.traced_iterations() + 1)
 
 
+def end_training(job):
+    """Name a last step that no rank has reached, as the ranks read that file at different moments."""
+    pause = job.directory / "pause-in-evaluation"
+    pause.touch()
+    job.wait((job.directory / "paused-in-evaluation").exists)
+    (job.directory / "last-step").write_text(str(len(steps(job)) + 1))
+    pause.unlink()
+
+
 def agents(job):
     """Return the running processes of the workers, by rank."""
     started = re.findall(r"worker (\d+) [^\n]*? as process (\d+)", job.home.events_file.read_text())
@@ -185,7 +194,7 @@ def test_after_an_exception_the_ranks_restart_inside_their_workers(job):
         assert ("checkpoint: True" in latest, "checkpoint: False" in latest) == (True, False)
     previous = job.call("logs", job.name, "--local", "--rank", "1", "--previous").stdout
     assert ("a passing error" in previous, "checkpoint: True" in previous) == (True, False)
-    (job.directory / "last-step").write_text("1")
+    end_training(job)
     assert job.finish() == 0, job.explain()
     assert f"logs {job.name} --local --state-dir {job.state} --all" in " ".join(job.output.split())
     assert "worker 1 (attempt 2) exited with code 0" in job.call("events", job.name, "--local").stdout
