@@ -102,5 +102,5 @@ def test_the_crash_of_a_script_names_drop_last(jobs):
     job = write(jobs("script"), {}, {"epochs": 1}, program=program, aggregation={"maxRequeues": 1})
     (job.directory / "loop.py").write_text(SCRIPT)
     assert job.run() == 0, job.explain()
-    assert len(job.lines(LeftOut)) == 1
-    assert mentions(job.explain(), "the program raised RuntimeError", "short", "loader.dropLast")
+    (left_out,) = job.lines(LeftOut)
+    assert mentions(left_out.error, "RuntimeError", "short last mini-batch", "loader.dropLast")
