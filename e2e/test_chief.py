@@ -11,7 +11,7 @@ from support.api import Object, name_of
 from support.chief import EXAMPLE, chief_manifest
 from support.cli import Cli
 from support.fault_injection import FaultInjector
-from support.job import Job, alive, attempt_of, uids
+from support.job import Job, alive, attempt_of, ending_without_error, uids
 from support.manifest import LONG, PROGRAMS, pod_template, prefer_node
 from support.namespace import Namespace
 from support.warning_events import LOST_CHIEF, LOST_NODE, LOST_SHARD
@@ -151,8 +151,9 @@ def test_a_suspended_job_resumes_with_another_n(ns: Namespace, cli: Cli) -> None
     job = training_job(ns, "suspended")
     before = job.iteration()
 
-    job.patch(runPolicy={"suspend": True})
-    job.wait(lambda: job.state == "Suspended" and not job.pods())
+    with ending_without_error(job):
+        job.patch(runPolicy={"suspend": True})
+        job.wait(lambda: job.state == "Suspended" and not job.pods())
     assert "checkpoint.pt" in cli("files", job.name).out
     job.patch(aggregation={"workers": 1}, runPolicy={"suspend": False})
 

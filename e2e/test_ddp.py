@@ -7,7 +7,7 @@ from backupsync_client.cluster import Client
 from support.cli import Cli
 from support.ddp import EXAMPLE, message_of, resumed_at, training_job
 from support.fault_injection import FaultInjector
-from support.job import alive, uids
+from support.job import alive, ending_without_error, uids
 from support.namespace import Namespace
 from support.stragglers import BACKUPS, REQUIRED, RULE, event_ranks, wait_until_healthy
 from support.warning_events import LOSSY_SUSPENSION, LOST_AGGREGATOR, LOST_WORKER, SLOW_WORKER
@@ -145,8 +145,9 @@ def test_a_job_changes_its_size_only_while_it_is_suspended(ns: Namespace, cli: C
     assert "process group" in cli("scale", job.name, "--workers", "2").err
     assert "out/checkpoint.pt" in cli("files", job.name).out
 
-    job.patch(runPolicy={"suspend": True})
-    job.wait(lambda: job.state == "Suspended" and not job.pods())
+    with ending_without_error(job):
+        job.patch(runPolicy={"suspend": True})
+        job.wait(lambda: job.state == "Suspended" and not job.pods())
     job.patch(aggregation={"workers": 2}, runPolicy={"suspend": False})
 
     assert resumed_at(job, attempt=2, total=3) >= 10

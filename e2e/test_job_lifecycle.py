@@ -1,12 +1,10 @@
 """The job lifecycle: deletion, live changes of N and b, suspension, and cleanup after completion."""
 
-import json
-
 import pytest
 
 from backupsync.trace import Resized
 from support.api import Object, name_of, path_of
-from support.job import Job, alive, rank_of, uids
+from support.job import Job, alive, ending_without_error, rank_of, uids
 from support.manifest import endless, job_manifest
 from support.namespace import Namespace
 from support.trace_invariants import check_rounds
@@ -77,16 +75,14 @@ def test_a_suspended_job_has_no_pods_and_resumes_from_its_checkpoint(ns: Namespa
     job = ns.start_durable("resting", program=slow, training=training, checkpoint={"everyIterations": 1000})
     job.wait_for_iteration(10)
     job.wait(lambda: job.status["workers"]["live"] == job.status["workers"]["desired"])
-    pods = {name_of(pod) for pod in job.pods()}
-    version = json.loads(ns.api.raw("GET", path_of("pod", ns.name)))["metadata"]["resourceVersion"]
 
-    job.patch(runPolicy={"suspend": True})
+    with ending_without_error(job):
+        job.patch(runPolicy={"suspend": True})
+        job.wait(lambda: job.state == "Suspended")
+        assert all(ended(pod) for pod in job.pods()), (
+            "a suspended job has freed its resources"
+        )
 
-    job.wait(lambda: job.state == "Suspended")
-    assert all(ended(pod) for pod in job.pods()), "its resources are free once it is reported as suspended"
-    job.wait(lambda: pods <= exit_codes_since(ns, version).keys())
-    codes = exit_codes_since(ns, version)
-    assert not any(codes[name] for name in pods), f"kubectl shows a pod as Error: {codes}"
     assert job.holds("Suspended")
     at = job.status["progress"]["iteration"]
     assert 10 <= at < 80
@@ -210,18 +206,6 @@ def test_the_retained_model_is_complete_and_a_new_job_of_the_same_name_does_not_
 def sizes(job: Job) -> list[tuple[int, int]]:
     """Return the successive values of N and b in the trace."""
     return [(line.required, line.backups) for line in read_traces(job)[1] if isinstance(line, Resized)]
-
-
-def exit_codes_since(ns: Namespace, version: str) -> dict[str, int]:
-    """Return the exit code of each pod that has ended since this resource version, also if it is gone."""
-    watch = f"{path_of('pod', ns.name)}?watch=true&resourceVersion={version}&timeoutSeconds=1"
-    codes = {}
-    for line in ns.api.kubectl("get", "--raw", watch).splitlines():
-        pod = json.loads(line)["object"]
-        for container in pod["status"].get("containerStatuses", ()):
-            if terminated := container["state"].get("terminated"):
-                codes[name_of(pod)] = terminated["exitCode"]
-    return codes
 
 
 def ended(pod: Object) -> bool:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from backupsync.errors import BackupSyncError
+from backupsync.runtime.clean_stop import container_exit_code
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import prepare_for_torch
 from backupsync.runtime.termination_message import write_termination_message
@@ -134,7 +135,7 @@ def _continue_as_child() -> None:
                 break
             if pid == child:
                 code = os.waitstatus_to_exitcode(status)
-                os._exit(128 - code if code < 0 else code)
+                os._exit(128 - code if code < 0 else container_exit_code(code))
 
 
 def refuse(role: str, error: BackupSyncError) -> NoReturn:

@@ -28,7 +28,7 @@ GUARANTEED_BYTES: Final = 12 * 1024 // 6
 STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
 """The message of a DDP worker that exits with RESTART, although nothing has terminated it."""
 SAVE_FAILED: Final = "the script may not have saved"
-"""Part of the message of a DDP worker whose script failed while it was being stopped."""
+"""Part of the message of a chief or a DDP worker whose script failed while it was being stopped."""
 LOST_PEER: Final = "lost its connection to another rank"
 """Ends that message if the script failed only for this reason."""
 PROGRAM_EXITED: Final = "the program exited with"
@@ -118,6 +118,11 @@ def parse_rank_failure(text: str) -> RankFailure | None:
     return RankFailure(int(match[1]), float(match[3]), match[2], text[match.end() :].strip())
 
 
+def message_path(environment: Mapping[str, str]) -> Path:
+    """Return the file from which the kubelet reads the termination message."""
+    return Path(environment.get(VARIABLE) or DEFAULT_PATH)
+
+
 def write_termination_message(
     text: str, environment: Mapping[str, str] = os.environ, *, limit: int = GUARANTEED_BYTES
 ) -> bool:
@@ -125,9 +130,8 @@ def write_termination_message(
 
     The file is never created: if it is missing, the process is not in a container.
     """
-    path = Path(environment.get(VARIABLE) or DEFAULT_PATH)
     try:
-        handle = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
+        handle = os.open(message_path(environment), os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
     except OSError:
         return False
     try:

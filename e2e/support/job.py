@@ -1,7 +1,8 @@
 """A test's handle on one BackupSyncJob: reading its status and pods, and waiting for changes."""
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -9,7 +10,7 @@ import msgspec
 from backupsync.control_api import AggregatorStatus
 from backupsync.kube import names
 from backupsync.lifecycle.types import Role
-from support.api import Api, ApiError, Object, Unavailable, name_of
+from support.api import Api, ApiError, Object, Unavailable, name_of, path_of
 from support.waiting import TIMEOUT, wait
 
 T = TypeVar("T")
@@ -260,3 +261,25 @@ def _line(pod: Object) -> str:
     why = [c for c in status.get("conditions", []) if c["status"] != "True"]
     going = " (deleted)" if "deletionTimestamp" in pod["metadata"] else ""
     return f"{name_of(pod)}{going} on {pod['spec'].get('nodeName')}: {status.get('phase')} {states} {why}"
+
+
+@contextmanager
+def ending_without_error(job: Job) -> Iterator[None]:
+    """Check that the job's current pods all end with exit code 0, also if they are gone after the block."""
+    pods = {name_of(pod) for pod in job.pods()}
+    version = json.loads(job.api.raw("GET", path_of("pod", job.namespace)))["metadata"]["resourceVersion"]
+    yield
+    job.wait(lambda: pods <= _exit_codes_since(job, version).keys())
+    codes = _exit_codes_since(job, version)
+    assert not any(codes[name] for name in pods), f"kubectl shows a pod as Error: {codes}"
+
+
+def _exit_codes_since(job: Job, version: str) -> dict[str, int]:
+    watch = f"{path_of('pod', job.namespace)}?watch=true&resourceVersion={version}&timeoutSeconds=1"
+    codes = {}
+    for line in job.api.kubectl("get", "--raw", watch).splitlines():
+        pod = json.loads(line)["object"]
+        for container in pod["status"].get("containerStatuses", ()):
+            if terminated := container["state"].get("terminated"):
+                codes[name_of(pod)] = terminated["exitCode"]
+    return codes

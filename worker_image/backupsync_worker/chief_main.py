@@ -14,6 +14,7 @@ from backupsync_lightning_hook.import_callbacks import after_import
 from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.termination_message import SAVE_FAILED, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync_worker.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.checks.missing_join import USE_DDP_MODE
@@ -164,6 +165,8 @@ def _run_until_asked_to_exit(script: Callable[[], None]) -> Exit | None:
             raise
         if not isinstance(error, SaveAndExit | SystemExit):
             _log.exception("the script raised an error while it was exiting")
+            if isinstance(current_training(), ChiefTraining):
+                write_termination_message(f"{SAVE_FAILED}: it raised {error!r:.500}")
     return _requested_exit_code()
 
 

@@ -23,7 +23,7 @@ from backupsync.launch_config import (
     to_environment,
 )
 from backupsync.lifecycle.types import ReplicaId, Role
-from backupsync.runtime import termination_message
+from backupsync.runtime import clean_stop, termination_message
 from backupsync.spec.pods import GPU_RESOURCES
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.training import OptimizerSpec, steps_elementwise
@@ -284,6 +284,12 @@ def _first_desired(context: JobContext) -> Desired:
 OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
+def _exits_zero_on_stop(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> bool:
+    """A sandboxed runtime may not pass on the termination message that tells a stop from success."""
+    decides_success = role == "chief" or (role == "worker" and context.job.spec.is_ddp)
+    return decides_success and not pod_spec.get("runtimeClassName")
+
+
 def complete_container(
     context: JobContext,
     role: Role,
@@ -307,6 +313,8 @@ def complete_container(
         result.pop(key, None)
     if path := container.get("terminationMessagePath"):
         variables = [*variables, {"name": termination_message.VARIABLE, "value": path}]
+    if _exits_zero_on_stop(context, role, pod_spec):
+        variables = [*variables, {"name": clean_stop.VARIABLE, "value": "1"}]
     result["env"] = _merged_environment(variables, container.get("env") or ())
     result["ports"] = _ports(context, role, container.get("ports") or [])
     result["volumeMounts"] = _mounts(context, role, container.get("volumeMounts") or [])

@@ -376,6 +376,12 @@ def test_a_worker_has_no_final_status():
 # ---- sidecars, init containers and logs
 
 
+def test_a_completed_pod_whose_script_was_only_stopped_has_not_succeeded():
+    stopped = terminated(0, message="the script was stopped before it had finished")
+    replica = replica_of(pod(stopped, phase="Succeeded"))
+    assert (replica.exit, replica.exit_code) == (ExitKind.ASKED, 75)
+
+
 def test_an_abort_of_an_older_image_is_no_segmentation_fault():
     assert replica_of(pod(terminated(139, message="Fatal Python error: Aborted\n"))).exit_code == 134
     assert replica_of(pod(terminated(139, message="Fatal Python error: Segmentation fault"))).exit_code == 139

@@ -42,6 +42,16 @@ def test_workers_meet_at_the_dns_name_of_worker_0_of_their_attempt():
     assert BackupSyncJob.model_validate(launch.manifest).spec.is_ddp
 
 
+@pytest.mark.parametrize(
+    ("replica", "pod_spec", "exits_zero"),
+    [(FIRST, {}, True), (FIRST, {"runtimeClassName": "kata"}, False), (AGGREGATOR, {}, False)],
+)
+def test_a_stopped_worker_exits_with_0_under_the_default_runtime(replica, pod_spec, exits_zero):
+    made = render(replica, with_ddp() | {"worker": {"template": {"spec": pod_spec}}})
+    variables = [variable["name"] for variable in container(made, replica.role)["env"]]
+    assert ("BACKUPSYNC_EXIT_ZERO_ON_STOP" in variables) == exits_zero
+
+
 def test_a_worker_has_shared_memory_and_time_to_save():
     made = render(SECOND, with_ddp() | {"runPolicy": {"suspendGraceSeconds": 200}})
     assert "/dev/shm" in [mount["mountPath"] for mount in container(made, "worker")["volumeMounts"]]
