@@ -9,6 +9,7 @@ from itertools import chain, count
 import torch
 
 from backupsync.optim.optimizer import sliceable
+from backupsync.runtime.malloc_tuning import release_freed_memory
 from backupsync.spec import JobSpec, ManifestError, Problem
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
@@ -135,6 +136,7 @@ class ShardedModel:
 
     def load(self, saved: SavedState) -> None:
         """Fill the shards and the buffers from a checkpoint. Raises CheckpointError."""
+        release_freed_memory()  # pieces that are converted from 16 bits would fragment the heap
         self.state.load(saved)
         self._set_buffers(
             {
