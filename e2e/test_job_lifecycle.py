@@ -79,9 +79,7 @@ def test_a_suspended_job_has_no_pods_and_resumes_from_its_checkpoint(ns: Namespa
     with ending_without_error(job):
         job.patch(runPolicy={"suspend": True})
         job.wait(lambda: job.state == "Suspended")
-        assert all(ended(pod) for pod in job.pods()), (
-            "a suspended job has freed its resources"
-        )
+        assert all(ended(pod) for pod in job.pods()), "a suspended job has freed its resources"
 
     assert job.holds("Suspended")
     at = job.status["progress"]["iteration"]

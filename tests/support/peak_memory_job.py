@@ -52,22 +52,27 @@ if __name__ == "__main__":
             time.sleep(0.02)
         optimizer.step()
 """
-WITH_THREADS = """
+AS_IN_PODS = """
 import runpy
 from backupsync_client.local import launch_config
 
 launch_config.aggregator_threads = lambda: {threads}
+shard_launch = launch_config.ShardLaunch
+launch_config.ShardLaunch = lambda **fields: shard_launch(**fields | dict(checkpoint_directory=None))
 runpy.run_module("backupsync_client.cli", run_name="__main__")
 """
 CHECKPOINT_ITERATIONS = 4
 STALL_SECONDS = 5
 
 
-def use_threads_of_pods(job: LocalJob, shards: int, training) -> None:
-    """Give each shard as many threads as its pod has. Local shards divide those of the aggregator."""
+def run_shards_as_in_pods(job: LocalJob, shards: int, training) -> None:
+    """Give each shard the threads of its pod, and send checkpoints through the aggregator.
+
+    Local shards would divide the aggregator's threads, and write their own files.
+    """
     command = job.command
     optimizer = OptimizerSpec(**training.get("optimizer", {"lr": 0.1}))
-    code = WITH_THREADS.format(threads=shards * shard_threads(optimizer, {}))
+    code = AS_IN_PODS.format(threads=shards * shard_threads(optimizer, {}))
     replacements = {"-m": "-c", "backupsync_client.cli": code}
     job.command = lambda *arguments: [replacements.get(word, word) for word in command(*arguments)]
 
@@ -78,7 +83,7 @@ def write_large_job(job: LocalJob, model, aggregation, training=None, checkpoint
     wire = {"transport": "Tcp", "timeoutSeconds": 120, **aggregation.get("wire", {})}
     aggregation = {"workers": 2, "backupWorkers": 1, **aggregation, "wire": wire}
     if shards := aggregation.get("shards"):
-        use_threads_of_pods(job, shards, training or {})
+        run_shards_as_in_pods(job, shards, training or {})
     if chief:
         job.write_with_chief("large.py", str(model["million"]), aggregation=aggregation)
         return

@@ -22,8 +22,8 @@ from backupsync_aggregator.checkpoints.file_sizes import optimizer_state_bytes
 from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide
 
-CPU_PROCESS_BYTES: Final = 256 * MEBIBYTE
-"""A process without a model: 172Mi with torch's CPU build, and room for its code and open files."""
+CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
+"""A process without a model: 172Mi with torch's CPU build, and room for the code that is in use."""
 GPU_PROCESS_BYTES: Final = 352 * MEBIBYTE
 """The same with a build for GPUs, which takes 332Mi."""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE

@@ -1,7 +1,6 @@
 """The memory that a job asks for is 0 to 25 % above its peak, including a checkpoint and a replacement."""
 
 import pytest
-import torch
 from peak_memory_job import (
     peak_mebibytes,
     stall_shards_while_the_chief_sends,
@@ -60,7 +59,4 @@ def test_the_values_are_at_most_a_quarter_above_the_peaks(job, case):
     assert job.status.memory_needs == needs
     assert peaks.keys() == needs.by_role.keys()
     for role, asked in needs.by_role.items():
-        assert peaks[role] <= asked
-        # Beside shards, an aggregator with torch's CPU build is so small that its fixed reserve dominates.
-        is_reserve = role == "aggregator" and needs.shards and not torch.version.cuda
-        assert is_reserve or asked <= 1.25 * peaks[role]
+        assert peaks[role] <= asked <= 1.25 * peaks[role]
