@@ -4,6 +4,7 @@ Local and cluster jobs are both reduced to `JobFacts`, so the same situation get
 """
 
 import re
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -28,6 +29,8 @@ from backupsync_client.relevance import Condition, current_breakdown, is_about_a
 
 _LONGEST_CAUSE: Final = 234
 """With its label, a cause fills at most three rows of 80 columns. `--all` has the whole message."""
+_NOTABLE_SHARE: Final = 0.1
+"""A cause that has cost a finished job less of its time is only listed, as runs vary by about that much."""
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 _JOB_NAME: Final = re.compile(r"(backupsync [a-z-]+ )?\bNAME\b")
 """The placeholder in a remedy. In one of our commands, the job's flags follow it."""
@@ -66,8 +69,8 @@ class JobFacts(Struct, frozen=True, kw_only=True):
     progress: TrainingMetrics | None = None
     iterations: int | None = None
     workers: Sequence[Member] = ()
-    warnings: Sequence[str] = ()
-    """The reasons of the warnings that do not stop training."""
+    warnings: Sequence[tuple[str, str]] = ()
+    """The reason and the message of each warning that does not stop training."""
     last_crash: str = ""
     """The message of the latest event about a crashed worker."""
     script_saves: bool = False
@@ -121,18 +124,25 @@ def _one_line(message: str) -> str:
     return f"{first.removesuffix('Traceback (most recent call last):').rstrip()} … {rest[-1].strip()}"
 
 
+def _remedy(reason: str) -> str:
+    remedy = _LINK.sub(r"\1", _REMEDIES.get(reason, "")).removesuffix(".")
+    return remedy[:1].lower() + remedy[1:] or "read `backupsync events NAME`"
+
+
 def _from_condition(how: str, condition: Condition) -> _Answer:
-    remedy = _LINK.sub(r"\1", _REMEDIES.get(condition.reason, "")).removesuffix(".")
-    remedy = remedy[:1].lower() + remedy[1:]
-    return _Answer(how, condition.message or condition.reason, remedy or "read `backupsync events NAME`")
+    return _Answer(how, condition.message or condition.reason, _remedy(condition.reason))
+
+
+def _from_warnings(how: str, job: JobFacts) -> _Answer:
+    """Describe the first warning. Its message begins with the fact, and is repeated in full further down."""
+    reason, message = job.warnings[0]
+    why = textwrap.shorten(message, _LONGEST_CAUSE, placeholder=" …")
+    return _Answer(f"{how}, with {format_count(len(job.warnings), 'warning')}", why, _remedy(reason))
 
 
 def _ended(job: JobFacts) -> _Answer | None:
     if succeeded := job.condition("Succeeded", "True"):
-        fetch = "fetch the model with `backupsync get-model NAME`"
-        if job.script_saves:
-            fetch = "nothing to do; the results are the files that its script has saved"
-        return _Answer("has succeeded", succeeded.message or "training is complete", fetch)
+        return _succeeded(job, succeeded)
     failed = job.condition("Failed", "True")
     if failed is None:
         return None
@@ -140,6 +150,28 @@ def _ended(job: JobFacts) -> _Answer | None:
     if failed.reason == reasons.BACKOFF_LIMIT_EXCEEDED:
         return answer._replace(next_step=f"{_fix_crash(job)}, then start the job with --resume")
     return answer
+
+
+def _succeeded(job: JobFacts, succeeded: Condition) -> _Answer:
+    results = "fetch the model with `backupsync get-model NAME`"
+    if job.script_saves:
+        results = "the results are the files that its script has saved"
+    if job.warnings:
+        next_step = f"{results}; check below whether a warning affects the model"
+        return _from_warnings("has succeeded", job)._replace(next_step=next_step)
+    if finding := _costliest_finding(job):
+        advice = f"; for the next run, {finding.remedy}" if finding.remedy else ""
+        return _Answer("has succeeded, but more slowly than it could", finding.message, results + advice)
+    next_step = f"nothing to do; {results}" if job.script_saves else results
+    return _Answer("has succeeded", succeeded.message or "training is complete", next_step)
+
+
+def _costliest_finding(job: JobFacts) -> Finding | None:
+    """Return the largest cause of lost time in a job that has ended, if it deserves the first lines."""
+    measured = job.progress.time_breakdown if job.progress else None
+    breakdown = current_breakdown(measured, job.workers, has_ended=True)
+    findings = breakdown.findings if breakdown else ()
+    return next((f for f in findings if f.ratio + f.hidden_ratio >= _NOTABLE_SHARE), None)
 
 
 def _fix_crash(job: JobFacts) -> str:
@@ -294,15 +326,16 @@ def _healthy(job: JobFacts) -> _Answer:
     ready = job.condition("Ready")
     why = ready.message if ready is not None else ""
     if job.warnings:
-        how = f"is training, with {format_count(len(job.warnings), 'warning')}"
-        return _Answer(how, ", ".join(job.warnings), "each warning below has its remedy")
+        return _from_warnings("is training", job)
     if absent := [worker.rank for worker in job.workers if worker.phase not in ("", "Running")]:
         next_step = "missing workers start by themselves; if they do not, read `backupsync events NAME`"
         return _Answer(f"is training without {name_workers(absent)}", why, next_step)
     if job.progress is None or not job.progress.iteration:
         return _Answer("has not completed an iteration yet", why, _REMEDIES[reasons.JOINING])
     if finding := _unconfirmed_slowdown(job):
-        next_step = "nothing to do unless it lasts; no worker is confirmed to be slow at present"
+        next_step = (
+            "nothing to do yet; if the slowdown lasts, this command says what a replacement would gain"
+        )
         return _Answer("is training, but has lost time to a slow worker", finding.message, next_step)
     if job.condition("StragglersPresent", "False"):
         why += "; no slow worker was found"

@@ -176,7 +176,7 @@ def facts_of(job: Job, flags: str, events: Sequence[Event] = (), warning: str = 
         progress=job.progress,
         iterations=job.progress.iterations if job.progress else None,
         workers=job.ranks,
-        warnings=[remark.reason for remark in job.remarks],
+        warnings=[(remark.reason, remark.message) for remark in job.remarks],
         last_crash=crashes[-1] if crashes else "",
         script_saves=job.ddp or job.chief is not None,
         is_enforced=job.stragglers.get("mode") == StragglerMode.ENFORCE,

@@ -29,6 +29,7 @@ NORMAL = [
     ("SlowShards", "False", "NoneSlow", "no shard delays iterations"),
     ("ShardsRedundant", "False", "CopiesOnOneNode", "both copies are on one node; " * 6),
 ]
+SUCCEEDED = ("Succeeded", "True", "Completed", "400 iterations")
 FINDING = {
     "cause": "compute",
     "ranks": [2],
@@ -40,7 +41,7 @@ PAST = {"findings": [FINDING]}
 SLOW = PAST | {"slowWorkers": [{"rank": 2, "slowdown": 9, "seconds": 100, "lostSeconds": 40}]}
 
 
-def job(*conditions, state="Running", mode="Enforce", last_worker=None, **progress):
+def job(*conditions, state="Running", mode="Enforce", last_worker=None, remarks=(), **progress):
     by_type = {
         c[0]: dict(zip(("type", "status", "reason", "message"), c, strict=True))
         for c in (*NORMAL, *conditions)
@@ -53,6 +54,7 @@ def job(*conditions, state="Running", mode="Enforce", last_worker=None, **progre
         "state": state,
         "conditions": [*by_type.values()],
         "ranks": ranks,
+        "remarks": list(remarks),
         "shards": [pod | {"index": index, "state": "Live"} for index in range(3)],
         "aggregator": {"epoch": 1, "pod": "first-job-aggregator-1", "ready": True, "node": "n1"},
         "progress": {"iteration": 212, "iterations": 400, "etaSeconds": 600} | metrics | progress,
@@ -96,6 +98,23 @@ def test_the_answer_does_not_deny_a_slowdown_that_is_not_confirmed():
     assert FINDING["message"] in why
     assert "nothing to do" in next_step
     assert "normally" in answer(timeBreakdown=PAST, last_worker={"attempt": 2})[0]
+
+
+@pytest.mark.parametrize(("conditions", "advice"), [((), "shuffle"), ((SUCCEEDED,), "get-model")])
+def test_a_warning_has_its_fact_and_a_next_step_in_the_answer(conditions, advice):
+    remark = {"reason": "MostPassesSkipped", "message": "worker 2 skipped 99% of its passes. " + "And " * 99}
+    how, why, next_step = answer(*conditions, remarks=[remark])
+    assert "1 warning" in how
+    assert mentions(why, "worker 2", "99%")
+    assert len(why) <= 3 * 80
+    assert advice in next_step
+
+
+@pytest.mark.parametrize(("ratio", "is_named"), [(0.09, False), (0.1, True)])
+def test_a_finished_job_names_what_has_cost_it_a_tenth_of_its_time(ratio, is_named):
+    _, why, next_step = answer(SUCCEEDED, timeBreakdown={"findings": [FINDING | {"ratio": ratio}]})
+    assert (FINDING["message"] in why) == is_named
+    assert "get-model" in next_step
 
 
 def test_no_replacement_is_promised_that_will_not_come():

@@ -73,7 +73,7 @@ def _facts_of(
         progress=progress,
         iterations=progress.iterations_total if progress else None,
         workers=[*workers.values()],
-        warnings=[remark.reason for remark in remarks],
+        warnings=[(remark.reason, remark.message) for remark in remarks],
         last_crash=crashes[-1] if crashes else "",
         script_saves=job.spec.script_owns_state,
         is_enforced=job.spec.stragglers.mode is StragglerMode.ENFORCE,
