@@ -121,7 +121,7 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
         """Return the account and the findings, for a terminal."""
         lines = [describe_shares(self.shares(restart_ratio))]
         for finding in self.scaled_findings(restart_ratio):
-            lines.append(f"{_percent(finding.ratio):>5} {finding.message}")
+            lines.append(f"{finding_percent(finding.ratio):>5} {finding.message}")
             if note := hidden_note(finding):
                 lines.append(f"      {note}")
             if finding.remedy:
@@ -273,8 +273,8 @@ def hidden_note(finding: Finding) -> str:
     if finding.hidden_ratio < _MIN_HIDDEN_SHARE and finding.hidden_ratio <= finding.ratio:
         return ""
     return (
-        f"another {_percent(finding.hidden_ratio)} of the job's capacity is lost behind a backup worker, a "
-        "skip or a smaller batch"
+        f"apart from the waiting, {finding_percent(finding.hidden_ratio)} of the job's capacity is lost, as "
+        "fewer examples are trained"
     )
 
 
@@ -291,7 +291,8 @@ def _rounded(worker: SlowWorker) -> SlowWorker:
     )
 
 
-def _percent(ratio: float) -> str:
+def finding_percent(ratio: float) -> str:
+    """Format a finding's share. It has been rounded, so that 0 does not mean none."""
     return f"{ratio:.0%}" if ratio >= 0.01 else "<1%"
 
 

@@ -19,7 +19,7 @@ from backupsync.report.comparison import disambiguate
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import AppliedRule, JobTime, Member
 from backupsync.waiting.time_shares import describe_shares
-from backupsync.waiting.totals import TimeBreakdown, hidden_note
+from backupsync.waiting.totals import TimeBreakdown, finding_percent, hidden_note
 from backupsync_client.formatting import (
     chief_wait,
     clock,
@@ -434,7 +434,9 @@ def render_job_time(
     table.add_column(overflow="fold", max_width=120)
     for finding in breakdown.scaled_findings(restart_ratio):
         table.add_row(
-            f"{finding.ratio:.0%}", Text(printable(finding.message)), style="yellow" if finding.ranks else ""
+            finding_percent(finding.ratio),
+            Text(printable(finding.message)),
+            style="yellow" if finding.ranks else "",
         )
         if note := hidden_note(finding):
             table.add_row("", Text(note))
