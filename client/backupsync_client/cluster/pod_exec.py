@@ -79,8 +79,9 @@ class CommandOutput(io.RawIOBase):
     def close(self) -> None:
         """Close the connection, which ends the command."""
         self._open = False
-        self._socket.close()
-        self._socket.shutdown()  # `close` leaves the socket open once the server has ended the connection
+        if hasattr(self, "_socket"):  # the finalizer also closes an object that could not connect
+            self._socket.close()
+            self._socket.shutdown()  # `close` leaves the socket open once the server has ended the connection
         super().close()
 
     def _receive(self) -> None:
