@@ -35,7 +35,9 @@ collect_ignore = MISSING
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Old versions of Hypothesis cannot see the references that `gc.freeze()` hides, and warn by mistake."""
+    """Ignore the warnings that only some rows of the version matrix get."""
+    config.addinivalue_line("filterwarnings", "ignore:Guards may run slower on Python 3.13.0")
+    # Old versions of Hypothesis cannot see the references that `gc.freeze()` hides.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 
