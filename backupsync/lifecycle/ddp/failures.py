@@ -72,12 +72,18 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
     has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
     replicas = current_attempts(draft).values() if has_started else ()
     succeeded = set(draft.status.group.succeeded)
-    succeeded.update(replica.id.rank for replica in replicas if replica.exit_code == Exit.SUCCESS)
+    succeeded.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
     succeeded.update(_lost_after_finishing(draft))
     update_group(draft, succeeded=tuple(sorted(succeeded)))
     if members and len(succeeded) == len(members):
         return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
     return None
+
+
+def _has_succeeded(replica: Replica) -> bool:
+    """A pod that is stopped also exits with 0, and the termination message that says so may be lost."""
+    was_stopped = bool(replica.pod) and (replica.stopping or replica.exit is ExitKind.DISRUPTED)
+    return replica.exit_code == Exit.SUCCESS and not was_stopped
 
 
 def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:

@@ -462,6 +462,18 @@ def test_losing_a_worker_whose_script_has_finished_changes_nothing(loss):
     assert outcome(world)[0] == "Completed"
 
 
+@pytest.mark.parametrize(("finished", "reason"), [(True, "Completed"), (False, "DdpWorkerLost")])
+def test_exit_code_0_of_deleted_pods_needs_the_aggregators_confirmation(finished, reason):
+    world = new_job().up()
+    for rank in range(3):
+        reports(world, rank, finished=finished)
+    world.reconcile()
+    for worker in map(world.worker, range(3)):
+        world.exit(worker, 0)
+        world.replicas[worker] = structs.replace(world.replicas[worker], stopping=True, pod="a-pod")
+    assert outcome(world)[0] == reason
+
+
 def test_a_script_that_returns_because_it_is_evicted_has_not_finished():
     world = new_job().up()
     world.evict(world.worker(1))
