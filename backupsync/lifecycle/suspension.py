@@ -17,6 +17,7 @@ from backupsync.lifecycle.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import JobStatus
 from backupsync.lifecycle.types.status import Halt
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.termination_message import SAVE_FAILED
 
 SUSPEND_REFUSED: Final = (
     "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
@@ -209,6 +210,9 @@ def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
         send_desired(draft)
     elif not draft.status.begun:
         finish_suspending(draft, "training had not started")
+    elif replica is not None and SAVE_FAILED in replica.message:
+        message = f"it had reached iteration {draft.iteration}, but {replica.message}"
+        finish_suspending(draft, message, lossless=False)
     elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
         message = (
             "the chief did not save and exit within spec.runPolicy.suspendGraceSeconds; the script's "

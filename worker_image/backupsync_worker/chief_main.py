@@ -163,7 +163,9 @@ def _run_until_asked_to_exit(script: Callable[[], None]) -> Exit | None:
     except BaseException as error:
         if _requested_exit_code() is None:
             raise
-        if not isinstance(error, SaveAndExit | SystemExit):
+        if isinstance(error, SystemExit) and isinstance(error.code, str):
+            _log.warning("the script exited with: %s", error.code)
+        elif not isinstance(error, SaveAndExit | SystemExit):
             _log.exception("the script raised an error while it was exiting")
             if isinstance(current_training(), ChiefTraining):
                 write_termination_message(f"{SAVE_FAILED}: it raised {error!r:.500}")

@@ -281,6 +281,18 @@ def test_a_suspension_waits_for_the_chief_and_resuming_loses_no_step(pods):
     assert "ChiefReplaced" not in world.announced()
 
 
+@BACKENDS
+def test_a_suspension_warns_if_the_chiefs_save_has_failed(pods):
+    world = training(pods)
+    world.policy["suspend"] = True
+    world.reconcile()
+    world.exit(world.chief, 75, "the script may not have saved: it raised OSError(28)")
+    world.settle()
+    (event,) = world.events("Suspended")
+    assert event.kind == "Warning"
+    assert mentions(event.message, "iteration 10", "OSError(28)")
+
+
 def test_without_an_aggregator_the_chief_gets_sigterm_and_the_whole_grace_period():
     world = training(suspendGraceSeconds=300)
     world.exit(world.epoch, 137)
