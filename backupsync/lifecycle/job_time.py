@@ -20,7 +20,7 @@ def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
     if now is not None:
         account = account.advanced(now)
     is_virtual = status.progress is not None and status.progress.virtual is not None
-    if is_virtual or not account.running_seconds:
+    if is_virtual or not (account.running_seconds or account.restart_seconds):
         return None
     waited_seconds = min(account.slow_worker_seconds, account.running_seconds)
     return JobTime(
@@ -42,6 +42,9 @@ def record_time(draft: PlanBuilder) -> None:
     rate = agg.rate if agg is not None and math.isfinite(agg.rate) else 0.0
     if was_unwatched and agg is not None:
         account = _with_missed_change(account, activity, agg.iteration, rate, draft.now)
+    downtime = draft.status.group.downtime
+    if downtime is not None and (account.activity, activity) == ("Training", "Restarting"):
+        account = _with_standstill(account.advanced(draft.now), draft.now - downtime.since)
     if activity == account.activity == "Uncounted":  # an idle job's status must not change
         draft.update(time=account)
         return
@@ -53,6 +56,16 @@ def record_time(draft: PlanBuilder) -> None:
             iteration=draft.iteration,
             rate=rate if activity == "Training" and rate > 0 else account.rate,
         )
+    )
+
+
+def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
+    """Count the last `seconds` before a restart as part of it, because the ranks had hung or failed."""
+    seconds = min(max(0.0, seconds), account.running_seconds)
+    return structs.replace(
+        account,
+        running_seconds=account.running_seconds - seconds,
+        restart_seconds=account.restart_seconds + seconds,
     )
 
 

@@ -84,8 +84,12 @@ def test_the_events_give_the_cause_the_node_and_the_time_without_training():
 
 def test_a_hang_gives_the_blocked_ranks_a_short_grace_period_and_counts_as_downtime():
     world = training_job(hangTimeoutSeconds=100)
+    world.now += 130
+    world.reconcile()
+    seconds = job_time(world.status).seconds
     hang(world)
     end_hang(world)
+    assert (job_time(world.status).seconds, job_time(world.status).restart_seconds) == (seconds, 100)
     assert (world.status.desired.group.grace_seconds, world.status.desired.group.may_start) == (5, False)
     assert world.condition("Ready").status == "False"
     assert world.status.group.downtime.since == world.now - 100
