@@ -73,8 +73,8 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     """In a DDP job, set while ranks have waited for a minute and far longer than an iteration takes, or while
     they wait for a silent worker."""
     standstill_note: str | None = None
-    """In a DDP job, each rank's line while no rank has moved for a minute, although none waits for another.
-    This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds` ignores it."""
+    """What the job waits for, after a minute without progress. In a DDP job, each rank's line, if none waits
+    for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds` ignores it."""
 
 
 class WorkerMetrics(Struct, frozen=True, kw_only=True):

@@ -12,11 +12,14 @@ from backupsync import reasons
 from backupsync.control_api import (
     CONTROL_VERSION,
     AggregatorStatus,
+    ChiefStatus,
     LiveSettings,
     MemberStatus,
     Phase,
     VirtualStatus,
 )
+from backupsync.ddp.hangs import HANG_SECONDS, MAY_BE_NORMAL
+from backupsync.formatting import format_duration
 from backupsync.launch_config import PodGracePeriods
 from backupsync.reasons import Remark
 from backupsync.run_warnings import RunContext, warnings_for
@@ -244,6 +247,8 @@ class StatusPublisher:
         phase, reason, message = self._phase(round_)
         remarks = self._remarks.now(round_, now, self.settings, over=executor.finished is not None)
         remarks += self._sources.scripts.startup_warnings(joined=bool(round_.members or self._sources.peers))
+        chief = self._sources.chief.status() if self._sources.chief else None
+        should_advance = phase == "Training" and not reason
         return AggregatorStatus(
             job=self._identity.name,
             uid=self._identity.uid,
@@ -278,7 +283,8 @@ class StatusPublisher:
             members=_with_earlier_counts(self._members(round_.members), recorder.counters),
             shards=self._sources.shards.statuses() if self._sources.shards else (),
             parts=self._sources.shards.part_statuses() if self._sources.shards else (),
-            chief=self._sources.chief.status() if self._sources.chief else None,
+            chief=chief,
+            standstill_note=standstill_note(recorder.pause_seconds(now), chief) if should_advance else None,
             refusals=self._sources.refusals.all(),
             left_out=recorder.counters.left_out,
             remarks=remarks,
@@ -325,6 +331,17 @@ class StatusPublisher:
                 )
             )
         return tuple(statuses)
+
+
+def standstill_note(pause_seconds: float, chief: ChiefStatus | None) -> str | None:
+    """Describe a long pause of a job that has all its replicas; None for a short one."""
+    if pause_seconds < HANG_SECONDS:
+        return None
+    cause = "the job waits for the workers' gradients"
+    if chief is not None and chief.busy_seconds:
+        place = f" ({chief.busy_at:.500})" if chief.busy_at else ""
+        cause = f"the workers wait for the chief{place}"
+    return f"no iteration has ended for {format_duration(pause_seconds)}: {cause}; {MAY_BE_NORMAL}"
 
 
 def _with_earlier_counts(

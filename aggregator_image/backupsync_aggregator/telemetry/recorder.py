@@ -226,6 +226,13 @@ class Recorder:
         overdue = max(0.0, idle - seconds / iterations)
         return iterations / max(seconds + overdue, 1e-9)
 
+    def pause_seconds(self, now: float) -> float:
+        """Return the time since the last iteration if that is far longer than usual, and otherwise 0."""
+        if len(self._times) < 2 or self.rate(now):
+            return 0.0
+        last_at, _ = self._times[-1]
+        return now - last_at
+
     def busy_p50(self, member: MemberId) -> float | None:
         """Return the median busy time of a worker's mini-batches that ran to the end."""
         busy = self.busy.get(member)

@@ -3369,8 +3369,8 @@ spec:
                         maxLength: 1024
                   standstillNote:
                     description: >-
-                      In a DDP job, each rank's line while no rank has moved for a minute, although none
-                      waits for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds`
+                      What the job waits for, after a minute without progress. In a DDP job, each rank's
+                      line, if none waits for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds`
                       ignores it.
                     type: string
                     maxLength: 1024

@@ -1,9 +1,11 @@
 """The gauges of the newest closed window, as a scrape sees them."""
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from backupsync.trace import Ended, Gradient, Iteration, Membership
 from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.status import standstill_note
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
@@ -129,6 +131,20 @@ def test_the_rate_of_a_job_that_has_ended_stays():
     assert recorder.rate(9.0) < recorder.rate(5.0) == 1.0  # while it runs, waiting counts
     recorder.write(Ended(at=5.0, iteration=5, outcome="Succeeded", reason="Completed"))
     assert recorder.rate(9.0) == recorder.rate(1e6) == 1.0
+
+
+@pytest.mark.parametrize(
+    ("step_seconds", "idle_seconds", "is_noted"),
+    [(1, 59, False), (1, 61, True), (100, 900, False), (100, 1100, True)],
+)
+def test_a_standstill_is_noted_after_a_minute_and_ten_iterations(step_seconds, idle_seconds, is_noted):
+    recorder, _ = recorded(0)
+    for i in range(3):
+        at = (i + 1) * step_seconds
+        recorder.write(
+            Iteration(at=at, iteration=i, required=1, accepted=1, live=1, seconds=step_seconds, examples=0)
+        )
+    assert bool(standstill_note(recorder.pause_seconds(at + idle_seconds), None)) == is_noted
 
 
 def test_recorded_lines_close_windows():
