@@ -211,7 +211,8 @@ def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
     elif not draft.status.begun:
         finish_suspending(draft, "training had not started")
     elif replica is not None and SAVE_FAILED in replica.message:
-        message = f"it had reached iteration {draft.iteration}, but {replica.message}"
+        failure = replica.message[replica.message.index(SAVE_FAILED) :].splitlines()[0]
+        message = f"it had reached iteration {draft.iteration}, but {failure}"
         finish_suspending(draft, message, lossless=False)
     elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
         message = (

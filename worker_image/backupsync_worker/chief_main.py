@@ -168,7 +168,9 @@ def _run_until_asked_to_exit(script: Callable[[], None]) -> Exit | None:
         elif not isinstance(error, SaveAndExit | SystemExit):
             _log.exception("the script raised an error while it was exiting")
             if isinstance(current_training(), ChiefTraining):
-                write_termination_message(f"{SAVE_FAILED}: it raised {error!r:.500}")
+                message = f"{SAVE_FAILED}: it raised {error!r:.500}"
+                _log.error("%s", message)  # a local job reads the end of the log
+                write_termination_message(message)
     return _requested_exit_code()
 
 
