@@ -273,8 +273,8 @@ def hidden_note(finding: Finding) -> str:
     if finding.hidden_ratio < _MIN_HIDDEN_SHARE and finding.hidden_ratio <= finding.ratio:
         return ""
     return (
-        f"apart from the waiting, {finding_percent(finding.hidden_ratio)} of the job's capacity is lost, as "
-        "fewer examples are trained"
+        f"apart from the waiting, {finding_percent(finding.hidden_ratio)} of the job's capacity is lost "
+        "behind a backup worker, a skip or a smaller batch"
     )
 
 

@@ -106,7 +106,7 @@ def test_a_worker_behind_a_backup_is_named_alike_in_the_summary_and_the_metrics(
     assert [(finding.cause, finding.ranks) for finding in breakdown.findings if finding.ranks] == [
         (cause, (1,))
     ]
-    assert any("capacity is lost" in line for line in breakdown.lines())
+    assert any("capacity is lost behind a backup worker" in line for line in breakdown.lines())
 
 
 def test_a_confirmed_worker_is_a_finding_however_little_it_costs():
