@@ -46,8 +46,8 @@ class MissingJoinCheck:
         self._script = Path()
         self._refusal = ""
         self._remedy = _REMEDY
-        self._timer = threading.Timer(_WARM_UP_SECONDS, self._check)
-        self._timer.daemon = True
+        self._timer: threading.Timer | None = None
+        """Created late, as Python 3.13.0 cannot start a thread that was created before a fork."""
         self._hook: RemovableHandle | None = None
         self._backward: Any = None
         self._patch = ExitStack()
@@ -69,7 +69,8 @@ class MissingJoinCheck:
 
     def stop(self) -> None:
         """Remove the hooks from torch."""
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
@@ -83,6 +84,8 @@ class MissingJoinCheck:
             raise ProgramError(self._refusal)
         self._calls += 1
         if self._calls == _CALLS_OF_A_LOOP:
+            self._timer = threading.Timer(_WARM_UP_SECONDS, self._check)
+            self._timer.daemon = True
             self._timer.start()
 
     def _check(self) -> None:
