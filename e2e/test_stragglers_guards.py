@@ -141,6 +141,10 @@ def operator_down(operator: Operator, faults: FaultInjector) -> Iterator[None]:
     finally:
         scale(1)
         operator.wait_until_ready()
+        # Helm refuses to change a field that another manager owns, and a later test sets the replicas.
+        managers = operator.deployment()["metadata"]["managedFields"]
+        others = [entry for entry in managers if entry["manager"] != "kubectl"]
+        operator.api.patch("deployment", NAMESPACE, deployment, {"metadata": {"managedFields": others}})
 
 
 def test_an_operator_killed_between_surge_and_delete_finishes_once(
