@@ -161,7 +161,9 @@ def _loops(frames: Iterable[FrameType]) -> list[tuple[FrameType, Loop]]:
 
 def _values(frame: FrameType, names: list[str]) -> list[Any]:
     """Return the values of a frame's variables, with None for any that is not a number or a string."""
-    values = map(frame.f_locals.get, names)
+    # Since Python 3.13, a module's `f_locals` has only the variables of a comprehension while that runs.
+    variables = frame.f_globals if frame.f_code.co_name == "<module>" else frame.f_locals
+    values = map(variables.get, names)
     return [value if isinstance(value, int | float | str) else None for value in values]
 
 
