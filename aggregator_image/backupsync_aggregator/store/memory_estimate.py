@@ -28,6 +28,8 @@ GPU_PROCESS_BYTES: Final = 352 * MEBIBYTE
 """The same with a build for GPUs, which takes 332Mi."""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE
 """The pieces that are in flight to or from shards. The aggregator both receives and sends that much."""
+PIECEWISE_STEP_BYTES: Final = 32 * MEBIBYTE
+"""A reserve for a shard that steps in pieces on several threads, whose peak varies from run to run."""
 OBJECT_STORE_BYTES: Final = 192 * MEBIBYTE
 """The store's client library, and up to 150Mi of an upload."""
 FRAGMENTATION: Final = 1.05
@@ -106,10 +108,12 @@ def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_sha
     partition = divide(spec, schema, shards, allow_empty=True)
     parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
     shard = _shard_peak(spec, parts, mirrors_per_shard)
+    steps_in_pieces = not spec.has_chief and steps_elementwise(spec.central_optimizer)
+    step_reserve = PIECEWISE_STEP_BYTES if steps_in_pieces else 0
     directions = 1 if spec.has_chief else 2  # the peak already includes all that it sends for a chief
     return MemoryNeeds(
         aggregator_mebibytes=_with_process(spec, aggregator, directions * TRANSFER_BUFFER_BYTES),
-        shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES),
+        shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES + step_reserve),
         shards=shards,
         is_tiny=max(aggregator, shard) <= TINY_BYTES,
     )
