@@ -208,8 +208,9 @@ class PlanBuilder:
             return False
         if replica is not None and replica.phase == "Exited" and replica.exit_code == Exit.SUCCESS:
             return True
-        ended = progress is not None and progress.phase in ("Suspended", "Succeeded", "Failed")
-        return ended and self.has_responded
+        if progress is None or progress.reason == TERMINATED:
+            return False
+        return progress.phase in ("Suspended", "Succeeded", "Failed") and self.has_responded
 
     @property
     def has_responded(self) -> bool:

@@ -526,6 +526,16 @@ def test_shards_under_any_fault(make_world, pods):
     run(make_world, pods=pods, machine=ShardedMachine, count=25)
 
 
+def test_an_aggregator_that_falls_silent_while_it_hands_over_has_dismissed_nobody(make_world):
+    machine = type("Machine", (ShardedMachine,), {"make_world": staticmethod(make_world), "pods": True})()
+    machine.begin(restart_first=False, up=True, limit=3, unfreeze=False, shared=True)
+    machine.the_aggregators_node_gives_notice(room=1, steps=4)
+    machine.aggregator_stops_responding(silent=True)
+    machine.worker_exits(code=0, pick=0)
+    machine.reconcile(set(), 0.0)
+    assert not any(member.dismissed for member in machine.world.status.members)
+
+
 @pytest.mark.hypothesis
 def test_shards_that_follow_workers_under_any_fault():
     run(PooledWorld, pods=True, machine=FailoverMachine, count=15)
