@@ -26,8 +26,9 @@ BATCH = 8
 RANKS = 2
 EPOCHS = 3
 ACCUMULATION = 2
-SECONDS = 0.006
-"""For one example on the slow rank."""
+SECONDS = (0.003, 0.015)
+"""For one example, by rank. Without a sleep, a step is so short that a busy CPU multiplies its time, and the
+balancer keeps the batches equal because of that noise."""
 
 
 def recipe(heading, **names):
@@ -52,7 +53,7 @@ class Run:
         self.model = model
         self.sizes = []
         self.start = self.weights()
-        layer.register_forward_pre_hook(partial(self.on_forward, SECONDS * dist.get_rank() * slow))
+        layer.register_forward_pre_hook(partial(self.on_forward, SECONDS[dist.get_rank()] * slow))
 
     def on_forward(self, seconds, layer, inputs):
         if layer.training:
