@@ -1,6 +1,7 @@
 """Starts and completes iterations, and handles suspension and the end of the data."""
 
 from backupsync import reasons
+from backupsync.formatting import format_count
 from backupsync.trace import Resized
 from backupsync_aggregator.round import adaptive_wait, batch_sizes, evaluation_scheduler
 from backupsync_aggregator.round.assignment import requeue_late
@@ -187,7 +188,7 @@ def _end_completed(state: State) -> None:
         return
     summary = f"{state.iteration} iterations, {state.examples} examples"
     if training.epochs is not None:
-        summary = f"{training.epochs} epochs: {summary}"
+        summary = f"{format_count(training.epochs, 'epoch')}: {summary}"
     end(state, "Succeeded", reasons.COMPLETED, summary)
 
 
