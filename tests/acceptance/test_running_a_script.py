@@ -32,7 +32,7 @@ def test_a_script_gets_its_arguments_and_can_be_run_again(tmp_path, monkeypatch,
     summary = call("run", "--workers", "1", "my_train.py", "--workers", "9")
     assert capfd.readouterr().out == "arguments ['--workers', '9']\n"
     assert "my-train  Succeeded  after 5 iterations" in summary
-    assert "time spent waiting for the chief" in summary and "examples/s" not in summary
+    assert "of an iteration, counted as computing" in summary and "examples/s" not in summary
     (tmp_path / "my_train.py").write_text(SCRIPT + "# edited\n")
     again = call("run", "--quiet", "my_train.py", "--help")
     assert mentions(again, "new run", "succeeded")

@@ -166,7 +166,7 @@ def _metrics(report: Report) -> RenderableType:
         text.append("   examples/s ", "dim").append(f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}")
     if report.chief_seconds and (share := report.chief_share) is not None:
         text.append("\nchief step ", "dim").append(f"p50 {seconds(report.chief_seconds.p50)}")
-        text.append("   time spent waiting for the chief ", "dim").append(f"{share:.0%}")
+        text.append(f"   {share:.0%}").append(" of an iteration, counted as computing", "dim")
     return Group(final, text) if result.metrics or result.missing else Group(text)
 
 
