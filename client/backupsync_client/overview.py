@@ -179,7 +179,11 @@ def _fix_crash(job: JobFacts) -> str:
     logs = f"--rank {worst.rank}" if worst is not None and worst.crashes_total else "--all"
     if job.state != "Failed" and logs != "--all":
         logs += " -p"
-    return f"fix the error (see `backupsync logs NAME {logs}`)"
+    hint = f"see `backupsync logs NAME {logs}`"
+    crashed = sum(worker.crashes > 0 for worker in job.workers)
+    if crashed > 1:  # the latest crash may be another worker's
+        hint = f"{crashed} workers have crashed; for one of them, {hint}"
+    return f"fix the error ({hint})"
 
 
 def _inactive(job: JobFacts) -> _Answer | None:

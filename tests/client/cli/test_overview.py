@@ -4,9 +4,11 @@ import shlex
 
 import pytest
 from message_facts import mentions
+from msgspec import structs
 from rich.console import Console
 from typer.testing import CliRunner
 
+from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.lifecycle.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
@@ -154,6 +156,18 @@ def test_a_crash_shows_its_error_and_its_log():
     assert mentions(why, "worker 2", "KeyError")
     assert len(why) <= 3 * 80
     assert "`backupsync logs first-job -n team --rank 2`" in next_step
+
+
+@pytest.mark.parametrize(("crashes", "says_so"), [((0, 0, 3), False), ((2, 0, 3), True)])
+def test_a_crash_loop_says_if_the_suggested_log_is_one_of_several(crashes, says_so):
+    facts = facts_of(job(("CrashLooping", "True", reasons.WORKERS_CRASH, "worker 0 crashed")), "-n team")
+    workers = [
+        structs.replace(worker, crashes=count, crashes_total=count)
+        for worker, count in zip(facts.workers, crashes, strict=True)
+    ]
+    next_step = overview(structs.replace(facts, workers=workers))[2]
+    assert "--rank 2 -p" in next_step
+    assert ("2 workers have crashed" in next_step) == says_so
 
 
 def test_a_suggested_command_finds_a_job_in_another_state_directory(tmp_path):
