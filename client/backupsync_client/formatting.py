@@ -19,6 +19,9 @@ _MIN_SHOWN_SECONDS = 1.0
 """`clock` would show a shorter time as 0:00."""
 _MAX_METRICS = 8
 """Maximum number of metrics in a line."""
+_WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
+"""A word with the spaces before it. A command in backticks is one word, so that it can be copied."""
+_CONTINUATION = " " * len("next: ")
 
 
 def seconds(value: float | None) -> str:
@@ -155,3 +158,16 @@ def with_option(arguments: str, option: str) -> str:
     """Add an option to the arguments of `run` or `submit`: before a script, which would receive it."""
     script = re.search(r"\.py'?( |$)| -m ", arguments)
     return f"{option} {arguments}" if script else f"{arguments} {option}"
+
+
+def wrap_lines(text: str, width: int) -> Iterator[str]:
+    """Break long lines between words, and indent their continuations."""
+    for line in text.splitlines():
+        row = ""
+        for word in _WORD.findall(line):
+            if row and len(row + word) > width:
+                yield row
+                row = _CONTINUATION + word.lstrip()
+            else:
+                row += word
+        yield row

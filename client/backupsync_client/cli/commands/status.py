@@ -1,5 +1,7 @@
 """Commands that show the status of jobs: `status`, `list`, `events` and `explain`."""
 
+import shutil
+import sys
 from typing import Annotated
 
 import typer
@@ -8,6 +10,7 @@ from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.backend_selection import with_backend
 from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_result
+from backupsync_client.formatting import wrap_lines
 
 
 @with_backend
@@ -62,5 +65,8 @@ def explain(
     """
     if output is Output.JSON:
         print_result(jobs.explain(job), output)
-    else:
-        typer.echo("\n".join(jobs.describe(job, everything=everything)))
+        return
+    text = "\n".join(jobs.describe(job, everything=everything))
+    if sys.stdout.isatty():  # in a pipe, `head -3` gets the whole answer
+        text = "\n".join(wrap_lines(text, shutil.get_terminal_size().columns))
+    typer.echo(text)
