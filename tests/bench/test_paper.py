@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +15,8 @@ import numpy as np
 import pytest
 
 from backupsync.report import EvaluationPoint
+
+needs_gymnasium = pytest.mark.skipif(not find_spec("gymnasium"), reason="the extra `models` is not installed")
 
 
 def test_the_interval_uses_students_t(bench):
@@ -73,6 +76,7 @@ def test_a_ratio_of_times_has_a_verdict_and_an_interval(bench, ours, text):
     assert f"{ratio.verdict(1, 0.1)}: {ratio:.2f}" == text
 
 
+@needs_gymnasium
 def test_publishing_replaces_an_experiments_table_and_nothing_else(bench, tmp_path):
     main = bench("paper.__main__")
     for page in main.PAGES:
@@ -90,6 +94,7 @@ def test_publishing_replaces_an_experiments_table_and_nothing_else(bench, tmp_pa
 
 
 @pytest.mark.slow
+@needs_gymnasium
 def test_batched_runs_equal_real_runs_in_virtual_time(bench, tmp_path):
     models = bench("paper.sync_vs_async")
     modes = (
@@ -106,6 +111,7 @@ def test_batched_runs_equal_real_runs_in_virtual_time(bench, tmp_path):
 
 
 @pytest.mark.slow
+@needs_gymnasium
 def test_batched_rollouts_equal_those_of_the_ppo_example(bench, monkeypatch):
     import torch
 
@@ -129,6 +135,7 @@ def test_batched_rollouts_equal_those_of_the_ppo_example(bench, monkeypatch):
 
 
 @pytest.mark.slow
+@needs_gymnasium
 def test_an_adaptive_rate_gains_more_from_32_workers_than_a_linear_or_an_unchanged_one(tmp_path):
     command = [sys.executable, "-m", "paper", "--quick", "--figures=rates", "--seeds=2", f"--out={tmp_path}"]
     subprocess.run(command, cwd=Path(__file__).parents[2] / "bench", check=True)

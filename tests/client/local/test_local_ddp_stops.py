@@ -11,6 +11,7 @@ import yaml
 from documents import job_document
 from message_facts import mentions
 from tools import ROOT
+from torch_features import needs_fsdp2_on_cpu
 
 from support.recipes import with_recipe
 
@@ -231,7 +232,9 @@ def test_an_eviction_and_ctrl_c_cost_a_plain_loop_no_step(job):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "processes"), [("ddp", 2), ("fsdp", 1), ("manual", 1)])
+@pytest.mark.parametrize(
+    ("kind", "processes"), [("ddp", 2), pytest.param("fsdp", 1, marks=needs_fsdp2_on_cpu), ("manual", 1)]
+)
 def test_that_holds_with_accumulation_however_the_gradients_are_exchanged(job, kind, processes):
     start(job, program("stopped_loop.py"), "--kind", kind, "--micro-batches", "2", processes=processes)
     evict_and_stop(job, ranks=2 * processes)

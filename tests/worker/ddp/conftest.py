@@ -2,12 +2,14 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from textwrap import dedent
 
 import pytest
 from suites import TESTS
+from torch_features import RECORDS_GLOO
 
 LAUNCHER = """
 import atexit, gc, json, os, sys, torch, torch._dynamo, torch.distributed.fsdp
@@ -71,6 +73,8 @@ def launch(launcher, tmp_path):
         codes = json.loads(launcher.stdout.readline())
         output = "".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
         assert codes == [0] * len(ranks), output
+        if not RECORDS_GLOO:  # any pause of a few seconds then causes this warning
+            return re.sub(r"backupsync: warning: torch's flight recorder has no records.*\n", "", output)
         return output
 
     return run

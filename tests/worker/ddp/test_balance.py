@@ -15,6 +15,7 @@ from torch.utils.data import (
     RandomSampler,
     WeightedRandomSampler,
 )
+from torch_features import needs_fsdp2_on_cpu
 
 from backupsync.ddp import balance
 from backupsync.errors import BackupSyncError
@@ -46,7 +47,10 @@ def test_changing_sizes_train_as_one_process(found, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["Accumulation", "FetchesAhead", "SlowLoaderProcess", "Fsdp2"])
+@pytest.mark.parametrize(
+    "name",
+    ["Accumulation", "FetchesAhead", "SlowLoaderProcess", pytest.param("Fsdp2", marks=needs_fsdp2_on_cpu)],
+)
 def test_more_scripts_train_as_one_process(tmp_path, name):
     balance_cases.check(balance_cases.run(tmp_path, "gloo", [name])[name])
 

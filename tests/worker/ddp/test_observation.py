@@ -10,6 +10,7 @@ import script_cases
 import torch
 from message_facts import mentions
 from pipeline_script import two_stages
+from torch_features import needs_fsdp2_on_cpu, needs_gloo_records
 from waiting import until
 
 from backupsync_worker.ddp.launch import agent_link
@@ -47,7 +48,9 @@ def loop(wrap="", optimizer=SGD, step="optimizer.step()", before=""):
 @pytest.mark.parametrize(
     "script",
     [
-        loop("fully_shard(model, mesh=dist.init_device_mesh('cpu', (2,)))"),
+        pytest.param(
+            loop("fully_shard(model, mesh=dist.init_device_mesh('cpu', (2,)))"), marks=needs_fsdp2_on_cpu
+        ),
         loop("model = FullyShardedDataParallel(model, device_id=torch.device('cpu'))"),
         loop(step=REDUCE + "optimizer.step()"),
         loop(optimizer="None", step=REDUCE + "[one.data.sub_(one.grad) for one in model.parameters()]"),
@@ -121,6 +124,7 @@ def test_a_ddp_model_after_other_training_gets_an_aggregator_of_its_own(launch):
     assert output.count("iterations in") == 1
 
 
+@needs_gloo_records
 @pytest.mark.parametrize("recorder", ["2000", "0"])
 def test_a_waiting_rank_knows_its_collective_and_the_missing_one_its_loader(launch_case, recorder):
     output = launch_case(script_cases.one_rank_is_stuck_in_its_loader, TORCH_FR_BUFFER_SIZE=recorder)

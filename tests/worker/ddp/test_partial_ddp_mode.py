@@ -4,6 +4,7 @@ import socket
 
 import pytest
 from message_facts import mentions
+from torch_features import needs_fsdp2_on_cpu
 
 pytestmark = pytest.mark.integration
 
@@ -94,7 +95,12 @@ def test_ranks_agree_although_they_have_sent_and_computed_different_things(launc
     [
         ("", "", "independent copies"),
         ("", "dist.all_reduce(model.weight.grad)", "manual all-reduce"),
-        ("torch.distributed.fsdp.fully_shard(model, mesh=dist.init_device_mesh('cpu', (2,)))", "", "FSDP"),
+        pytest.param(
+            "torch.distributed.fsdp.fully_shard(model, mesh=dist.init_device_mesh('cpu', (2,)))",
+            "",
+            "FSDP",
+            marks=needs_fsdp2_on_cpu,
+        ),
     ],
 )
 def test_a_script_without_ddp_is_told_once_while_it_runs(launch, wrapping, exchange, kind):
