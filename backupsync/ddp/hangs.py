@@ -92,6 +92,8 @@ class HangDetector:
         """The last time at which the ranks stood still, but none was waiting."""
         self._missing: list[int] = []
         """The ranks that the others wait for in the current standstill."""
+        self._waiting: set[int] = set()
+        """The ranks that were last seen waiting. Without the flight recorder, they name no collective."""
         self._has_trained = False
         self._batches_differ_since: int | None = None
 
@@ -113,7 +115,8 @@ class HangDetector:
             state.progress = beat.progress
             self.on_progress()
         # While a rank is missing, only a timeout can end the wait of another, which is then not to blame.
-        was_waiting = state.position is not None and bool(state.position.collective)
+        was_in_collective = state.position is not None and bool(state.position.collective)
+        was_waiting = was_in_collective or rank in self._waiting
         if not (self._missing and was_waiting):
             state.position = beat.position
 
@@ -166,6 +169,7 @@ class HangDetector:
             return None
         positions = self._positions()
         waiting = waiting_ranks(positions)
+        self._waiting = set(waiting)
         has_absent_ranks = len(self._exited().union(positions)) < len(self._ranks)
         if not waiting and has_absent_ranks:
             # Without the flight recorder, nothing shows that a rank waits for one that does not answer.

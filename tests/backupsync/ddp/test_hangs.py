@@ -132,6 +132,14 @@ def test_a_pause_of_the_aggregator_counts_two_seconds_or_half_of_the_timeout(tim
     assert detector.silent_workers() == {1: timeout}
 
 
+@pytest.mark.parametrize("after_timeout", [None, Position(recorded=False)], ids=["moves", "has no group"])
+def test_without_the_flight_recorder_a_hang_outlasts_the_timeout_of_the_waiting_rank(after_timeout):
+    job = Job(2)
+    job.run(15, [unrecorded(9), unrecorded(8)])
+    hang = job.run(1, [after_timeout, unrecorded(8)])
+    assert (hang.cause, hang.ranks) == ("Stuck", (1,))
+
+
 def test_the_report_of_a_large_job_is_bounded():
     stuck = [replace(BUSY, line=f"line {rank}", stack=f"in {rank}") for rank in range(20)]
     job = Job(21)
