@@ -115,7 +115,10 @@ def judge_crash_nodes(draft: PlanBuilder) -> None:
     members = {member.rank: member for member in draft.status.members if not member.candidate}
     for record in draft.status.crash_nodes:
         member = members.get(record.rank)
-        if not record.crashes or member is None or not _track_recovery(draft, record, member):
+        if member is None:
+            _store(draft, structs.replace(record, trained_since=None))
+            continue
+        if not record.crashes or not _track_recovery(draft, record, member):
             continue
         node = draft.replicas[member.id].node
         if node == record.node:

@@ -87,6 +87,16 @@ def test_the_pod_only_prefers_other_nodes_so_that_it_can_return():
     assert "required" not in str(affinity)
 
 
+def test_a_rank_without_a_worker_is_not_recovering():
+    world = job()
+    crash(world, "spare", rank=2)
+    train(world, seconds=1)
+    assert world.status.crash_nodes[0].trained_since is not None
+    world.aggregation["workers"] -= 1
+    world.reconcile()
+    assert world.status.crash_nodes[0].trained_since is None
+
+
 def test_an_added_worker_avoids_the_node():
     world = job()
     crash(world, "spare")
