@@ -1,6 +1,7 @@
 """Changes that a program makes to its model in `loss` have the same effect as in a plain PyTorch loop."""
 
 import copy
+import gc
 import itertools
 from collections.abc import Callable
 
@@ -8,6 +9,7 @@ import pytest
 import torch
 from one_process_job import Job, spec_of, train_in_plain_pytorch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 
 
 def points(seed: int, count: int = 4) -> Tensor:
@@ -205,3 +207,16 @@ def test_unfreezing_a_parameter_does_not_count_as_writing_it():
     for ticket, batch in enumerate(BATCHES):
         job.step([batch], ticket)
     assert {entry.role for entry in job.state.schema.entries} == {"trainable"}
+
+
+def test_an_earlier_model_can_be_collected_while_torch_runs_its_registration_hooks():
+    def collect_earlier_model(*_):
+        jobs.clear()
+        gc.collect()
+
+    jobs = [Job([head_and_body()], [unfreezing(2)], spec_of())]
+    with (
+        register_module_parameter_registration_hook(collect_earlier_model),
+        register_module_parameter_registration_hook(lambda *_: None),
+    ):
+        assert len(list(nn.Linear(2, 1).parameters())) == 2

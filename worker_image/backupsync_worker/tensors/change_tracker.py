@@ -7,7 +7,7 @@ initialization), and reshape buffers. Unless the aggregator is told, its next up
 import logging
 import weakref
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from typing import Final
 
@@ -39,6 +39,7 @@ _PERMANENT_AFTER_TICKETS: Final = 6
 """Tickets in a row after which freezing counts as permanent, not as alternating training as in a GAN."""
 
 _log = logging.getLogger(__name__)
+_trackers: Final[list[weakref.ref["ChangeTracker"]]] = []
 
 
 class ChangeTracker:
@@ -65,7 +66,8 @@ class ChangeTracker:
         self._modules = {id(module) for module in flat.model.modules()}
         self._registered = False
         """Whether a parameter, buffer or submodule was registered since the last check."""
-        _watch_registrations(self)
+        _trackers.append(weakref.ref(self, _trackers.remove))
+        _watch_registrations()
         self.on_schema_change: Callable[[Schema], None] = lambda _: None
         """Called with the new schema when a tensor's role or shape changes."""
         self.merge: Callable[[], None] = lambda: None
@@ -252,20 +254,22 @@ class ChangeTracker:
             raise ProgramError(f"parameter {path!r}: was replaced during training; modify it in place")
 
 
-def _watch_registrations(tracker: ChangeTracker) -> None:
-    """Flag `tracker` whenever one of its modules registers a parameter, buffer or submodule."""
-    reference = weakref.ref(tracker)
+def _on_registration(module: nn.Module, *_: object) -> None:
+    """Flag the trackers of a module that registers a parameter, buffer or submodule."""
+    for reference in tuple(_trackers):
+        if (tracker := reference()) is not None and id(module) in tracker._modules:
+            tracker._registered = True
 
-    def on_registration(module: nn.Module, *_: object) -> None:
-        if (live_tracker := reference()) is not None and id(module) in live_tracker._modules:
-            live_tracker._registered = True
 
+@cache
+def _watch_registrations() -> None:
+    """Add the hooks for good. A tracker's finalizer could remove one while torch iterates over them."""
     for register in (
         register_module_parameter_registration_hook,
         register_module_buffer_registration_hook,
         register_module_module_registration_hook,
     ):
-        weakref.finalize(tracker, Patch.MODEL_CHANGES.add_hook(register, on_registration).remove)
+        Patch.MODEL_CHANGES.add_hook(register, _on_registration)
 
 
 def _abbreviate(names: list[str]) -> str:
