@@ -6,6 +6,7 @@ list, the bit is set atomically, and every machine that shares the volume sees i
 
 import builtins
 import bz2
+import glob
 import io
 import os
 import re
@@ -83,6 +84,9 @@ def intercept(owner: ModuleType, name: str, hook: Function) -> None:
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         if original in functions:
             functions.add(intercepted)
+    globber = getattr(glob, "_StringGlobber", None)  # since Python 3.13, `Path.glob` keeps its own references
+    if getattr(globber, name, None) is original:
+        Patch.WORKER_FILES.replace(globber, name, intercepted)
 
 
 def intercept_open(hook: Function) -> None:
