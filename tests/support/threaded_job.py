@@ -29,7 +29,7 @@ from backupsync_client.local.aggregator_client import AggregatorClient, Unreacha
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.engine import Engine
 from backupsync_client.local.events import NullObserver, read_events
-from backupsync_client.local.forkserver import start_process
+from backupsync_client.local.forkserver import start_forkserver, start_process
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare, start
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.outputs import Outputs
@@ -91,6 +91,7 @@ class ThreadedJob(WatchedJob):
 
     def start(self, profile: Path | None = None, **options: Any) -> "ThreadedJob":
         # From this thread, which outlives the backend's: the forkserver ends with the thread that started it.
+        start_forkserver()
         assert torch_problems_in_fork(load_manifest(self.manifest)) == []
         injection = None if profile is None else load_profile(profile).model_dump(mode="json", by_alias=True)
         self.engine = ThreadedEngine(self, RunOptions(injection=injection, **options))
