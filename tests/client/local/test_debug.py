@@ -183,6 +183,7 @@ def test_an_error_in_a_short_mini_batch_ends_the_run_and_names_drop_last(job, me
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(sys.version_info[:3] == (3, 13, 0), reason="this pdb rejects the options of a module")
 def test_a_debugger_that_starts_the_module_has_breakpoints_and_a_post_mortem(visited, debug):
     job = visited({"crashes": True}, aggregation={"overlapForward": True})
     lines = (job.directory / "debugged_program.py").read_text().splitlines()
