@@ -84,6 +84,8 @@ def test_roles_that_change_clipping_and_the_best_model_are_the_same_with_shards(
 @pytest.mark.parametrize("optimizer", [MUON, ADAFACTOR], ids=["some whole tensors", "only whole tensors"])
 def test_a_checkpoint_resumes_with_any_number_of_shards(jobs, optimizer):
     """One job trains without shards throughout. The other goes from none to 3 and from there to 2."""
+    if optimizer is MUON and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this torch has no Muon")
     plain, moved = jobs("plain"), jobs("moved")
     settings = {"optimizer": optimizer, "aggregation": {"workers": 1}}
     assert write(plain, 1, iterations=12, **settings).run() == 0, plain.explain()

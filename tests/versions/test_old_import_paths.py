@@ -89,6 +89,8 @@ def test_a_client_module_is_the_same_module_under_both_paths():
     ],
 )
 def test_an_old_path_works_as_the_first_import_of_a_process(statement):
+    if "backupsync_operator" in statement:
+        pytest.importorskip("kopf")
     subprocess.run([sys.executable, "-c", statement], check=True)
 
 

@@ -46,6 +46,7 @@ torch.distributed.destroy_process_group()
 @pytest.mark.slow
 def test_the_trainer_learns_from_its_long_texts(tmp_path):
     """Their loss is 0.23 under plain DDP, and above 1 if they are skipped for being late."""
+    pytest.importorskip("transformers")
     (tmp_path / "train.py").write_text(SCRIPT)
     result = run(tmp_path, *TORCHRUN, "--nproc-per-node=3", "-m", "backupsync.ddp", "train.py")
     assert result.returncode == 0, result.stderr
