@@ -1,7 +1,6 @@
 """The memory that a job asks for is 0 to 25 % above its peak, including a checkpoint and a replacement."""
 
 import pytest
-import torch
 from peak_memory_job import (
     peak_mebibytes,
     stall_shards_while_the_chief_sends,
@@ -60,6 +59,4 @@ def test_the_values_are_at_most_a_quarter_above_the_peaks(job, case):
     assert job.status.memory_needs == needs
     assert peaks.keys() == needs.by_role.keys()
     for role, asked in needs.by_role.items():
-        assert peaks[role] <= asked
-        if torch.__version__ >= "2.14":  # older versions need less than those that the values are made for
-            assert asked <= 1.25 * peaks[role]
+        assert peaks[role] <= asked <= 1.25 * peaks[role]
