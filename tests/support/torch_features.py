@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-RECORDS_GLOO = torch.__version__ >= "2.8"
-"""Whether torch's flight recorder has the collectives of Gloo."""
+RECORDS_GLOO = hasattr(torch._C._distributed_c10d, "_dump_fr_trace") or torch.__version__ >= "2.13"
+"""Whether torch's flight recorder has the collectives of Gloo. A new torch must not skip those tests."""
 
 needs_fsdp2_on_cpu = pytest.mark.skipif(
     not hasattr(torch.cpu.Stream, "record_event"), reason="this torch runs FSDP2 only on GPUs"

@@ -73,7 +73,8 @@ def launch(launcher, tmp_path):
         codes = json.loads(launcher.stdout.readline())
         output = "".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
         assert codes == [0] * len(ranks), output
-        if not RECORDS_GLOO:  # any pause of a few seconds then causes this warning
+        tests_the_recorder = "TORCH_FR_BUFFER_SIZE" in variables
+        if not RECORDS_GLOO and not tests_the_recorder:  # any pause of a few seconds then causes this warning
             return re.sub(r"backupsync: warning: torch's flight recorder has no records.*\n", "", output)
         return output
 

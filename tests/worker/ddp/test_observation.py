@@ -124,8 +124,7 @@ def test_a_ddp_model_after_other_training_gets_an_aggregator_of_its_own(launch):
     assert output.count("iterations in") == 1
 
 
-@needs_gloo_records
-@pytest.mark.parametrize("recorder", ["2000", "0"])
+@pytest.mark.parametrize("recorder", [pytest.param("2000", marks=needs_gloo_records), "0"])
 def test_a_waiting_rank_knows_its_collective_and_the_missing_one_its_loader(launch_case, recorder):
     output = launch_case(script_cases.one_rank_is_stuck_in_its_loader, TORCH_FR_BUFFER_SIZE=recorder)
     assert "rank 1: True" in output
