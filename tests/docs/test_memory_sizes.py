@@ -3,7 +3,9 @@
 import re
 from pathlib import Path
 
+import pytest
 import torch
+from torch.torch_version import TorchVersion
 
 from backupsync.kube.template_validation import template_problems
 from backupsync.memory_needs import ContainerMemory, MemoryNeeds
@@ -23,8 +25,13 @@ def needs_of(job: BackupSyncJob, parameters: int, shards: int = 3, workers: int 
     return estimate_memory(with_shards(job, shards).spec, schema, workers)
 
 
+def set_torch_build(monkeypatch, version: str, cuda: str | None) -> None:
+    monkeypatch.setattr(torch, "__version__", TorchVersion(version))
+    monkeypatch.setattr(torch.version, "cuda", cuda)
+
+
 def test_the_complete_manifest_is_the_example_with_the_computed_memory(monkeypatch):
-    monkeypatch.setattr(torch.version, "cuda", "13.2")  # the larger build, to suit any image
+    set_torch_build(monkeypatch, "2.16.0", cuda="13.2")  # the largest build, to suit any image
     page = (ROOT / "docs" / "advanced" / "gpus.md").read_text(encoding="utf-8")
     (manifest,) = re.findall(r"```yaml\n(apiVersion.*?)```", page, re.DOTALL)
     job = parse_manifest(manifest)
@@ -51,3 +58,14 @@ def test_the_table_of_sizes(monkeypatch):
         )
         rows.append(f"| {million:,} M | " + " | ".join(f"{size / 1024:.1f}Gi" for size in sizes) + " |")
     assert re.findall(r"^\| [\d,]+ M .*", page, re.MULTILINE) == rows
+
+
+@pytest.mark.parametrize(("version", "mebibytes"), [("2.6.0", 80), ("2.7.0", 160), ("2.16.0", 160)])
+def test_what_a_cuda_build_adds(monkeypatch, version, mebibytes):
+    job = load_manifest(EXAMPLE)
+    set_torch_build(monkeypatch, version, cuda=None)
+    with_cpu_build = needs_of(job, DISTILGPT2_PARAMETERS).by_role
+    set_torch_build(monkeypatch, version, cuda="12.6")
+    with_cuda_build = needs_of(job, DISTILGPT2_PARAMETERS).by_role
+
+    assert with_cuda_build == {role: size + mebibytes for role, size in with_cpu_build.items()}

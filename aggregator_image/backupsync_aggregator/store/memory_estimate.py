@@ -26,6 +26,8 @@ CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
 """A process without a model: 172Mi with torch's CPU build, and room for the code that is in use."""
 GPU_PROCESS_BYTES: Final = 352 * MEBIBYTE
 """The same with a build for GPUs, which takes 332Mi."""
+OLDEST_GPU_PROCESS_BYTES: Final = 272 * MEBIBYTE
+"""The CUDA build of torch 2.6 takes 82Mi less than that of 2.16. Other versions get the larger value."""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE
 """The pieces that are in flight to or from shards. The aggregator both receives and sends that much."""
 PIECEWISE_STEP_BYTES: Final = 32 * MEBIBYTE
@@ -216,10 +218,15 @@ def _has_tmp_in_memory(spec: JobSpec, role: ServerRole) -> bool:
     )
 
 
+def _process_bytes() -> int:
+    if torch.version.cuda and torch.__version__.startswith("2.6."):
+        return OLDEST_GPU_PROCESS_BYTES
+    return GPU_PROCESS_BYTES if torch.version.cuda or torch.version.hip else CPU_PROCESS_BYTES
+
+
 def _with_process(spec: JobSpec, tensor_bytes: int, buffer_bytes: int = 0) -> int:
     """Return the mebibytes of a whole process. Nothing is measured, so every run gives the same value."""
-    process = GPU_PROCESS_BYTES if torch.version.cuda or torch.version.hip else CPU_PROCESS_BYTES
-    total = process + buffer_bytes + FRAGMENTATION * tensor_bytes
+    total = _process_bytes() + buffer_bytes + FRAGMENTATION * tensor_bytes
     if spec.addresses:
         total += OBJECT_STORE_BYTES
     return math.ceil(total / MEBIBYTE / _ROUNDING_MEBIBYTES) * _ROUNDING_MEBIBYTES
