@@ -17,6 +17,7 @@ from backupsync.errors import BackupSyncError, Refused
 from backupsync.launch_config import NODE_VARIABLE, ShardLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.malloc_tuning import trim_memory
 from backupsync.runtime.process import raise_open_file_limit
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.wire import shard_messages as shard
@@ -92,6 +93,8 @@ class Shard:
                 lambda: self._join(listener), self._check_stop, unlisted_seconds=self._wire.timeout_seconds
             )
             stack.callback(aggregator.close)
+            # The previous aggregator's state is free by now. Its holes may not fit the tensors of the next.
+            trim_memory()
             epoch = self._connector.epoch
             server = ShardServer(
                 ShardContext(
