@@ -7,6 +7,7 @@ import subprocess
 import sys
 from itertools import accumulate, islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -70,7 +71,8 @@ def test_a_parameter_server_draws_the_same_uneven_batches_as_ddp(script):
 )
 def test_loading_and_computing_grow_with_the_batch(script, bench, monkeypatch, name, examples, steps):
     pauses = []
-    monkeypatch.setattr(script.time, "sleep", pauses.append)
+    for module in (script, bench("programs.paced_model")):  # other threads keep the real time.sleep
+        monkeypatch.setattr(module, "time", SimpleNamespace(sleep=pauses.append))
     machine = script.Machine(script.Workload(64, 1.0, 64, [name], 1), 7)
     machine.pace_loading(0)
     inputs = script.pad([machine.dataset[index] for index in range(examples)])
