@@ -110,8 +110,7 @@ def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_sha
     partition = divide(spec, schema, shards, allow_empty=True)
     parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
     shard = _shard_peak(spec, parts, mirrors_per_shard)
-    steps_in_pieces = not spec.has_chief and steps_elementwise(spec.central_optimizer)
-    step_reserve = PIECEWISE_STEP_BYTES if steps_in_pieces else 0
+    step_reserve = _step_reserve(spec, parts)
     directions = 1 if spec.has_chief else 2  # the peak already includes all that it sends for a chief
     return MemoryNeeds(
         aggregator_mebibytes=_with_process(spec, aggregator, directions * TRANSFER_BUFFER_BYTES),
@@ -163,6 +162,16 @@ def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> i
     if is_store_url(spec.checkpoint.path) and _has_tmp_in_memory(spec, "shard"):
         peak += largest.state
     return peak
+
+
+def _step_reserve(spec: JobSpec, parts: list[_Sizes]) -> int:
+    if spec.has_chief or not steps_elementwise(spec.central_optimizer):
+        return 0
+    if spec.has_mirrors:
+        return PIECEWISE_STEP_BYTES
+    # The peak includes a checkpoint's copies, which are freed before the next step.
+    largest = max(parts, key=lambda part: part.served)
+    return max(0, PIECEWISE_STEP_BYTES - largest.checkpoint_copies)
 
 
 def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping[str, float]) -> _Sizes:
