@@ -5,7 +5,6 @@ here. BackupSync's own imports, however, must never find such a file.
 """
 
 import os
-import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -48,7 +47,6 @@ def prepend_import_path(directory: Path | str) -> None:
 
     Standard modules that torch needs stay loaded: shadowing them would also break plain PyTorch.
     """
-    random.Random(b"")  # since Python 3.13, the first seed of bytes imports a hash module
     program = str(resolve_links(directory))
     python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     given = [str(Path(place).absolute()) for place in python_path if place]

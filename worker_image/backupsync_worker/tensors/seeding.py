@@ -26,6 +26,9 @@ _to_json = functools.lru_cache(typed=True)(json.dumps)
 _scratch: list[np.random.MT19937] = []
 """Spare NumPy generators; creating one costs more than everything else here."""
 
+# Since Python 3.13, the first seed of bytes imports a module, which a file of the program could later shadow.
+random.Random(b"")
+
 
 def stream_seed(seed: int, *stream: Stream) -> int:
     """Return the 63-bit seed of one stream, derived from the job's seed with SHA-256."""
