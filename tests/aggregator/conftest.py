@@ -12,7 +12,7 @@ from backupsync.launch_config import AggregatorLaunch
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 
-from .running_aggregator import CHUNK, KEY, UID, RunningAggregator, desired, entries, manifest
+from .running_aggregator import CHUNK, KEY, UID, RunningAggregator, desired, desired_for, entries, manifest
 from .scripted_peer import ScriptedPeer
 
 
@@ -44,14 +44,15 @@ def start(tmp_path: Path) -> Iterator[Callable[..., RunningAggregator]]:
         changes: dict[str, Any] | None = None, state: Desired | None = None, **launch: Any
     ) -> RunningAggregator:
         number = len(running)
+        document = manifest(**(changes or {}))
         given = {
             "job": "quadratic",
             "uid": UID,
-            "manifest": manifest(**(changes or {})),
+            "manifest": document,
             "key_file": str(tmp_path / "key"),
             "endpoint": f"ipc://{tmp_path}/socket-{number}",
             "epoch": 1,
-            "desired": msgspec.to_builtins(state or desired()),
+            "desired": msgspec.to_builtins(state or desired_for(document)),
             "http_file": str(tmp_path / f"http-{number}.json"),
             "trace_file": str(tmp_path / "trace.jsonl"),
         } | launch

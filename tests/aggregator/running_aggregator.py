@@ -80,6 +80,15 @@ def desired(*members: Any, generation: int = 1, workers: int = 2, backups: int =
     )
 
 
+def desired_for(document: dict[str, Any]) -> Desired:
+    """Return the desired state of a new job. The aggregator takes N and b from it, not from the manifest."""
+    aggregation = document["spec"]["aggregation"]
+    workers = aggregation["workers"]
+    backups = aggregation["backupWorkers"]
+    members = [(rank, 1) for rank in range(workers + backups)]
+    return desired(*members, workers=workers, backups=backups)
+
+
 class RunningAggregator:
     """An aggregator in a thread of this process."""
 
