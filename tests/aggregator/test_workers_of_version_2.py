@@ -34,7 +34,11 @@ def test_workers_of_both_versions_train_one_model(mixed, tmp_path):
 @pytest.mark.parametrize("maps", [True, False])
 def test_a_program_that_may_read_its_model_gets_the_final_parameters(start, join, tmp_path, maps):
     out = tmp_path / "out"
-    aggregator = start({"training": {"iterations": 1}}, checkpoint_directory=str(out))
+    # With a backup worker, the job could end before the aggregator has read rank 1's commit.
+    no_backup = {"workers": 3, "backupWorkers": 0}
+    aggregator = start(
+        {"aggregation": no_backup, "training": {"iterations": 1}}, checkpoint_directory=str(out)
+    )
     peers = [join(aggregator, 0, maps=maps), join(aggregator, 1, maps=maps), join(aggregator, 2, protocol=2)]
     for peer, assign, returns in zip(peers, [p.assigned() for p in peers], (False, True, False), strict=True):
         peer.push(assign)
