@@ -7,6 +7,7 @@ from collections.abc import Generator
 from importlib.util import find_spec
 
 import pytest
+from fork_servers import fork_server  # noqa: F401 -- a fixture for every folder
 from hypothesis import Phase, settings
 
 # No deadlines: a busy machine would fail them. Every run draws the same examples, so a change is not blamed

@@ -7,23 +7,17 @@ import pytest
 from local_job import jobs_of
 from threaded_job import ThreadedJob, copy_programs
 
-from backupsync_client.local.forkserver import start_forkserver
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _data_imported() -> None:
-    """Start a forkserver that preloads the workers' data and torch.optim imports, unless one is running."""
-    start_forkserver(also=["sklearn.datasets", "torch._dynamo"])
-
 
 @pytest.fixture
-def jobs(tmp_path: Path) -> Iterator[Callable[[str], ThreadedJob]]:
+def jobs(tmp_path: Path, fork_server: None) -> Iterator[Callable[[str], ThreadedJob]]:
     with jobs_of(ThreadedJob, tmp_path) as make:
         yield make
 
 
 @pytest.fixture(scope="module")
-def module_jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], ThreadedJob]]:
+def module_jobs(
+    tmp_path_factory: pytest.TempPathFactory, fork_server: None
+) -> Iterator[Callable[[str], ThreadedJob]]:
     """Jobs shared by the tests of one module."""
     with jobs_of(ThreadedJob, tmp_path_factory.mktemp("jobs")) as make:
         yield make

@@ -145,7 +145,7 @@ def test_a_long_evaluation_is_neither_a_hang_nor_a_slow_worker(jobs):
 
 
 @pytest.mark.slow
-def test_ctrl_c_saves_and_the_same_command_resumes_in_the_same_directory(tmp_path, programs):
+def test_ctrl_c_saves_and_the_same_command_resumes_in_the_same_directory(tmp_path, fork_server, programs):
     with LocalJob(tmp_path, "interrupted") as job:
         programs(job.directory)
         write(job, relative=True, workers=1).start()

@@ -10,7 +10,7 @@ from backupsync.trace import Ended, Resumed
 
 
 @pytest.fixture
-def job(tmp_path):
+def job(tmp_path, fork_server):
     with LocalJob(tmp_path, "interrupted") as made:
         yield made
 

@@ -1,9 +1,9 @@
 """Real jobs whose shards are killed, frozen and terminated train what they train undisturbed."""
 
 import signal
-import subprocess
 import sys
 
+import forked_python
 import pytest
 import torch
 
@@ -99,5 +99,5 @@ def test_with_a_chief_the_model_is_that_of_plain_python(jobs, lost):
         job.wait_for_more(3)
     (job.directory / "finish").touch()
     assert job.finish() == 0, job.explain()
-    subprocess.run([sys.executable, script, job.directory, "4", str(job.iteration)], check=True)
+    forked_python.run([sys.executable, script, job.directory, "4", str(job.iteration)], check=True)
     torch.testing.assert_close(*(torch.load(job.directory / f"model-{size}.pt") for size in (2, 4)))

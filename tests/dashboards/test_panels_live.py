@@ -40,7 +40,7 @@ class Live:
 
 
 @pytest.fixture(scope="module")
-def live(tmp_path_factory):
+def live(tmp_path_factory, fork_server):
     place = tmp_path_factory.mktemp("live")
     job = LocalJob(place, "live").write(
         program={"entrypoint": "tiny:Tiny", "args": {"step_seconds": 0.02}},

@@ -8,8 +8,6 @@ import local_job
 import pytest
 from threaded_job import ThreadedJob
 
-from backupsync_client.local.forkserver import start_forkserver
-
 
 @pytest.fixture
 def mock_cuda():
@@ -24,10 +22,8 @@ def two_gpus():
 
 
 @pytest.fixture
-def jobs(tmp_path, monkeypatch, race_log):
-    """A factory of local jobs, by name. Their processes are forked from one server."""
-    monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL would report each Trainer to the Hub
-    start_forkserver(also=["sklearn.datasets", "torch._dynamo"])
+def jobs(tmp_path, monkeypatch, fork_server):
+    """A factory of local jobs, by name."""
     monkeypatch.chdir(tmp_path)  # a chief writes into the working directory
     with local_job.jobs_of(ThreadedJob, tmp_path) as make:
         yield make

@@ -1,11 +1,14 @@
 """DDP mode over NCCL, and on a device that runs behind its host."""
 
-import subprocess
 import sys
 
 import balance_cases
 import ddp_cases
+import forked_python
+import pytest
 import rank_cases
+
+pytestmark = pytest.mark.usefixtures("fork_server")
 
 CASES = [
     "Plain",
@@ -70,7 +73,7 @@ def torchrun(directory, ranks, script):
     (directory / "train.py").write_text(script)
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command = [*launcher, f"--nproc-per-node={ranks}", "-m", "backupsync.ddp", "train.py"]
-    result = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+    result = forked_python.run(command, cwd=directory, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return result.stderr
 

@@ -245,7 +245,7 @@ def test_more_processes_than_the_pod_has_gpus_are_not_the_nodes_fault(jobs, mock
 def test_a_local_run_trains_on_the_cpu_and_its_summary_says_why(tmp_path, mock_cuda):
     with LocalJob(tmp_path, "old-driver") as job:
         job.write(worker=with_gpus(1), aggregation={"workers": 1}, training={"iterations": 3})
-        assert job.start(MOCK_CUDA_OLD_DRIVER="1").finish() == 0, job.explain()
+        assert job.start_cold(MOCK_CUDA_OLD_DRIVER="1").finish() == 0, job.explain()
     summary = " ".join(job.output.partition("compute p50")[2].split())
     assert "device cpu in worker 0" in summary
     assert mentions(summary, "note", "CPU", "driver is too old")

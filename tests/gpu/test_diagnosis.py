@@ -1,12 +1,14 @@
 """Slow and hung ranks on NCCL, where the host runs ahead of its GPU."""
 
 import re
-import subprocess
 import sys
 
+import forked_python
 import pytest
 from message_facts import mentions
 from pipeline_script import two_stages
+
+pytestmark = pytest.mark.usefixtures("fork_server")
 
 SCRIPT = """
 import os, sys, mock_cuda, torch, torch.distributed as dist
@@ -93,7 +95,7 @@ def observe(directory, script, *arguments):
     """Run two ranks of a script, and return the report."""
     (directory / "train.py").write_text(script)
     command = [sys.executable, *TORCHRUN, "-m", "backupsync.ddp", "--backup-workers=0", "train.py"]
-    result = subprocess.run([*command, *arguments], cwd=directory, capture_output=True, text=True)
+    result = forked_python.run([*command, *arguments], cwd=directory, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return result.stderr
 
@@ -148,5 +150,5 @@ dist.all_reduce(x)
 print(ThreadPoolExecutor().submit(monitor.heartbeat).result().position.collective, flush=True)
 os._exit(0)
 """
-    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    result = forked_python.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert result.stdout == "all_reduce of 3 elements\n", result.stderr

@@ -2,9 +2,9 @@
 
 import os
 import socket
-import subprocess
 import sys
 
+import forked_python
 import pytest
 from impatient import impatient_environment
 from message_facts import mentions
@@ -60,7 +60,7 @@ step(lambda: rank and mock_cuda.busy(600))
 
 
 @pytest.fixture
-def output(mock_cuda, two_gpus, tmp_path):
+def output(mock_cuda, two_gpus, tmp_path, fork_server):
     (tmp_path / "train.py").write_text(SCRIPT)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -72,7 +72,9 @@ def output(mock_cuda, two_gpus, tmp_path):
             command = [sys.executable, "-m", "backupsync.ddp", "--backup-workers=0", "train.py"]
             environment = os.environ | shared | {"RANK": str(rank)}
             with (tmp_path / f"{rank}.log").open("w") as log:
-                ranks.append(subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log))
+                ranks.append(
+                    forked_python.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log)
+                )
         ranks[0].wait(400)
     finally:
         for process in ranks:

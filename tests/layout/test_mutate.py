@@ -37,7 +37,7 @@ def test_only_the_mutants_that_no_test_notices_are_listed(tmp_path):
         "from rules import speed\n\n"
         "def test_speed():\n    assert speed.is_slow(3, 2)\n    assert speed.cost(3, 1) == 3\n"
     )
-    for name in ("mutate.py", "conftest.py", "support/suites.py"):
+    for name in ("mutate.py", "conftest.py", "support/suites.py", "support/fork_servers.py"):
         copy = tmp_path / "tests" / name
         copy.parent.mkdir(exist_ok=True)
         copy.write_text((TESTS / name).read_text())

@@ -12,9 +12,10 @@ import yaml
 from safetensors.torch import load_file
 from threaded_job import ThreadedJob
 
-pytestmark = pytest.mark.skipif(
-    find_spec("transformers") is None, reason="the extra `transformers` is not installed"
-)
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(find_spec("transformers") is None, reason="the extra `transformers` is not installed"),
+]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "finetune.py"
 

@@ -11,6 +11,8 @@ from backupsync_client.local.forkserver import start_process
 pytest.importorskip("timm")
 from parity_zoo import Zoo
 
+pytestmark = pytest.mark.frameworks
+
 SGD = {"name": "SGD", "lr": 0.02, "momentum": 0.9}
 # a gradient that is only rounding noise must not take a full step
 ADAMW = {"name": "AdamW", "lr": 0.003, "eps": 1e-4}

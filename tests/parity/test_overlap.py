@@ -10,7 +10,10 @@ from parity_zoo import ARCHITECTURES, HIDDEN_READS, UNGUARDED
 
 from backupsync.trace import Gradient, Noticed
 
-pytestmark = pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed")
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed"),
+]
 
 QUICK = ("resnet", "vision_transformer", "gpt2", "mixtral", "restless", "penalty_first", "late_write")
 PLAIN = {"device": "cpu", "optimizer": {"name": "SGD", "lr": 2**-6, "fused": True}, "overlaps": True}

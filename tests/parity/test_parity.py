@@ -14,7 +14,10 @@ import pytest
 from parity_row import ROUNDED, check_row
 from threaded_job import ThreadedJob
 
-pytestmark = pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed")
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(find_spec("timm") is None, reason="the extra `models` is not installed"),
+]
 
 # BackupSync's defaults. torch rounds differently without `fused`: the first row shows how much.
 SGD = {"name": "SGD", "lr": 0.02, "momentum": 0.9, "fused": True}

@@ -19,9 +19,10 @@ from threaded_job import failed_with
 
 from backupsync.trace import Gradient, Noticed, Resumed
 
-pytestmark = pytest.mark.skipif(
-    find_spec("accelerate") is None, reason="the extra `transformers` is not installed"
-)
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(find_spec("accelerate") is None, reason="the extra `transformers` is not installed"),
+]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "hf_trainer.py"
 ALONE, PAIR, BACKUP = {"workers": 1}, {"workers": 2}, {"workers": 2, "backupWorkers": 1}

@@ -5,13 +5,13 @@
 
 import gc
 import os
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
+import forked_python
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -615,7 +615,7 @@ def main(directory, backend, rank, size, *names):
 def run_ranks(commands):
     """Run Python with each of these argument lists, and end all once one has failed."""
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [subprocess.Popen([sys.executable, *command], env=environment) for command in commands]
+    ranks = [forked_python.Popen([sys.executable, *command], env=environment) for command in commands]
     with ThreadPoolExecutor(len(ranks)) as pool:
         try:
             assert all(ended.result() == 0 for ended in as_completed(pool.submit(one.wait) for one in ranks))

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+import forked_python
 import psutil
 import pytest
 import yaml
@@ -134,7 +135,7 @@ class WatchedJob(ABC):
 
     def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run another command while the backend runs."""
-        return subprocess.run(self.command(*arguments), capture_output=True, text=True, cwd=self.directory)
+        return forked_python.run(self.command(*arguments), capture_output=True, text=True, cwd=self.directory)
 
     def finish(self) -> int:
         """Wait until the backend has exited and return its exit code."""
@@ -248,12 +249,23 @@ class WatchedJob(ABC):
 class LocalJob(WatchedJob):
     """A job whose backend is a `backupsync run` process."""
 
-    def start(self, *options: str, shell: str = "exec RUN", **environment: str) -> Self:
-        """Start `backupsync run` in the background; `shell` is what a user types, with RUN in its place."""
+    def start(self, *options: str, **environment: str) -> Self:
+        """Start `backupsync run` in the background, in a fork of the warm server."""
+        command = self.command("run", str(self.manifest), *options)
+        return self._start(forked_python.Popen, command, environment)
+
+    def start_cold(self, *options: str, shell: str = "exec RUN", **environment: str) -> Self:
+        """Start it in a new interpreter, for a test of starting. `shell` is what a user types around RUN."""
         command = shlex.join(self.command("run", str(self.manifest), *options))
-        with self.output_file.open("ab") as output, default_sighup():
-            self.engine = subprocess.Popen(
-                ["/bin/sh", "-c", shell.replace("RUN", command)],
+        with default_sighup():
+            return self._start(
+                subprocess.Popen, ["/bin/sh", "-c", shell.replace("RUN", command)], environment
+            )
+
+    def _start(self, popen: type[subprocess.Popen], command: list[str], environment: dict[str, str]) -> Self:
+        with self.output_file.open("ab") as output:
+            self.engine = popen(
+                command,
                 env={**os.environ, **environment},
                 stdout=output,
                 stderr=output,

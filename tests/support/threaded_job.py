@@ -5,11 +5,9 @@ The forkserver outlives the job, so only the first job of a test run pays for im
 
 import os
 import shutil
-import signal
 import threading
 import time
 from contextlib import suppress
-from multiprocessing import forkserver
 from pathlib import Path
 from typing import Any
 
@@ -231,14 +229,6 @@ class ThreadedJob(WatchedJob):
 
     def _launches(self) -> LaunchBuilder:
         return LaunchBuilder(self.home, self.home.read_settings(), self.directory, "text")
-
-
-def stop_forkserver() -> None:
-    """Stop the forkserver, so that the next one can preload other modules."""
-    server = forkserver._forkserver
-    if server._forkserver_pid is not None:
-        os.kill(server._forkserver_pid, signal.SIGKILL)
-        server._stop()
 
 
 def copy_programs(directory: Path) -> None:

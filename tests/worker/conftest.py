@@ -216,7 +216,7 @@ class WorkerProcess:
 
 
 @pytest.fixture
-def spawn(launch_of, aggregator, tmp_path):
+def spawn(launch_of, aggregator, tmp_path, fork_server):
     """Start a worker process from the forkserver, as the local backend does."""
     started: list[WorkerProcess] = []
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def start(tmp_path):
+def start(tmp_path, fork_server):
     def start(ranks: list[int], workers: int, backups: int, **wire) -> ThreadedJob:
         job = make("cut-off")
         for file in (Path(__file__).with_name("cut_off_program.py"), tcp_proxy.__file__):

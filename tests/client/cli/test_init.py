@@ -7,6 +7,7 @@ import tomllib
 from importlib.util import find_spec
 from pathlib import Path
 
+import forked_python
 import pytest
 import yaml
 from tools import ROOT
@@ -129,7 +130,7 @@ def test_missing_packages_are_installed_first(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left():
+def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left(fork_server):
     commands_after("init")
     script = Path("train.py")
     script.write_text(script.read_text().replace("checkpoint.unlink(missing_ok=True)", ""))
@@ -137,7 +138,7 @@ def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left()
 
     def train(steps, *options):
         short = ("--set", f'program.argv=["--steps", "{steps}"]')
-        done = subprocess.run([*run, *short, *options], capture_output=True, text=True, check=True)
+        done = forked_python.run([*run, *short, *options], capture_output=True, text=True, check=True)
         return done.stdout + done.stderr
 
     train(100)

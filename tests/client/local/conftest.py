@@ -18,7 +18,7 @@ from backupsync_client.cli.app import app
 
 
 @pytest.fixture
-def jobs(tmp_path: Path) -> Iterator[Callable[..., LocalJob]]:
+def jobs(tmp_path: Path, fork_server: None) -> Iterator[Callable[..., LocalJob]]:
     """Creates jobs in separate directories, with the same name by default."""
     with jobs_of(LocalJob, tmp_path) as make:
         yield make
@@ -38,8 +38,8 @@ def visited(job: LocalJob) -> Callable[..., LocalJob]:
 
 
 @pytest.fixture
-def threaded_job(tmp_path: Path) -> Iterator[ThreadedJob]:
-    """A job whose backend runs in a thread, which saves an import of torch but cannot be signalled."""
+def threaded_job(tmp_path: Path, fork_server: None) -> Iterator[ThreadedJob]:
+    """A job whose backend runs in a thread, so that the test can inspect it but not signal it."""
     with ThreadedJob(tmp_path / "threaded", "tiny") as made:
         yield made
 

@@ -7,7 +7,9 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
 
+import forked_python
 import pytest
 from local_job import LocalJob
 from message_facts import mentions
@@ -58,11 +60,15 @@ class Terminal:
         self.job = job
         self.unread = ""
         self.descriptor, child_end = os.openpty()
-        job.engine = subprocess.Popen(
+        if python_options:
+            popen = partial(subprocess.Popen, preexec_fn=lambda: log_in(child_end))
+        else:
+            streams = dict.fromkeys(("stdin", "stdout", "stderr"), child_end)
+            popen = partial(forked_python.Popen, start_new_session=True, **streams)
+        job.engine = popen(
             [sys.executable, *python_options, "-m", "backupsync", "run", "--debug", "job.yaml"],
             cwd=job.directory,
             env=os.environ | {"BACKUPSYNC_HOME": str(job.state), "TERM": "dumb"} | environment,
-            preexec_fn=lambda: log_in(child_end),
         )
         os.close(child_end)
 

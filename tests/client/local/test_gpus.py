@@ -84,7 +84,7 @@ def test_a_device_that_the_manifest_names_is_left_alone(device, monkeypatch):
 
 
 @pytest.fixture
-def job(tmp_path):
+def job(tmp_path, fork_server):
     (tmp_path / "says.py").write_text(PRINTS_GPUS)
     with ThreadedJob(tmp_path, "spread") as made:
         yield made.write(program={"entrypoint": "says:Says"}, training={"iterations": 2})

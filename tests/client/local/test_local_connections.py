@@ -23,7 +23,7 @@ def test_more_idle_connections_than_the_file_limit_do_not_lose_the_model(job, fr
         aggregation={"wire": {"transport": "Tcp", "port": port}},
         training={"iterations": 100},
     )
-    job.start(shell=f"ulimit {which} {LIMIT}; exec RUN").wait_for_iteration(1)
+    job.start_cold(shell=f"ulimit {which} {LIMIT}; exec RUN").wait_for_iteration(1)
     with ExitStack() as connections:
         for _ in range(LIMIT + 50):
             connections.enter_context(socket.create_connection(("127.0.0.1", port)))

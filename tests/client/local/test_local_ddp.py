@@ -163,7 +163,7 @@ def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job)
     ours = job.directory / "out"
     theirs = ours.rename(job.directory / "torchrun")
 
-    assert job.start().engine.wait() == 0, job.explain()
+    assert job.start_cold().engine.wait() == 0, job.explain()
 
     for rank in range(4):
         seen, expected = description(ours, rank), description(theirs, rank)
@@ -185,7 +185,7 @@ def test_with_standalone_the_script_sees_what_one_torchrun_node_gives_it(job, wo
     ours = job.directory / "out"
     theirs = ours.rename(job.directory / "torchrun")
 
-    assert job.run("--standalone") == 0, job.explain()
+    assert job.start_cold("--standalone").finish() == 0, job.explain()
 
     for rank in range(ranks):
         seen, expected = description(ours, rank), description(theirs, rank)
@@ -214,7 +214,7 @@ def test_ranks_that_hang_because_they_claim_the_same_rank_are_told_about_standal
 
 def test_ranks_that_do_not_move_are_shown_and_outlast_the_hang_timeout_also_at_exit(job):
     patience = impatient_environment(job.directory, PATIENCE.replace("5.0", "15.0"))
-    write(job, STANDS_STILL).start("--set", "runPolicy.hangTimeoutSeconds=10", **patience)
+    write(job, STANDS_STILL).start_cold("--set", "runPolicy.hangTimeoutSeconds=10", **patience)
     job.wait(lambda: mentions(job.output, "no rank has moved", "ranks 0, 1", "train.py, line 5"))
     (job.directory / "unlocked").touch()
     job.wait(lambda: mentions(job.output, "rank 1 is exiting", "train.py, line 5"))

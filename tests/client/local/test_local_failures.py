@@ -60,7 +60,7 @@ def test_a_signal_is_reported_with_its_name_and_stack(job):
         aggregation={"workers": 1},
         runPolicy={"backoffLimit": 0},
     )
-    assert job.start().finish() == 1
+    assert job.start_cold().finish() == 1  # the stack of a fork would also have the test's frames
     (failed,) = (c for c in job.status.conditions if c.type == "Failed")
     assert "killed by signal 11 (SIGSEGV)" in failed.message
     assert "line 9 in loss" in failed.message

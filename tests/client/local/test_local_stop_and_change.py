@@ -3,8 +3,8 @@
 import os
 import shutil
 import signal
-import subprocess
 
+import forked_python
 import psutil
 import pytest
 
@@ -134,7 +134,7 @@ def test_a_copy_leaves_the_checkpoints_of_its_original_alone(jobs):
     assert "kept" in other.call("delete", "tiny", "--local", "--checkpoints").stdout
     assert (job.directory / "kept" / "model.safetensors").exists()
     shutil.copytree(job.state, other.state, dirs_exist_ok=True)
-    result = subprocess.run(
+    result = forked_python.run(
         other.command("run", str(job.manifest), "--resume"), capture_output=True, text=True, cwd=job.directory
     )
     assert result.returncode == 2

@@ -34,7 +34,7 @@ SLOW = {
 
 
 @pytest.fixture
-def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ThreadedJob]:
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fork_server: None) -> Iterator[ThreadedJob]:
     # Ignore the load of the test machine; another test covers that.
     monkeypatch.setattr(straggler_remediation, "OVERSUBSCRIBED_RATIO", 1e9)
     with ThreadedJob(tmp_path / "job", "tiny") as made:

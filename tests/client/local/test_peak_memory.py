@@ -47,7 +47,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_the_values_are_at_most_a_quarter_above_the_peaks(job, case):
     write_large_job(job, **CASES[case])
-    job.start()
+    job.start_cold()  # the memory of a process includes what it has imported
     with peak_mebibytes(job) as peaks:
         job.wait(lambda: job.status.memory_needs is not None)
         needs = job.status.memory_needs

@@ -28,7 +28,7 @@ if disturbed.RANK == 0:
 """
 """Only the Trainer's recipe writes the model itself."""
 
-pytestmark = pytest.mark.parametrize("framework", PACKAGES)
+pytestmark = [pytest.mark.frameworks, pytest.mark.parametrize("framework", PACKAGES)]
 
 
 class Run(NamedTuple):
@@ -39,7 +39,9 @@ class Run(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def module_jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], LocalJob]]:
+def module_jobs(
+    tmp_path_factory: pytest.TempPathFactory, fork_server: None
+) -> Iterator[Callable[[], LocalJob]]:
     with jobs_of(LocalJob, tmp_path_factory.mktemp("jobs")) as make:
         yield make
 

@@ -55,7 +55,7 @@ def test_a_deleted_state_directory_fails_the_job_clearly_and_leaves_no_process(j
 
 @pytest.mark.integration
 def test_while_the_status_cannot_be_written_training_continues_and_nothing_is_started(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fork_server: None
 ):
     write, full = JobDirectory.write_status, [False]
 

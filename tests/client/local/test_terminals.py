@@ -29,7 +29,7 @@ except OSError:
 def test_closed_streams_and_a_long_name_for_temporary_files_change_nothing(job, tmp_path):
     long = tmp_path / ("t" * 100)
     long.mkdir()
-    job.write(training={"iterations": 4}).start(shell="exec RUN <&- >&- 2>&-", TMPDIR=str(long))
+    job.write(training={"iterations": 4}).start_cold(shell="exec RUN <&- >&- 2>&-", TMPDIR=str(long))
     assert job.finish() == 0, job.explain()
     assert job.output == ""
     assert job.status.phase == "Succeeded"
@@ -38,7 +38,7 @@ def test_closed_streams_and_a_long_name_for_temporary_files_change_nothing(job, 
 
 def test_training_survives_a_closed_pipe_and_under_nohup_a_closed_terminal(job):
     job.write(program={"args": {"step_seconds": 0.02}}, training={"iterations": 100})
-    job.start(shell="trap '' HUP; (RUN; echo ended with $? >ended) 2>&1 | head -n 1")
+    job.start_cold(shell="trap '' HUP; (RUN; echo ended with $? >ended) 2>&1 | head -n 1")
     job.wait_for_iteration(1)
     os.killpg(job.engine.pid, signal.SIGHUP)
     assert job.finish() == 0
@@ -49,7 +49,7 @@ def test_training_survives_a_closed_pipe_and_under_nohup_a_closed_terminal(job):
 
 def test_closing_the_terminal_writes_a_checkpoint(job):
     (job.directory / "window.py").write_text(WINDOW)
-    job.write(training=LONG).start(shell=f"exec {sys.executable} window.py RUN")
+    job.write(training=LONG).start_cold(shell=f"exec {sys.executable} window.py RUN")
     job.wait_for_iteration(3)
     job.engine.terminate()
     assert job.finish() == 130, job.explain()

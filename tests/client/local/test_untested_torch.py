@@ -1,9 +1,9 @@
 """A job whose torch is newer than the tested ones succeeds, and says so in one line."""
 
 import os
-import subprocess
 import sys
 
+import forked_python
 import pytest
 import yaml
 from documents import job_document
@@ -47,11 +47,11 @@ def test_a_ddp_job(job):
 
 
 @pytest.mark.integration
-def test_a_ddp_job_under_torchrun(tmp_path):
+def test_a_ddp_job_under_torchrun(tmp_path, fork_server):
     (tmp_path / "train.py").write_text(PRETENDS + DDP_SCRIPT)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
     command = [sys.executable, *torchrun, "-m", "backupsync.ddp", "--backup-workers=0", "train.py"]
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    result = forked_python.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert len(lines_about_torch(result.stderr)) == 1, result.stderr

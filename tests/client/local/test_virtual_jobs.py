@@ -1,7 +1,6 @@
 """`backupsync run --virtual`, with real processes."""
 
-import subprocess
-
+import forked_python
 import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
@@ -110,7 +109,7 @@ def test_plan_tries_a_manifest_that_has_never_run_and_leaves_nothing(job):
         checkpoint={"path": "kept"},
     )
     command = job.command("plan", str(job.manifest), *profile(job, ONE_SLOW))
-    answer = subprocess.run(command, capture_output=True, text=True, cwd=job.directory)
+    answer = forked_python.run(command, capture_output=True, text=True, cwd=job.directory)
     assert "--set aggregation.backupWorkers=1 --set aggregation.mode=BackupSync" in answer.stdout, (
         answer.stderr
     )

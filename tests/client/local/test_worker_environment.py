@@ -45,13 +45,13 @@ def test_a_program_sees_its_own_modules_numerics_and_multiprocessing_defaults(jo
     (job.directory / "secrets.py").write_text("KEY = 'mine'")
     (job.directory / "home.py").write_text(PROGRAM)
     job.write(program={"entrypoint": "home:Home"}, training={"iterations": 4})
-    assert job.start("--quiet", PYTHONHASHSEED="7").finish() == 0, job.explain()
+    assert job.start_cold("--quiet", PYTHONHASHSEED="7").finish() == 0, job.explain()
     assert job.report["final"]["rows"] == 256
     assert "leaked" not in job.output
     logs = [log.read_text() for log in job.home.logs.glob("worker-*.log")]
     assert [log.count("said at the end") for log in logs] == [1, 1]
     job.write(program={"entrypoint": "home:Home"}, training={"iterations": 6, "loader": {"workers": 1}})
-    assert job.run("--resume") == 0, job.explain()
+    assert job.start_cold("--resume").finish() == 0, job.explain()
     written = [path.read_text() for path in job.directory.glob("numbers-*.txt")]
     distinct = set(written)
     assert len(written) == 4

@@ -6,11 +6,10 @@ from accepted_batches import accepted_tickets
 
 from backupsync.runtime.exit_codes import Exit
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
 pytest.importorskip("accelerate")
 
-PRELOADED = ["accelerate"]
 SCRIPT = """
 from accelerate import Accelerator
 from accelerate.tracking import GeneralTracker

@@ -6,9 +6,8 @@ import pytest
 
 from backupsync.trace import Noticed
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
-PRELOADED = ["accelerate"]
 
 SLOW_CHIEF = """
 import time

@@ -14,9 +14,8 @@ import yaml
 
 from backupsync.trace import Gradient
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
-PRELOADED = ("accelerate",)
 HABITS = (
     *("accelerate", "accumulate", "subclass", "sampler", "second_dataset", "early_stop", "short_epoch"),
     *("attribute", "curriculum", "broadcast", "patience", "wipes_output", "peek", "random_offset"),

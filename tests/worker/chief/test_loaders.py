@@ -13,9 +13,8 @@ from backupsync_worker.chief.loaders.ticket_batches import TicketBatches
 from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.runtime.local_rank import LocalRank
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
-PRELOADED = ("timm.data.loader", "lightning.pytorch", "transformers.trainer")
 DATA = list(range(23))
 OWN_LOADERS = """
 class WithEpoch(BatchSampler):

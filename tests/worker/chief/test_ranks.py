@@ -9,11 +9,10 @@ from backupsync.trace import Noticed
 
 from .small_scripts import PRELUDE
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
 pytest.importorskip("accelerate")
 
-PRELOADED = ["accelerate"]
 SIZE, RANK, SCHEDULE = reasons.WORLD_SIZE_IS_ONE, reasons.RANK_ZERO_ON_WORKERS, reasons.SCHEDULE_IS_LONGER
 IMPORTS = """
 import torch.distributed as dist

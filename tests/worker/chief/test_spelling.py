@@ -16,11 +16,10 @@ from backupsync import reasons
 from .respelling import HELPERS, move_helpers, rename_variables
 from .small_scripts import Scripts
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 
 pytest.importorskip("accelerate")
 
-PRELOADED = ["accelerate"]
 MODULES = (
     *("accelerate", "barriers", "broadcast", "files", "generators", "loaders", "passes", "plain_loops"),
     *("plain_python", "ranks", "script_state", "skipping", "unused_gradients"),

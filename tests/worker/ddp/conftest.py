@@ -1,40 +1,20 @@
 """Runs short scripts in several ranks, without a launcher of ours."""
 
-import json
 import os
 import re
-import subprocess
 import sys
+from contextlib import ExitStack, contextmanager
 from textwrap import dedent
 
+import forked_python
 import pytest
 from suites import TESTS
 from torch_features import RECORDS_GLOO
 
-LAUNCHER = """
-import atexit, gc, json, os, sys, torch, torch._dynamo, torch.distributed.fsdp
-import backupsync_worker.ddp.agreement, backupsync_worker.ddp.launch.own_launcher
-
-atexit._clear()
-gc.freeze()
-for line in sys.stdin:
-    directory, ranks = json.loads(line)
-    children = []
-    for rank, variables in enumerate(ranks):
-        if not (child := os.fork()):
-            os.chdir(directory)
-            os.environ.update(variables)
-            for stream in (1, 2):
-                os.dup2(os.open(f"{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
-            with open("train.py") as script:
-                exec(script.read(), {"rank": rank, "world": len(ranks)})
-            atexit._run_exitfuncs()
-            os._exit(0)
-        children.append(child)
-    print(json.dumps([os.waitpid(child, 0)[1] for child in children]), flush=True)
-os._exit(0)
+RANK = """
+from pathlib import Path
+exec(Path("train.py").read_text(), {{"rank": {rank}, "world": {world}}})
 """
-"""Forks the ranks of each job, so that torch is imported only once."""
 PRELUDE = """
 import datetime, os, torch, torch.distributed as dist
 from backupsync.ddp import enable
@@ -53,24 +33,34 @@ dist.init_process_group("gloo", f"file://{os.getcwd()}/store", timeout, rank=ran
 """
 
 
-@pytest.fixture(scope="module")
-def launcher():
+@contextmanager
+def started_rank(directory, rank, world, variables):
+    command = [sys.executable, "-c", RANK.format(rank=rank, world=world)]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-uc", LAUNCHER], env=environment, text=True, **pipes) as process:
-        yield process
+    environment |= {"MASTER_ADDR": "127.0.0.1", "RANK": str(rank)} | variables
+    with (
+        (directory / f"{rank}.log").open("a") as log,
+        forked_python.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 @pytest.fixture
-def launch(launcher, tmp_path):
+def launch(fork_server, tmp_path):
     """Run a script, and return what its ranks printed. `each` has the variables that differ by rank."""
 
     def run(script, each=({}, {}), **variables):
         ending = "\ndist.barrier()\ndist.destroy_process_group()\n"
         (tmp_path / "train.py").write_text(PRELUDE + dedent(script) + ending)
-        ranks = [{"MASTER_ADDR": "127.0.0.1", "RANK": str(r)} | variables | own for r, own in enumerate(each)]
-        print(json.dumps([str(tmp_path), ranks]), file=launcher.stdin, flush=True)
-        codes = json.loads(launcher.stdout.readline())
+        with ExitStack() as stack:
+            ranks = [
+                stack.enter_context(started_rank(tmp_path, rank, len(each), variables | own))
+                for rank, own in enumerate(each)
+            ]
+            codes = [process.wait() for process in ranks]
         output = "".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
         assert codes == [0] * len(ranks), output
         tests_the_recorder = "TORCH_FR_BUFFER_SIZE" in variables

@@ -36,7 +36,7 @@ BASIC = [
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory):
+def found(tmp_path_factory, fork_server):
     return balance_cases.run(tmp_path_factory.mktemp("balance"), "gloo", [*BASIC, "misuses"])
 
 
@@ -51,7 +51,7 @@ def test_changing_sizes_train_as_one_process(found, name):
     "name",
     ["Accumulation", "FetchesAhead", "SlowLoaderProcess", pytest.param("Fsdp2", marks=needs_fsdp2_on_cpu)],
 )
-def test_more_scripts_train_as_one_process(tmp_path, name):
+def test_more_scripts_train_as_one_process(tmp_path, fork_server, name):
     balance_cases.check(balance_cases.run(tmp_path, "gloo", [name])[name])
 
 

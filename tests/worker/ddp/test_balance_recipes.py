@@ -12,12 +12,12 @@ from backupsync.ddp import balance
 from backupsync.errors import BackupSyncError
 from backupsync_worker.ddp.balancing.global_batches import global_order
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
 DATA = list(range(512))
 
 
 @pytest.fixture(scope="module")
-def ranks(tmp_path_factory):
+def ranks(tmp_path_factory, fork_server):
     pytest.importorskip("transformers", minversion="5.27")
     if not (find_spec("accelerate") and find_spec("lightning")):
         pytest.skip("the extras `transformers` and `lightning` are not installed")

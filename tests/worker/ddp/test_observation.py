@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 
+import forked_python
 import pytest
 import script_cases
 import torch
@@ -174,7 +175,7 @@ def test_a_rank_that_has_joined_waits_for_the_others_and_counts_their_iterations
     assert [line["iteration"] for line in lines if line["kind"] == "iteration"] == [*range(8), *range(11, 15)]
 
 
-def test_the_agent_reads_the_line_of_a_rank_that_holds_the_gil(tmp_path):
+def test_the_agent_reads_the_line_of_a_rank_that_holds_the_gil(tmp_path, fork_server):
     (tmp_path / "train.py").write_text(
         "import ctypes, pathlib, backupsync_worker.ddp.launch.agent_link as link\n"
         "link.offer_stack(pathlib.Path(), 3); print(flush=True)\n"
@@ -185,7 +186,7 @@ def test_the_agent_reads_the_line_of_a_rank_that_holds_the_gil(tmp_path):
         return getattr(agent_link._read_stack(tmp_path, 3), "line", "")
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "train.py"], cwd=tmp_path, **pipes) as rank:
+    with forked_python.Popen([sys.executable, "train.py"], cwd=tmp_path, **pipes) as rank:
         rank.stdout.readline()
         asyncio.run(until(lambda: line() == "train.py, line 3"))
         rank.communicate(b"A")

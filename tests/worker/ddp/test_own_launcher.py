@@ -16,6 +16,7 @@ pytestmark = pytest.mark.integration
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "ddp_digits.py"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+RANK_VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 SCRIPT = """
 import sys, time, torch, torch.distributed as dist
 import backupsync.ddp
@@ -46,7 +47,7 @@ dist.destroy_process_group()
 
 
 def run(directory, *command, **variables):
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | variables
+    environment = os.environ | RANK_VARIABLES | variables
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
 
 

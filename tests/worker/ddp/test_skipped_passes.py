@@ -8,7 +8,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(tmp_path_factory, fork_server):
     return ddp_cases.run(tmp_path_factory.mktemp("ddp"), "gloo", 3, list(ddp_cases.CASES))
 
 
@@ -27,7 +27,7 @@ def test_skipping_ends_when_a_collective_appears_in_backward(results):
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory):
+def found(tmp_path_factory, fork_server):
     return rank_cases.run(tmp_path_factory.mktemp("ranks"), "gloo", rank_cases.ON_CPUS)
 
 

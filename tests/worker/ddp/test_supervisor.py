@@ -22,7 +22,9 @@ def port():
 
 
 @pytest.mark.integration
-def test_a_worker_that_is_terminated_while_it_waits_does_not_report_the_old_crash_again(tmp_path, port):
+def test_a_worker_that_is_terminated_while_it_waits_does_not_report_the_old_crash_again(
+    tmp_path, port, fork_server
+):
     (tmp_path / "train.py").write_text("raise ValueError")
     (tmp_path / "key").write_text("00" * 32)
     spec = {

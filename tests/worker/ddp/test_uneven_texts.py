@@ -1,10 +1,14 @@
 """The Trainer in DDP mode, on equal machines and texts of unequal length."""
 
 import json
+import os
 
+import forked_python
 import pytest
 
-from .test_own_launcher import TORCHRUN, run
+from .test_own_launcher import RANK_VARIABLES, TORCHRUN
+
+pytestmark = pytest.mark.frameworks
 
 SCRIPT = """
 import json, random, time, torch, transformers
@@ -44,11 +48,13 @@ torch.distributed.destroy_process_group()
 
 
 @pytest.mark.slow
-def test_the_trainer_learns_from_its_long_texts(tmp_path):
+def test_the_trainer_learns_from_its_long_texts(tmp_path, fork_server):
     """Their loss is 0.23 under plain DDP, and above 1 if they are skipped for being late."""
     pytest.importorskip("transformers")
     (tmp_path / "train.py").write_text(SCRIPT)
-    result = run(tmp_path, *TORCHRUN, "--nproc-per-node=3", "-m", "backupsync.ddp", "train.py")
+    command = [*TORCHRUN, "--nproc-per-node=3", "-m", "backupsync.ddp", "train.py"]
+    environment = os.environ | RANK_VARIABLES
+    result = forked_python.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     trained, loss = json.loads((tmp_path / "result.json").read_text())
     assert trained >= 0.95

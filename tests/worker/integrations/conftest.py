@@ -12,6 +12,6 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 
 @pytest.fixture
-def job(tmp_path, monkeypatch):
+def job(tmp_path, fork_server):
     with local_job.LocalJob(tmp_path / "job", "lightning") as job:
         yield job

@@ -20,7 +20,7 @@ from fit_script import Options
 
 from backupsync.report.trace_history import History
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "lightning_digits.py"
 ONE_WORKER = {"workers": 1}
