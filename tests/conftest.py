@@ -60,6 +60,11 @@ def pytest_collection() -> Generator[None, object, object]:
         sys.dont_write_bytecode = dont_write_bytecode
 
 
+def pytest_unconfigure() -> None:
+    """Let Python free the frozen objects when it exits. Triton's bindings would report each as a leak."""
+    gc.unfreeze()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Give each test and its fixtures the same random numbers, whatever ran before."""
