@@ -66,12 +66,15 @@ def pytest_unconfigure() -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup() -> None:
+def pytest_runtest_setup(item: pytest.Item) -> None:
     """Give each test and its fixtures the same random numbers, whatever ran before."""
     if settings().derandomize:
         random.seed(0)
-        if (torch := sys.modules.get("torch")) is not None:
+        torch = sys.modules.get("torch")
+        if torch and item.get_closest_marker("gpu"):
             torch.manual_seed(0)
+        elif torch:
+            torch.default_generator.manual_seed(0)  # seeding every kind of device takes milliseconds
 
 
 def pytest_report_header() -> list[str]:
