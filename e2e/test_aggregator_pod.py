@@ -51,6 +51,7 @@ def test_without_a_durable_checkpoint_the_job_fails_instead_of_restarting(ns: Na
     assert "checkpoint.storage" in condition["message"]
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.allow_warnings("NoCheckpoint", "TraceIncomplete")
 def test_the_trace_does_not_fill_the_pods_disk_and_an_eviction_is_reported(ns: Namespace) -> None:

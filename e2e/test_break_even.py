@@ -51,6 +51,7 @@ class Timeline:
         return f"the replacement started {delay:.0f} s after the loss had reached twice the price"
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.needs_own_cluster

@@ -67,6 +67,7 @@ def test_the_api_server_accepts_every_object(api: Api, namespaces: list[str], wh
     assert "Warning" not in output
 
 
+@pytest.mark.exclusive
 @pytest.mark.parametrize("which", VALUES)
 def test_kubeconform_accepts_every_object(api: Api, tmp_path: Path, which: str) -> None:
     if os.environ.get("E2E_CLUSTER"):

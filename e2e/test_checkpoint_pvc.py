@@ -43,6 +43,7 @@ def test_a_later_job_gets_the_pvc_that_it_requests_and_can_clear_it(ns: Namespac
         assert [kept["uid"] for kept in run("checkpoints", "model", "-o", "json").json] == [job.uid]
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings("VolumeNotExpanded", "ExternalExpanding")

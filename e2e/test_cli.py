@@ -258,6 +258,7 @@ def test_a_missing_namespace_is_reported_and_nothing_is_created(ns: Namespace, r
     assert ns.api.list("job", ns.name) == []
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 def test_an_adaptive_job_stops_waiting_for_a_slow_worker_and_plan_agrees(ns: Namespace, run: Cli) -> None:
     args = {"cpu_seconds": 0.001, "heavy": 2, "heavy_cpu_seconds": 0.4}

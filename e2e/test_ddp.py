@@ -107,6 +107,7 @@ def test_without_resumes_a_job_survives_its_aggregator_but_not_a_worker(ns: Name
     job.wait(lambda: not any(map(alive, job.pods())), failure=lambda: False)
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings(*SLOW_WORKER, "WorkersRestarted")

@@ -15,7 +15,7 @@ from support.namespace import Namespace
 from support.stragglers import RULE, event_ranks
 from support.warning_events import LOST_AGGREGATOR, LOST_NODE, SILENT_WORKER, SLOW_WORKER
 
-pytestmark = pytest.mark.needs_own_cluster
+pytestmark = [pytest.mark.exclusive, pytest.mark.needs_own_cluster]
 
 
 def faulty_job(ns: Namespace, *argv: str, workers: int = 2, resumes: bool = True, **sections: Any) -> Job:

@@ -17,7 +17,7 @@ from support.namespace import Namespace
 from support.stragglers import RULE
 from support.warning_events import LOST_WORKER, SLOW_WORKER
 
-pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster]
+pytestmark = [pytest.mark.exclusive, pytest.mark.full, pytest.mark.needs_own_cluster]
 
 LOOP: dict[str, Any] = {
     "program": {"module": "stopped_loop", "argv": ["--keep-buckets"], "savesOnSigterm": True},

@@ -37,6 +37,7 @@ def test_a_segmentation_fault_is_reported_with_its_signal_and_stack(ns: Namespac
     assert "Fatal Python error: Segmentation fault" in log_of(ns, "segfault-worker-0-1")
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.allow_warnings(*CRASHED_WORKER, "WorkerHung")
 def test_a_hang_is_reported_with_its_location_and_log(ns: Namespace) -> None:
@@ -54,6 +55,7 @@ def test_a_hang_is_reported_with_its_location_and_log(ns: Namespace) -> None:
     assert "thread MainThread (most recent call last)" in log_of(ns, "hanging-worker-0-1")
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.allow_warnings(*LOST_WORKER, "WorkerHung")
 def test_a_program_that_hangs_before_joining_is_replaced_and_its_location_reported(ns: Namespace) -> None:

@@ -166,6 +166,7 @@ def test_pods_of_a_finished_job_follow_clean_pod_policy(ns: Namespace, policy: s
     assert job.status["completionTime"]
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.allow_warnings("DeadlineExceeded")
 def test_a_job_that_is_active_for_too_long_fails(ns: Namespace) -> None:

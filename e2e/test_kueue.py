@@ -19,7 +19,12 @@ from support.waiting import wait
 from support.warning_events import LOSSY_SUSPENSION
 
 # The timeout allows for building Kueue.
-pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.exclusive,
+    pytest.mark.full,
+    pytest.mark.needs_own_cluster,
+    pytest.mark.timeout(3600),
+]
 ROOM_FOR_ONE = "45m"
 """An aggregator and two workers request 10m each, so a fourth pod fits but a second job does not."""
 

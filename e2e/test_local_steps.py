@@ -9,7 +9,7 @@ from support.manifest import endless, merged
 from support.namespace import Namespace
 from support.warning_events import LOST_AGGREGATOR
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.exclusive, pytest.mark.full]
 
 
 def test_the_example_is_applied_and_learns(ns: Namespace) -> None:

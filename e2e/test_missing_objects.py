@@ -54,6 +54,7 @@ def without_default_class(ns: Namespace) -> Iterator[None]:
     ns.api.kubectl(*annotate, f"{IS_DEFAULT}=true")
 
 
+@pytest.mark.exclusive
 @pytest.mark.needs_own_cluster
 @pytest.mark.usefixtures("without_default_class")
 @pytest.mark.allow_warnings("Unschedulable")
@@ -73,6 +74,7 @@ def absent_class(ns: Namespace) -> Iterator[str]:
     ns.api.kubectl("delete", "storageclass", ns.name, "--ignore-not-found")
 
 
+@pytest.mark.exclusive
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings("Unschedulable")
 def test_a_missing_class_is_named_until_it_is_created(ns: Namespace, absent_class: str) -> None:
@@ -95,6 +97,7 @@ def test_a_missing_class_is_named_until_it_is_created(ns: Namespace, absent_clas
     job.wait_until_succeeded()
 
 
+@pytest.mark.exclusive
 @pytest.mark.needs_own_cluster
 @pytest.mark.allow_warnings("ClaimNotBound")
 def test_a_missing_driver_is_named_until_there_is_a_volume(ns: Namespace, absent_class: str) -> None:

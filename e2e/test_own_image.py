@@ -18,7 +18,7 @@ from support.namespace import Namespace
 from support.warning_events import CRASHED_WORKER
 from support.wheels import wheel_of
 
-pytestmark = pytest.mark.needs_own_cluster
+pytestmark = [pytest.mark.exclusive, pytest.mark.needs_own_cluster]
 
 SCRIPT = """
 import json, pathlib, torch

@@ -24,6 +24,7 @@ def chart(folder: Path, *jobs: Object) -> str:
     return str(folder)
 
 
+@pytest.mark.exclusive
 def test_a_roll_out_waits_for_a_job_and_finds_a_finished_one_ready(ns: Namespace, tmp_path: Path) -> None:
     job = ns.job("nightly")
     trainings = chart(tmp_path / "chart", job_manifest("nightly", aggregator={"template": None}))

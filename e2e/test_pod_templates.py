@@ -85,6 +85,7 @@ def test_a_misnamed_container_is_reported_everywhere(ns: Namespace, backupsync: 
         assert warning in " ".join(backupsync(command, "misnamed").out.split())
 
 
+@pytest.mark.exclusive
 @pytest.mark.allow_warnings("Unschedulable")
 def test_host_network_workers_join_and_a_port_conflict_is_explained(ns: Namespace) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "privileged"}

@@ -13,7 +13,7 @@ from support.namespace import Namespace, name_for
 from support.node_pools import GPU, add_nodes, control_plane_with_operator, remove_terminating_pods
 from support.waiting import wait
 
-pytestmark = pytest.mark.needs_own_cluster
+pytestmark = [pytest.mark.exclusive, pytest.mark.needs_own_cluster]
 with_and_without_selector = pytest.mark.parametrize("selector", [{}, {"pool": "gpu"}], ids=["any", "pool"])
 CPU_NODES = ("cpu0", "cpu1")
 GPU_NODES = ("gpu0", "gpu1", "gpu2")

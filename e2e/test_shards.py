@@ -199,6 +199,7 @@ def test_a_shard_on_a_partitioned_node_is_replaced(ns: Namespace, faults: FaultI
     assert resumed_at(job, job.status["aggregator"]["epoch"]) >= 5
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.allow_warnings("PeerRefused")
 def test_a_deleted_shard_moves_during_its_grace_period(ns: Namespace) -> None:

@@ -14,7 +14,7 @@ from support.namespace import Namespace
 from support.traces import read_directory
 from support.warning_events import LOST_WORKER
 
-pytestmark = [pytest.mark.full, pytest.mark.needs_own_cluster]
+pytestmark = [pytest.mark.exclusive, pytest.mark.full, pytest.mark.needs_own_cluster]
 
 NOISY_NEIGHBOUR = """
 import os, pathlib

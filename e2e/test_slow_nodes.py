@@ -49,6 +49,7 @@ def count_events(job: Job, reason: str) -> int:
     return sum(event.reason == reason for event in job.events())
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 @pytest.mark.timeout(1200)
 @pytest.mark.needs_own_cluster

@@ -188,6 +188,7 @@ def test_a_straggler_is_kept_until_prometheus_is_back(
     assert worker_names(job) == [f"unseen-worker-{rank}-{2 if rank == 1 else 1}" for rank in range(4)]
 
 
+@pytest.mark.exclusive
 @pytest.mark.full
 def test_an_edited_window_takes_effect_in_the_running_aggregator(ns: Namespace, tmp_path: Path) -> None:
     job = ns.start("edited", **endless(), stragglers={"rule": "Threshold", "window": {"seconds": 3600}})

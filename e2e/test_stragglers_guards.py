@@ -32,7 +32,12 @@ from support.traces import read_traces
 from support.waiting import wait
 from support.warning_events import SLOW_WORKER
 
-pytestmark = [pytest.mark.needs_own_cluster, pytest.mark.full, pytest.mark.allow_warnings(*SLOW_WORKER)]
+pytestmark = [
+    pytest.mark.exclusive,
+    pytest.mark.needs_own_cluster,
+    pytest.mark.full,
+    pytest.mark.allow_warnings(*SLOW_WORKER),
+]
 
 LEARNED = 4
 """Windows after which a job has a baseline iteration time."""

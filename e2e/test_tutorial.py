@@ -51,6 +51,7 @@ def run_commands(ns: Namespace, page: str, folder: Path, environment: dict[str, 
     return done.stdout
 
 
+@pytest.mark.exclusive
 @pytest.mark.timeout(1200)
 @pytest.mark.allow_warnings(*LOST_WORKER)
 def test_the_slow_pod_of_the_example_is_replaced(ns: Namespace, tmp_path: Path) -> None:
