@@ -1,4 +1,4 @@
-"""Fixtures for the end-to-end tests (API client, operator, a namespace per test), and skip and shard rules.
+"""Fixtures for the end-to-end tests (API client, operator, a namespace per test), and the rules for skips.
 
 `e2e/run.py` selects the cluster through the environment: KUBECONFIG; E2E_CLUSTER (non-empty for the project's
 own cluster); E2E_VALUES (the chart's `--set` values); E2E_OUT.
@@ -21,44 +21,26 @@ from support.fault_injection import FaultInjector
 from support.namespace import Namespace, NodeLabel, name_for
 from support.operator import NAMESPACE, Operator
 from support.s3 import S3Server, moto_server
-from support.shards import partition, shard_index
 from support.warning_events import unexpected
 
 ROOT = Path(__file__).parents[1]
 OUT = Path(os.environ.get("E2E_OUT") or ROOT / "out" / "e2e")
 OWN = "needs_own_cluster"
-MEASURED = Path(__file__).parent / "durations.json"
-"""Last measured duration of each test in seconds, used only to balance the shards."""
-_seconds = pytest.StashKey[dict[str, float]]()
-_wrongly_skipped = pytest.StashKey[list[str]]()
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Initialize the session's results."""
-    config.stash[_seconds] = {}
-    config.stash[_wrongly_skipped] = []
+def pytest_configure() -> None:
+    """Let Ctrl-C reach the commands that tests start."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell starts background jobs with SIGINT ignored, and their children would inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the --shard option."""
-    parser.addoption("--shard", metavar="COMMIT", help="run only one shard of the tests marked full")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip the tests that an external cluster cannot run, and deselect those outside the shard."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Skip the tests that an external cluster cannot run."""
     if not os.environ.get("E2E_CLUSTER"):
         for item in items:
             if item.get_closest_marker(OWN):
                 item.add_marker(pytest.mark.skip(reason="needs the project's own cluster"))
-    if shard := config.getoption("--shard"):
-        full = [item.nodeid for item in items if item.get_closest_marker("full")]
-        chosen = set(partition(full, json.loads(MEASURED.read_text()))[shard_index(shard)])
-        left_out = [item for item in items if item.nodeid in set(full) - chosen]
-        config.hook.pytest_deselected(items=left_out)
-        items[:] = [item for item in items if item not in left_out]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -74,38 +56,20 @@ def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Record each test's duration, and any skipped test that this cluster must run."""
+    """Save the report of a failure. On the project's own cluster, a skipped fault test is one."""
     report = yield
+    if report.skipped and os.environ.get("E2E_CLUSTER") and item.get_closest_marker(OWN):
+        report.outcome = "failed"
+        report.longrepr = f"this test must not be skipped on the project's own cluster: {report.longrepr}"
     if report.failed:
         item.stash[_failed] = True
         folder = OUT / item.name
         folder.mkdir(parents=True, exist_ok=True)
         (folder / f"{report.when}.txt").write_text(report.longreprtext)
-    if report.skipped and os.environ.get("E2E_CLUSTER") and item.get_closest_marker(OWN):
-        item.config.stash[_wrongly_skipped].append(item.nodeid)
-    seconds = item.config.stash[_seconds]
-    if not report.skipped:
-        seconds[item.nodeid] = round(seconds.get(item.nodeid, 0.0) + report.duration, 1)
     return report
 
 
 _failed = pytest.StashKey[bool]()
-
-
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Write the durations, and fail the run if a fault test was skipped on the project's own cluster."""
-    OUT.mkdir(parents=True, exist_ok=True)
-    (OUT / "durations.json").write_text(json.dumps(session.config.stash[_seconds], indent=1, sort_keys=True))
-    if session.config.stash[_wrongly_skipped]:
-        session.exitstatus = pytest.ExitCode.TESTS_FAILED
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """List the tests that should not have been skipped."""
-    for test in config.stash[_wrongly_skipped]:
-        terminalreporter.write_line(
-            f"ERROR: this test must not be skipped on the project's own cluster: {test}", red=True
-        )
 
 
 @pytest.fixture(scope="session")
@@ -133,7 +97,7 @@ def own_cluster(api: Api, installed: Operator) -> FaultInjector | None:
 
 
 @pytest.fixture
-def operator(installed: Operator) -> Operator:
+def ready_operator(installed: Operator) -> Operator:
     """The operator with a ready leader, restored after whatever earlier tests did to it."""
     installed.wait_until_ready()
     installed.clear_suspicions()  # they would change where this test's pods run
@@ -141,8 +105,14 @@ def operator(installed: Operator) -> Operator:
 
 
 @pytest.fixture
+def operator(ready_operator: Operator) -> Operator:
+    """The operator, which the test may restart or reinstall. Such a test runs alone."""
+    return ready_operator
+
+
+@pytest.fixture
 def faults(own_cluster: FaultInjector | None) -> Iterator[FaultInjector]:
-    """Fault injection for nodes and processes. All faults are undone after the test."""
+    """Fault injection for nodes and processes. The test runs alone, and its faults are undone afterwards."""
     assert own_cluster is not None, "mark the test needs_own_cluster"
     yield own_cluster
     own_cluster.repair_all()
@@ -158,11 +128,11 @@ def throttler(faults: FaultInjector) -> Iterator[Throttler]:
 
 @pytest.fixture
 def ns(
-    operator: Operator, own_cluster: FaultInjector | None, request: pytest.FixtureRequest
+    ready_operator: Operator, own_cluster: FaultInjector | None, request: pytest.FixtureRequest
 ) -> Iterator[Namespace]:
     """A namespace for this test."""
     disk = own_cluster.disk if own_cluster else None
-    api = operator.api
+    api = ready_operator.api
     ns = Namespace(api, f"{name_for(request.node.name)}-{int(time.time()) % 10000}", disk).make()
     yield ns
     if request.node.stash.get(_failed, False):
@@ -179,9 +149,10 @@ def cli(ns: Namespace, tmp_path: Path) -> Iterator[Cli]:
 
 
 @pytest.fixture
-def store(ns: Namespace, faults: FaultInjector) -> Iterator[S3Server]:
+def store(ns: Namespace, own_cluster: FaultInjector | None) -> Iterator[S3Server]:
     """An S3 server that pods reach, with its credentials in the Secret `store`."""
-    with moto_server(faults.address) as server:
+    assert own_cluster is not None, "mark the test needs_own_cluster"
+    with moto_server(own_cluster.address) as server:
         literals = (f"--from-literal={name}={value}" for name, value in server.environment.items())
         ns.api.kubectl("--namespace", ns.name, "create", "secret", "generic", "store", *literals)
         yield server

@@ -20,12 +20,13 @@ from types import FrameType
 from cluster import Cluster, ClusterError, tools
 from cluster.images import PROMETHEUS
 from cluster.stopwatch import Stopwatch
-from support.shards import KUEUE_TESTS, SHARDS, shard_index
+from support.selection import SAMPLING, SIDE_BY_SIDE
 
 ROOT = Path(__file__).resolve().parents[1]
 E2E = ROOT / "e2e"
 OUT = ROOT / "out" / "e2e"
 IMAGES = ("operator", "worker", "aggregator")
+KUEUE_TESTS = "test_kueue.py"
 NAMESPACE, RELEASE = "backupsync-system", "backupsync"
 
 
@@ -63,7 +64,7 @@ def _options() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--full", action="store_true", help="run every test")
-    parser.add_argument("--shard", metavar="COMMIT", help=f"also run one of {SHARDS} shards of the full tier")
+    parser.add_argument("--shard", metavar="COMMIT", help="also run this commit's share of the full tier")
     parser.add_argument("--minutes", help="ignored: a shard has a fixed size")
     parser.add_argument("pytest", nargs="*", help="arguments for pytest, after --")
     return parser.parse_args()
@@ -209,7 +210,8 @@ def _tier(options: argparse.Namespace) -> Sequence[str]:
     if options.full:
         return ()
     if options.shard:
-        print(f"Running the default tests and shard {shard_index(options.shard)} of {SHARDS}", flush=True)
+        index = SAMPLING.shard_index(options.shard)
+        print(f"Running the default tests and shard {index} of {SAMPLING.shards}", flush=True)
         return (f"--shard={options.shard}",)
     return ("-m", "not full")
 
