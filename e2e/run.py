@@ -17,6 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
+from pytest import ExitCode
+
 from cluster import Cluster, ClusterError, tools
 from cluster.images import PROMETHEUS
 from cluster.stopwatch import Stopwatch
@@ -26,6 +28,7 @@ ROOT = Path(__file__).resolve().parents[1]
 E2E = ROOT / "e2e"
 OUT = ROOT / "out" / "e2e"
 IMAGES = ("operator", "worker", "aggregator")
+PYTEST = (sys.executable, "-m", "pytest", "-c", str(E2E / "pytest.ini"), f"--rootdir={E2E}")
 KUEUE_TESTS = "test_kueue.py"
 NAMESPACE, RELEASE = "backupsync-system", "backupsync"
 
@@ -36,18 +39,17 @@ class RunError(Exception):
 
 def main() -> int:
     """Run the tests and return the exit code."""
-    command = _pytest_command(_options())
+    arguments = _pytest_arguments(_options())
     clock = Stopwatch()
     signal.signal(signal.SIGTERM, _interrupted)
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
     os.environ["E2E_OUT"] = str(OUT)
     try:
-        with _foreign() if _is_foreign() else _own(clock, _binaries(command)):
+        with _foreign() if _is_foreign() else _own(clock, _binaries(arguments)):
             with clock.part("chart"):
                 _install()
-            with clock.part("tests"):
-                return _pytest(command)
+            return _run_tests(arguments, clock)
     except (RunError, ClusterError, subprocess.CalledProcessError) as error:
         print(f"e2e: {error}", file=sys.stderr)
         return 2
@@ -112,9 +114,10 @@ def _own(clock: Stopwatch, binaries: Sequence[str]) -> Iterator[None]:
                 cluster.down()
 
 
-def _binaries(pytest: Sequence[str]) -> Sequence[str]:
+def _binaries(arguments: Sequence[str]) -> Sequence[str]:
     """Return the binaries to prepare while the images build, including Kueue if a selected test needs it."""
-    listed = subprocess.run([*pytest, "--collect-only"], cwd=E2E, capture_output=True, text=True, check=False)
+    command = [*PYTEST, *arguments, "--collect-only"]
+    listed = subprocess.run(command, cwd=E2E, capture_output=True, text=True, check=False)
     return (*tools.REQUIRED, "kueue") if KUEUE_TESTS in listed.stdout else tools.REQUIRED
 
 
@@ -189,10 +192,20 @@ def _install() -> None:
         raise RunError("the chart failed to install; see the output above") from error
 
 
-def _pytest_command(options: argparse.Namespace) -> list[str]:
-    command = [sys.executable, "-m", "pytest", "-c", str(E2E / "pytest.ini"), f"--rootdir={E2E}"]
-    command += [f"--junitxml={OUT / 'junit.xml'}", "--tb=short", "--durations=0", "-v"]
-    return [*command, *_tier(options), *options.pytest]
+def _pytest_arguments(options: argparse.Namespace) -> list[str]:
+    return ["--tb=short", "--durations=0", "-v", *_tier(options), *options.pytest]
+
+
+def _run_tests(arguments: Sequence[str], clock: Stopwatch) -> int:
+    """Run the tests that need only their namespace side by side, and then the others one at a time."""
+    parts = {"namespaced": [f"--numprocesses={SIDE_BY_SIDE}", "--dist=worksteal"], "exclusive": []}
+    exit_codes = set()
+    for part, options in parts.items():
+        with clock.part(f"{part} tests"):
+            report = f"--junitxml={OUT / f'junit-{part}.xml'}"
+            exit_codes.add(_pytest([*PYTEST, f"--only={part}", report, *options, *arguments]))
+    # Arguments such as `-k` may select the tests of only one part.
+    return max(exit_codes - {ExitCode.NO_TESTS_COLLECTED}, default=ExitCode.NO_TESTS_COLLECTED)
 
 
 def _pytest(command: Sequence[str]) -> int:
