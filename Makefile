@@ -36,8 +36,8 @@ demo-stragglers: $(DEMO_SETUP) ## Watch two slow workers being detected and repl
 	$(BIN)/python examples/stragglers/demo.py --out out/stragglers
 
 test: SUITE := fast ## Run the fast tests, with one real job of each kind (under five minutes)
-test-integration: SUITE = integration $(IN_SHARD) ## Run the other tests that start processes or use a training framework (SHARD=COMMIT runs one in 8)
-test-slow: SUITE = slow $(IN_SHARD) ## Run the slow and the parity tests (SHARD=COMMIT runs one in 32)
+test-slow: SUITE := slow ## Run the tests that take too long for make test, such as the property tests and simulated clusters
+test-integration: SUITE = integration $(IN_SHARD) ## Run the tests that need other processes, with the parity tests (SHARD=COMMIT runs a share)
 
 test test-integration test-slow: setup
 	@# Under PYTHONDONTWRITEBYTECODE hundreds of interpreters would each recompile the packages.
@@ -54,8 +54,8 @@ test-wheel: setup release ## Install the wheel into an empty environment and tra
 explore: setup ## Run the property tests repeatedly with fresh seeds (MINUTES=10, JOBS=, WHERE=tests/aggregator/round)
 	$(BIN)/python tests/explore.py $(if $(MINUTES),--minutes=$(MINUTES)) $(if $(JOBS),--jobs=$(JOBS)) $(WHERE)
 
-coverage: setup ## Report the branch coverage of the fast tests, also in out/coverage/index.html
-	@$(MAKE) --no-print-directory test ARGS='$(PACKAGES_TO_COVER:%=--cov=%) --cov-branch --cov-report=term --cov-report=html:out/coverage $(ARGS)'
+coverage: setup ## Report the branch coverage of the tests in one process, also in out/coverage/index.html
+	@$(MAKE) --no-print-directory test ARGS='--fast-seconds=6 $(PACKAGES_TO_COVER:%=--cov=%) --cov-branch --cov-report=term --cov-report=html:out/coverage $(ARGS)'
 
 mutate: setup ## List small changes to the decision logic that no test notices (MINUTES=10, WHERE=backupsync/waiting)
 	$(BIN)/python tests/mutate.py $(if $(MINUTES),--minutes=$(MINUTES)) $(WHERE) $(ARGS)

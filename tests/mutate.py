@@ -46,13 +46,20 @@ OPERATORS = (
     *(f"ReplaceComparisonOperator_{pair}" for pair in ("Eq_NotEq", "NotEq_Eq")),
 )
 """One mutant for each operator in the source. Cosmic Ray has up to eleven, most of which only crash."""
-PYTEST_OPTIONS = ("-q", "--suite=fast", "--hypothesis-profile=mutate", "-p", "no:cacheprovider")
+PYTEST_OPTIONS = (
+    "-q",
+    "--suite=fast",
+    "--fast-seconds=6",
+    "--hypothesis-profile=mutate",
+    "-p",
+    "no:cacheprovider",
+)
 PRELOADED = ["hypothesis", "msgspec", "pydantic", "pytest", "torch"]
 """Imported once, so that the process for each mutant starts quickly."""
 TIMEOUT_FACTOR = 2
 """A mutant hangs if its tests take this many times as long as all the tests took without it."""
 TEST_SECONDS = 10
-"""The limit for one test of a mutant. A test that takes more than six seconds is not a fast test."""
+"""The limit for one test of a mutant. PYTEST_OPTIONS leaves out those that take more than six seconds."""
 SIGNATURES = ("parameters", "lambdef")
 """The syntax nodes in which `*` and `/` are no arithmetic."""
 

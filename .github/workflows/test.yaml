@@ -23,7 +23,7 @@ jobs:
   make:
     name: make ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.targets == 'test-slow' && 360 || 90 }}
+    timeout-minutes: ${{ matrix.targets == 'test-integration' && 360 || 90 }}
     strategy:
       fail-fast: false
       matrix:
@@ -42,15 +42,16 @@ jobs:
   other-torch:
     name: ${{ matrix.row }} ${{ matrix.suite }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ matrix.suite == 'integration' && 180 || 90 }}
     strategy:
       fail-fast: false
       matrix:
         row: [newest]
-        suite: [fast, integration, gpu]
+        suite: [fast, slow, integration, gpu]
         include:
           - {row: older-nccl, suite: gpu}
           - {row: lowest, suite: fast}
+          - {row: lowest, suite: slow}
     env:
       OMP_WAIT_POLICY: PASSIVE
     steps:

@@ -104,7 +104,6 @@ def test_the_momentum_of_a_ticket_that_was_not_finite_is_forgotten(jobs):
 
 
 @pytest.mark.parametrize(("steps", "compression"), [(1, "Int8"), (4, "Int8"), (1, "BFloat16")])
-@pytest.mark.slow
 def test_a_lost_worker_and_a_lost_aggregator_are_recomputed_bit_for_bit(jobs, steps, compression):
     job = jobs("lossy").write(
         program={"entrypoint": "stepping:Large"},

@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import pytest
 from threaded_job import ThreadedJob
 
 from backupsync.trace import Gradient
@@ -15,7 +14,6 @@ rules:
 """
 
 
-@pytest.mark.slow
 def test_gradients_over_the_staleness_limit_are_dropped_and_all_others_applied_at_once(jobs) -> None:
     job: ThreadedJob = jobs("async").write(
         program={"entrypoint": "faulty:Sound"},

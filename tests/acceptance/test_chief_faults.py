@@ -99,7 +99,6 @@ def test_a_script_that_returns_from_its_own_sigterm_handling_has_not_finished(jo
     assert second[0] == first[-1] + 1
 
 
-@pytest.mark.slow
 def test_a_new_job_that_loads_the_checkpoint_of_another_says_so(jobs):
     first = write(jobs("first"), "--save-at", "2", workers=1).start()
     train(first, 3)
@@ -119,7 +118,6 @@ def test_a_killed_chief_without_a_checkpoint_fails_the_job(jobs):
     assert len(steps(job)) == 1
 
 
-@pytest.mark.slow
 def test_a_long_evaluation_is_neither_a_hang_nor_a_slow_worker(jobs):
     wire = {"heartbeatSeconds": 0.2, "timeoutSeconds": 2, "stallSeconds": 2}
     job = write(jobs("evaluates"), "--evaluate-at", "0", "3", wire=wire, belowQuorum={"deadlineSeconds": 3})
@@ -144,7 +142,7 @@ def test_a_long_evaluation_is_neither_a_hang_nor_a_slow_worker(jobs):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_ctrl_c_saves_and_the_same_command_resumes_in_the_same_directory(tmp_path, fork_server, programs):
     with LocalJob(tmp_path, "interrupted") as job:
         programs(job.directory)

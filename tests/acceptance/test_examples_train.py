@@ -150,7 +150,7 @@ def test_cnn_learns_and_its_running_statistics_are_saved(cnn: Trained) -> None:
     assert cnn.program.evaluate(model)["accuracy"] < reported
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_charlm_learns_and_its_head_stays_tied_to_its_embedding(charlm: Trained) -> None:
     first = charlm.job.updates()[0].loss
     assert first > 4.0
@@ -175,17 +175,14 @@ def test_the_custom_loop_learns(train: Callable[..., Trained]) -> None:
         assert (model(x) - y).square().mean().item() < 0.65
 
 
-@pytest.mark.slow
 def test_inception_learns(train: Callable[..., Trained]) -> None:
     assert train("inception", iterations=120).job.report["final"]["accuracy"] > 0.9
 
 
-@pytest.mark.slow
 def test_pixelcnn_gains_two_bits_per_pixel(train: Callable[..., Trained]) -> None:
     assert train("pixelcnn", iterations=150).job.report["final"]["bits_per_dimension"] < 2.3
 
 
-@pytest.mark.slow
 def test_a_policy_learns_to_hold_the_pole(train: Callable[..., Trained]) -> None:
     pytest.importorskip("gymnasium", reason="the extra `models` is not installed")
     assert train("ppo", iterations=80).job.report["final"]["episode_steps"] > 50  # about 20 by chance
@@ -215,7 +212,6 @@ def test_inception_v3_trains_on_the_sizes_of_the_paper(train: Callable[..., Trai
     assert whole.loss() < 3.0
 
 
-@pytest.mark.slow
 def test_the_language_model_learns_in_ten_exchanges(train: Callable[..., Trained]) -> None:
     report = train("charlm_across", backups=0, examples=2560).job.report
     assert report["iterations"] == 10

@@ -1,6 +1,5 @@
 """With b = 0, a hung program that still sends heartbeats would block every iteration forever."""
 
-import pytest
 from message_facts import mentions
 
 from backupsync.trace import Membership
@@ -29,7 +28,6 @@ def test_a_hanging_worker_is_lost_replaced_and_the_job_ends(jobs):
     assert replaced.message.endswith("): threading.Event().wait()")
 
 
-@pytest.mark.slow
 def test_a_library_that_holds_the_interpreter_is_found_in_the_log(jobs):
     job = jobs("holding").write(
         program={"entrypoint": "faulty:HoldsTheInterpreterOnce"},

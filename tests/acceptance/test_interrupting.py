@@ -24,7 +24,7 @@ def start_job(job: LocalJob, since: int) -> None:
     assert len(names) >= 5  # forkserver, aggregator, worker, its loader process and its child
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_ctrl_c_drains_the_next_run_resumes_and_a_second_ctrl_c_exits_at_once(job, programs) -> None:
     programs(job.directory)
     job.write(

@@ -26,7 +26,6 @@ def numbers_by_pass(job, length=60):
 @pytest.mark.parametrize(
     ("program", "loader"), [("Stream", {"workers": 0}), ("Stream", {"workers": 1}), ("Rows", {"workers": 0})]
 )
-@pytest.mark.slow
 def test_every_pass_over_a_shuffled_stream_applies_each_example_once(jobs, program, loader):
     if program == "Rows":
         pytest.importorskip("datasets", reason="datasets is not installed")

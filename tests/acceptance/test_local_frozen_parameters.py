@@ -60,7 +60,7 @@ def test_the_training_is_the_same_and_the_model_file_has_only_the_adapter(traine
     assert trained["Local"].report["final"] == trained["Synchronized"].report["final"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("source", ["Local", "Synchronized"])
 def test_a_job_starts_from_the_checkpoint_of_either_kind(job, trained, source):
     frozen_in_place = {"name": "SGD", "lr": 1e-12}

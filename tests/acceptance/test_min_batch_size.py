@@ -82,7 +82,7 @@ def assert_equals_one_process(job, epochs):
     ("aggregation", "training"),
     [
         ({"shards": 2, "mirrorShards": True, "overlapForward": True}, {"accumulate": 2}),
-        pytest.param({"adaptiveWait": False}, {"loader": {"workers": 1}}, marks=pytest.mark.slow),
+        ({"adaptiveWait": False}, {"loader": {"workers": 1}}),
     ],
 )
 def test_a_stopped_and_resumed_job_equals_one_process_and_replays(jobs, aggregation, training):
@@ -115,7 +115,7 @@ def test_a_stream_is_refused(jobs):
     assert (job.report["reason"], job.report["iterations"]) == ("DataNotDivisible", 0)
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("processes", [1, 2])
 def test_batch_norm_in_a_micro_batch_of_one_crashes_once_and_names_the_field(jobs, processes):
     job = jobs("norm")
     (job.directory / "line.py").write_text(PROGRAM)

@@ -61,7 +61,6 @@ def test_every_example_counts_once(jobs, aggregation, data):
     assert job.status.progress.evaluation == {"seen": pytest.approx(5)}
 
 
-@pytest.mark.slow
 def test_each_process_has_its_loader_processes(jobs):
     job = counting(jobs("loaders"), {}, EPOCH | {"loader": {"workers": 1}}, processes=2)
     assert sorted(trained(job)["seen"]) == ONCE
@@ -143,7 +142,6 @@ def test_started_as_in_a_pod_no_process_outlives_another(jobs, victim, code):
 
 
 @pytest.mark.parametrize(("steps", "transport"), [(1, "Auto"), (3, "Tcp")])
-@pytest.mark.slow
 def test_late_tickets_and_lost_processes_are_recomputed_bit_for_bit(jobs, steps, transport):
     spec = {
         "program": {"entrypoint": "stepping:Large"},

@@ -23,10 +23,6 @@ from backupsync.trace import Gradient
 from backupsync_client.cli.app import app
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 def test_a_collate_that_runs_the_model_trains_and_replays_the_same_bits(jobs):
     job = train_both_ways(jobs, Mining, accumulate=2, shards=2)
     assert not warnings(job)
@@ -40,8 +36,8 @@ def test_a_collate_that_runs_the_model_trains_and_replays_the_same_bits(jobs):
         (Curriculum, {}),
         (Stream, {}),
         (own_loop, {}),
-        slow(AttentionStream, {}),
-        slow(Mining, {"loader": {"workers": 1}}),  # each epoch sends the loader a copy of the model
+        (AttentionStream, {}),
+        (Mining, {"loader": {"workers": 1}}),  # each epoch sends the loader a copy of the model
     ],
 )
 def test_other_data_code_that_uses_the_model_trains_the_same_bits(jobs, program, training):
@@ -61,7 +57,6 @@ def test_a_mini_batch_that_nan_makes_unreadable_is_read_again_without_overlap(jo
     assert mentions(warning, "before it had arrived", "computed again")
 
 
-@pytest.mark.slow
 def test_one_failed_read_is_not_blamed_on_the_overlap(jobs):
     job = jobs("fails-once")
     train(job, FailsOnce)

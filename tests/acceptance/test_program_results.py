@@ -35,10 +35,10 @@ def indices_of(records, epoch):
     ("training", "settings"),
     [
         pytest.param({"accumulate": 2}, {"aggregation": {"backupWorkers": 1}}, id="backup worker"),
-        pytest.param(LOADERS, {}, id="loaders", marks=pytest.mark.slow),
-        pytest.param(LOADERS, {"stream": True}, id="stream", marks=pytest.mark.slow),
-        pytest.param({}, {"worker": {"processes": 2}}, id="processes", marks=pytest.mark.slow),
-        pytest.param({}, {"aggregation": {"localSteps": 2}}, id="local steps", marks=pytest.mark.slow),
+        pytest.param(LOADERS, {}, id="loaders"),
+        pytest.param(LOADERS, {"stream": True}, id="stream"),
+        pytest.param({}, {"worker": {"processes": 2}}, id="processes"),
+        pytest.param({}, {"aggregation": {"localSteps": 2}}, id="local steps"),
     ],
 )
 def test_draws_epochs_and_hooks_are_right_and_the_replay_is_exact(jobs, training, settings):

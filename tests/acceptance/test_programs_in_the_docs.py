@@ -97,7 +97,6 @@ class Rare(Program):
 """
 
 
-@pytest.mark.slow
 def test_weighted_sampling_gives_half_positives_and_resumes_with_another_batch_size(jobs):
     job = jobs("weighted")
     source = recipe("python", "class Balanced") + RARE_POSITIVES
@@ -130,7 +129,6 @@ class Lora(Program):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_lora_has_small_checkpoints_and_its_result_loads(jobs):
     peft = pytest.importorskip("peft")

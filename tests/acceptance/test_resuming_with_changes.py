@@ -82,19 +82,15 @@ def remove_newer_fields(job):
         sums.write_text(sums.read_text().replace(before, sha256(path.read_bytes()).hexdigest()))
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.parametrize(
     ("sizes", "settings", "older"),
     [
         ((16, 32, 12), {"examples": ROWS}, False),
-        slow((16, 24), {"epochs": 2, "loader": {"workers": 1}}, True),
-        slow((16, 24), {"examples": ROWS, "kind": "late"}, False),
-        slow((8, 12), {"epochs": 2, "aggregation": {"localSteps": 3}}, False),
-        slow((16, 24), {"epochs": 2, "aggregation": {"workers": 2, "shards": 2}}, False),
-        slow((16, 24), {"epochs": 1, "accumulate": 2, "worker": {"processes": 2}}, False),
+        ((16, 24), {"epochs": 2, "loader": {"workers": 1}}, True),
+        ((16, 24), {"examples": ROWS, "kind": "late"}, False),
+        ((8, 12), {"epochs": 2, "aggregation": {"localSteps": 3}}, False),
+        ((16, 24), {"epochs": 2, "aggregation": {"workers": 2, "shards": 2}}, False),
+        ((16, 24), {"epochs": 1, "accumulate": 2, "worker": {"processes": 2}}, False),
     ],
 )
 def test_the_data_and_the_schedule_continue_with_another_batch_size(jobs, sizes, settings, older):
@@ -117,7 +113,6 @@ def test_the_data_and_the_schedule_continue_with_another_batch_size(jobs, sizes,
         assert_replays(job)
 
 
-@pytest.mark.slow
 def test_a_stream_refuses_another_size_and_then_resumes_with_the_remedy(jobs):
     job = jobs("stream")
     assert write(job, kind="stream", iterations=5, batchSize=16).run() == 0, job.explain()
@@ -128,7 +123,6 @@ def test_a_stream_refuses_another_size_and_then_resumes_with_the_remedy(jobs):
     assert applied_examples(job) == list(range(9 * 16))
 
 
-@pytest.mark.slow
 def test_an_epoch_refuses_data_with_a_row_less_and_then_resumes_with_the_remedy(jobs):
     job = jobs("shorter")
     settings = {"epochs": 1, "batchSize": 16}

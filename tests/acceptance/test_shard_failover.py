@@ -70,7 +70,7 @@ def disturb(job, *, mirrors: bool) -> None:
     assert (job.epoch, job.lines(Resumed), job.live()) == (1, [], {(0, 1), (1, 1)}), job.explain()
 
 
-@pytest.mark.parametrize("compression", ["None", pytest.param("Int8", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("compression", ["None", "Int8"])
 def test_with_mirrors_a_replay_without_faults_has_the_same_bits(jobs, compression):
     aggregation = {"mirrorShards": True, "wire": WIRE | {"compression": compression}}
     job = write(jobs("mirrored"), 2, **aggregation).start()

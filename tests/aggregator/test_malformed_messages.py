@@ -14,8 +14,6 @@ from backupsync.wire.frames import FrameError, decode_from_worker, encode
 from backupsync.wire.schema import chunks
 from backupsync_aggregator.network.connection_limits import WARNINGS_PER_MINUTE
 
-pytestmark = pytest.mark.integration
-
 BYTES, CHUNK = 12000, 4096
 LONG = {"training": {"iterations": 1_000_000}, "checkpoint": {"everyIterations": 1_000_000}}
 

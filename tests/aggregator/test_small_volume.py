@@ -20,8 +20,6 @@ from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 
 from .running_aggregator import CHUNK, SIZE, desired
 
-pytestmark = pytest.mark.integration
-
 FIELD = "spec.checkpoint.storage"
 ELEMENTS = 100_000
 MODEL = 4 * ELEMENTS

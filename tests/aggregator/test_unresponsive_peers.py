@@ -3,14 +3,10 @@
 import itertools
 import secrets
 
-import pytest
-
 from backupsync.wire import messages as wire
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.round.events import MemberId
-
-pytestmark = pytest.mark.integration
 
 LONG = {"training": {"iterations": 1000}}
 WIRE = {"chunkBytes": 4096, "heartbeatSeconds": 0.1, "timeoutSeconds": 4}

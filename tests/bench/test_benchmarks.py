@@ -103,7 +103,6 @@ def test_the_fit_recovers_known_costs(bench):
     assert cost == pytest.approx((0.003, 0.002))
 
 
-@pytest.mark.slow
 def test_a_faster_link_serves_more_workers_until_the_cpu_is_the_limit(bench):
     saturation = bench("figures.saturation_model")
     servers = saturation.servers(saturation.Cost(worker=0.0005, update=0.001))
@@ -133,7 +132,7 @@ def test_ddp_sends_the_paced_model_in_as_many_buckets_as_we_do(bench):
         assert len(buckets) == links.BUCKETS
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_both_sides_train_the_same_mini_batches_to_the_same_losses(bench, tmp_path):
     ddp, runs, tail = (
         bench("baselines.ddp_baseline"),
@@ -203,6 +202,7 @@ def test_only_iterations_entirely_within_a_trial_count(bench):
     assert not interleaving.within(timings, (12.0, 12.5))
 
 
+@pytest.mark.integration
 def test_pids_are_in_the_order_of_the_commands(bench, tmp_path):
     interleaving = bench("harness.interleaving")
     commands = [
@@ -212,7 +212,7 @@ def test_pids_are_in_the_order_of_the_commands(bench, tmp_path):
         assert [psutil.Process(pid).cmdline()[-1] for pid in side.pids] == ["600", "601"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_interleaved_sides_report_their_own_iterations(bench, config):
     interleaving, cost, raw = (
         bench("harness.interleaving"),
@@ -229,7 +229,7 @@ def test_interleaved_sides_report_their_own_iterations(bench, config):
     assert all(0 < seconds < 10 for trial in trials for seconds in trial.values())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_namespaces_behind_slow_links_are_interleaved(bench, config):
     if not bench("harness.network_namespaces").available():
         pytest.skip("machines need root and iproute2")

@@ -6,8 +6,6 @@ from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.waiting.losses import BLOCK
 from backupsync_client.simulate import JobShape
 
-pytestmark = pytest.mark.integration
-
 
 def test_the_picture_shows_a_replacement_at_twice_the_price_and_faster_iterations_after_it(bench):
     picture = bench("break_even_picture")

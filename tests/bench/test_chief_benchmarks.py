@@ -9,7 +9,7 @@ import pytest
 from backupsync.spec import BackupSyncJob
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_linear_script_trains_with_a_chief(bench, tmp_path, monkeypatch):
     monkeypatch.setattr(bench("harness.interleaving"), "MIN_SECONDS", 0.2)
     config = bench("harness.measurement").Config(tmp_path, repeats=1)
@@ -44,6 +44,7 @@ def test_the_time_to_a_loss_is_the_iteration_time_multiplied_by_the_mean_steps(b
     assert [row.name.partition(" /")[0] for row in rows if row.goal] == ["time to the same held-out loss"]
 
 
+@pytest.mark.integration
 def test_a_side_ends_with_its_processes_in_other_sessions(bench, tmp_path):
     code = (
         "import json, subprocess; child = subprocess.Popen(['sleep', '600'], start_new_session=True); "

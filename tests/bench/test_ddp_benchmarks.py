@@ -12,7 +12,7 @@ def test_the_time_to_a_loss_ends_at_torchruns_lowest_loss(bench):
     assert [row.median for row in rows] == pytest.approx([12 / 20, 10 / 8])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_script_trains_in_a_ddp_job_whose_trace_has_every_rank(bench):
     sides = bench("harness.ddp_sides")
     with sides.training(sides.local_job, 2, sides.Workload()) as (side, directory):
@@ -26,6 +26,7 @@ def test_the_rows_of_the_scale_benchmark_show_growing_memory(bench):
     assert [row.median for row in scale.rows(samples)] == [0.25, 1, 180, 1.5]
 
 
+@pytest.mark.integration
 def test_the_aggregator_lets_the_slow_simulated_rank_skip_and_names_it(bench, tmp_path):
     with bench("harness.simulated_ranks").simulated_job(8, tmp_path) as job:
         for step in range(3000):

@@ -93,7 +93,6 @@ def test_publishing_replaces_an_experiments_table_and_nothing_else(bench, tmp_pa
         main.publish(tmp_path, "unknown", [])
 
 
-@pytest.mark.slow
 @needs_gymnasium
 def test_batched_runs_equal_real_runs_in_virtual_time(bench, tmp_path):
     models = bench("paper.sync_vs_async")
@@ -110,7 +109,6 @@ def test_batched_runs_equal_real_runs_in_virtual_time(bench, tmp_path):
             assert batched.metrics == pytest.approx(real.metrics, rel=1e-4)
 
 
-@pytest.mark.slow
 @needs_gymnasium
 def test_batched_rollouts_equal_those_of_the_ppo_example(bench, monkeypatch):
     import torch
@@ -134,7 +132,7 @@ def test_batched_rollouts_equal_those_of_the_ppo_example(bench, monkeypatch):
     assert resets, "no rollout had the end of an episode"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @needs_gymnasium
 def test_an_adaptive_rate_gains_more_from_32_workers_than_a_linear_or_an_unchanged_one(tmp_path):
     command = [sys.executable, "-m", "paper", "--quick", "--figures=rates", "--seeds=2", f"--out={tmp_path}"]

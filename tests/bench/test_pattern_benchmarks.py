@@ -150,6 +150,7 @@ def test_a_balanced_side_is_measured_later_and_drawn_from_the_stored_rows(bench,
     assert bench("plots").draw(tmp_path, tmp_path) == [tmp_path / "performance-patterns.png"]
 
 
+@pytest.mark.integration
 def test_a_new_interpreter_on_a_machine_can_load_the_script(bench, script, tmp_path):
     variables = bench("harness.network_namespaces").on_machine(0, print, ()).variables
     command = [sys.executable, "-c", "import runpy, sys; runpy.run_path(sys.argv[1])", script.__file__]

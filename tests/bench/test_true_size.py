@@ -44,6 +44,7 @@ def test_the_job_is_the_template_with_the_threads_of_a_pod(bench, true_size, tmp
     assert [launch.threads for launch in launches if isinstance(launch, ShardLaunch)] == [4, 4, 4]
 
 
+@pytest.mark.integration
 def test_a_thread_gets_its_share_of_a_core_until_the_block_ends(bench):
     slow_motion = bench("harness.slow_motion")
     if not slow_motion.available():

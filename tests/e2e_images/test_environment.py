@@ -60,7 +60,6 @@ def test_the_build_fails_if_torch_cannot_be_imported(step, tmp_path, cause):
     assert mentions(done.stderr, "import torch", "PYTHON_IMAGE")
 
 
-@pytest.mark.integration
 def test_plain_pip_sees_our_packages_and_keeps_the_bases_other_constraints(step, tmp_path):
     for place, name in (("ours", "typing_extensions"), ("base", "helper")):
         (info := packages(tmp_path / place) / f"{name}-5.0.dist-info").mkdir()

@@ -1,6 +1,7 @@
 """`make mutate` finds the tests of a package, and tells the mutants that they notice from the others."""
 
 import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,6 @@ import pytest
 from suites import TESTS
 
 pytest.importorskip("cosmic_ray")
-pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize(
@@ -25,6 +25,7 @@ def test_the_tests_of_a_source_are_those_that_mirror_it(source, tests):
     assert mirrored_tests(Path(source)) == Path(tests)
 
 
+@pytest.mark.integration
 def test_only_the_mutants_that_no_test_notices_are_listed(tmp_path):
     (tmp_path / "rules").mkdir()
     (tmp_path / "rules" / "speed.py").write_text(
@@ -37,11 +38,18 @@ def test_only_the_mutants_that_no_test_notices_are_listed(tmp_path):
         "from rules import speed\n\n"
         "def test_speed():\n    assert speed.is_slow(3, 2)\n    assert speed.cost(3, 1) == 3\n"
     )
-    for name in ("mutate.py", "conftest.py", "support/suites.py", "support/fork_servers.py"):
+    for name in (
+        "mutate.py",
+        "conftest.py",
+        "durations.json",
+        "support/suites.py",
+        "support/fork_servers.py",
+    ):
         copy = tmp_path / "tests" / name
         copy.parent.mkdir(exist_ok=True)
         copy.write_text((TESTS / name).read_text())
-    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p suites\npythonpath = tests/support\n")
+    shutil.copytree(TESTS.parent / "e2e/support", tmp_path / "e2e/support")
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p suites\npythonpath = tests/support e2e\n")
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
 
     command = [sys.executable, "tests/mutate.py", "rules", "--tests", "tests/test_speed.py"]

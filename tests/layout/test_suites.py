@@ -1,10 +1,10 @@
-"""The shards of the slow and integration suites leave out no test."""
+"""Every test is in one suite, and CI samples only those that need other processes."""
 
 import subprocess
 import sys
 
 import pytest
-from suites import INTEGRATION_SHARDS, SHARDS, TESTS, outside_shard
+from suites import DECISION_LOGIC, FOLDERS, SAMPLED_MARKERS, TARGETS, TESTS, suite_of
 
 
 def collect(*options):
@@ -14,16 +14,41 @@ def collect(*options):
     return [line for line in output.splitlines() if "::" in line]
 
 
-@pytest.mark.integration
-def test_the_suites_select_every_test_once_and_a_shard_keeps_all_fast_ones():
-    fast = collect("--suite=fast")
-    shared = collect("--suite=slow") + collect("--suite=integration")
-    assert sorted(fast + shared) == sorted(collect())
-    assert set(fast) < set(collect("--shard=0")) < set(fast + shared)
+def test_the_suites_select_every_test_once_and_a_shard_keeps_all_that_are_not_sampled():
+    always = collect("--suite=fast") + collect("--suite=slow")
+    sampled = collect("--suite=integration")
+    assert sorted(always + sampled) == sorted(collect())
+    assert set(always) < set(collect("--shard=0")) < set(always + sampled)
 
 
-@pytest.mark.parametrize("shards", [SHARDS, INTEGRATION_SHARDS])
-def test_the_shards_select_every_test_once(shards):
-    tests = list(range(50))
-    selected = [set(tests) - outside_shard(tests, str(seed), shards) for seed in range(shards)]
-    assert sorted(test for shard in selected for test in shard) == tests
+@pytest.mark.parametrize("folder", DECISION_LOGIC)
+def test_nothing_makes_ci_sample_the_decision_logic(folder):
+    path = TESTS / folder / "test_example.py"
+    assert suite_of(path, SAMPLED_MARKERS, {"jobs"}, is_fast=False) == "slow"
+
+
+@pytest.mark.parametrize(
+    ("folder", "markers", "fixtures", "is_fast", "suite"),
+    [
+        ("worker", set(), set(), True, "fast"),
+        ("worker", set(), set(), False, "slow"),
+        ("worker", {"integration"}, set(), True, "integration"),
+        ("client/local", set(), {"jobs"}, True, "integration"),
+        ("client/local", {"smoke"}, {"jobs"}, False, "fast"),
+        ("operator", {"chart"}, set(), True, "chart"),
+        ("bench", set(), set(), True, "slow"),
+        ("gpu", {"parity"}, {"jobs"}, False, "gpu"),
+    ],
+)
+def test_what_a_test_needs_decides_whether_it_is_sampled(folder, markers, fixtures, is_fast, suite):
+    assert suite_of(TESTS / folder / "test_example.py", markers, fixtures, is_fast=is_fast) == suite
+
+
+def test_the_listed_folders_exist():
+    assert [folder for folder in (*DECISION_LOGIC, *FOLDERS) if not (TESTS / folder).exists()] == []
+
+
+def test_ci_runs_every_suite():
+    script = (TESTS.parent / ".ci/run").read_text()
+    commands = " ".join(line for line in script.splitlines() if line.startswith("check "))
+    assert set(TARGETS.values()) <= set(commands.split())

@@ -12,8 +12,6 @@ from operator_cluster import Cluster, forever, job
 
 from backupsync_operator.controller.workqueue import WorkQueue
 
-pytestmark = pytest.mark.integration
-
 
 async def full_lifecycle(cluster: Cluster) -> None:
     """Create, train, scale up, suspend, resume and finish a job. The outcome must be deterministic."""

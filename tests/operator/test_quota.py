@@ -45,8 +45,8 @@ async def submit_and_see_it_wait(cluster: Cluster, name: str) -> None:
     "end",
     [
         "succeeds",
-        pytest.param("is deleted", marks=pytest.mark.integration),
-        pytest.param("is deleted while no operator runs", marks=pytest.mark.integration),
+        "is deleted",
+        "is deleted while no operator runs",
     ],
 )
 def test_the_oldest_waiting_job_starts_when_a_running_one_ends(run: Callable[..., Any], end: str) -> None:
@@ -81,7 +81,6 @@ def test_the_oldest_waiting_job_starts_when_a_running_one_ends(run: Callable[...
     run(body)
 
 
-@pytest.mark.integration
 def test_a_waiting_job_whose_spec_becomes_invalid_blocks_no_other(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         limit_pods(cluster, 5)
@@ -99,7 +98,6 @@ def test_a_waiting_job_whose_spec_becomes_invalid_blocks_no_other(run: Callable[
     run(body)
 
 
-@pytest.mark.integration
 def test_the_stored_wait_of_an_invalid_job_blocks_no_later_job(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         wait = {"refusal": "exceeded quota: team", "demand": "any", "since": 0.0}

@@ -13,8 +13,6 @@ from backupsync.kube import names
 from .simulated_cluster import Cluster, Process
 from .simulated_operator import Operator
 
-pytestmark = pytest.mark.integration
-
 PICK = st.integers(0, 50)
 NODE = st.sampled_from(["n0", "n1", "n2"])
 MOST_PODS = 24

@@ -16,8 +16,6 @@ from backupsync.kube import names
 from backupsync_operator.controller import executor
 from backupsync_operator.status.builder import memory_of
 
-pytestmark = pytest.mark.integration
-
 RULE = {
     "mode": "Enforce",
     "minimumPeers": 2,

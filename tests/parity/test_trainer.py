@@ -136,7 +136,6 @@ def test_parity(job, case, aggregation):
         assert [step for step in logged if step is not None] == list(range(12))
 
 
-@pytest.mark.slow
 def test_parity_with_a_killed_shard(job):
     start(job, "language", "5:wait", aggregation=PAIR | {"shards": 2})
     job.wait((job.directory / "5:wait").exists)
@@ -238,7 +237,6 @@ def test_a_refusal_names_the_argument(job):
     assert accepted == ""
 
 
-@pytest.mark.slow
 def test_without_a_job_the_class_trains_like_the_original(job):
     for converted in (False, True):
         call_in(job.directory / str(converted), "trainer_reference:train_without_job", "language", converted)
@@ -248,7 +246,6 @@ def test_without_a_job_the_class_trains_like_the_original(job):
     assert files[0] == files[1]
 
 
-@pytest.mark.slow
 def test_the_example_learns(job):
     shutil.copy(EXAMPLE, job.directory)
     job.write_with_chief(EXAMPLE.name, "--steps", "20", "--out", "out", aggregation=ALONE)

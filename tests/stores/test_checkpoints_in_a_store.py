@@ -233,7 +233,7 @@ def test_a_sharded_model_is_read_from_a_store_and_kept_with_the_checkpoints(addr
 
 
 @each_server
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_job_survives_its_aggregator_and_another_starts_from_its_best_model(
     address, tmp_path, request, fork_server
 ):

@@ -29,7 +29,6 @@ def test_every_name_is_found(package):
             assert not missing, module
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_every_name_for_a_framework_is_found(framework):
     pytest.importorskip(framework)

@@ -104,7 +104,6 @@ def test_every_requirement_of_the_library_has_both_bounds(library):
     assert all({">=", "<"} <= operators for operators in bounds)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("library", [library for library, names in NAMES.items() if names])
 def test_the_installed_version_has_the_names(library):
     if (spec := find_spec(library.replace("-", "_"))) is None:

@@ -69,7 +69,7 @@ def installer(tmp_path_factory):
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_only_missing_and_outdated_packages_are_added_and_the_image_is_unchanged(installer, tmp_path):
     image = Image(tmp_path, installer)
     for name, version in {"torch": "2.6.0a0+ecf3bae", "numpy": "1.26.4", "pydantic": "1.10.2"}.items():
@@ -86,7 +86,7 @@ def test_only_missing_and_outdated_packages_are_added_and_the_image_is_unchanged
     assert sorted(image.packages.rglob("*")) == before
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_images_torch_satisfies_a_requirement_whatever_it_requires_itself(installer, tmp_path):
     image = Image(tmp_path, installer)
     image.add_placeholder("torch", "2.7.1+local", requires=["nvidia-cudnn-cu12==9.5.1.17"])
@@ -98,7 +98,7 @@ def test_the_images_torch_satisfies_a_requirement_whatever_it_requires_itself(in
     assert not list(image.installer.glob("venv/lib/*/site-packages/torch*"))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_images_own_settings_choose_the_index_but_hide_no_installed_package(installer, tmp_path):
     image = Image(tmp_path, installer)
     image.add_placeholder("torch", "2.7.1")
@@ -112,7 +112,7 @@ def test_the_images_own_settings_choose_the_index_but_hide_no_installed_package(
     assert image.file_of("pip").is_relative_to(image.installer)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("requirement", ["no-such-package", "torch>=2.9", "pip>=20", "a; touch b"])
 def test_a_requirement_that_cannot_be_met_is_named(installer, tmp_path, requirement):
     image = Image(tmp_path, installer)
@@ -152,7 +152,7 @@ def pinned_image(installer, tmp_path):
     return image
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("source", ["PIP_CONSTRAINT", "pip.conf"])
 def test_the_images_constraints_apply_except_to_what_the_worker_needs(pinned_image, tmp_path, source):
     variables = {"PIP_FIND_LINKS": str(tmp_path)}
@@ -170,7 +170,7 @@ def test_the_images_constraints_apply_except_to_what_the_worker_needs(pinned_ima
     assert re.search(r"added .*helper 1\.0, hub 1\.0", done.stderr)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("requirement", ["typing_extensions==4.12.2", "helper>=2"])
 def test_a_conflict_with_the_worker_or_the_constraints_is_named(pinned_image, tmp_path, requirement):
     variables = {"PIP_FIND_LINKS": str(tmp_path), "PIP_CONSTRAINT": str(tmp_path / "pins.txt")}

@@ -78,7 +78,7 @@ def test_a_missing_module_is_not_retried(start, tmp_path):
     assert "spec.program.module = 'absent.train'" in (tmp_path / "message").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_end_of_the_output_is_also_kept_in_the_working_directory(start, tmp_path, capfd):
     (tmp_path / "train.py").write_text("print('x' * 30_000_000)\nraise ValueError('the end')\n")
     assert start(1, script="train.py").wait() == Exit.CRASHED
@@ -88,7 +88,7 @@ def test_the_end_of_the_output_is_also_kept_in_the_working_directory(start, tmp_
     assert (8e6 < len(saved) < 17e6, "ValueError: the end" in saved) == (True, True)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_crash_in_a_library_is_reported_with_its_stack(start, tmp_path):
     (tmp_path / "train.py").write_text("import os\nopen('result', 'w')\nos.abort()\n")
     assert start(1, script="train.py").wait() == 134
@@ -100,7 +100,7 @@ def test_a_crash_in_a_library_is_reported_with_its_stack(start, tmp_path):
     assert (tmp_path / "work/result").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_abort_in_a_native_thread_is_recognized_as_that_of_a_watchdog(start, tmp_path):
     (tmp_path / "train.py").write_text(
         "import ctypes, time\nlibc = ctypes.CDLL(None)\n"

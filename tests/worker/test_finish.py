@@ -111,7 +111,6 @@ def test_the_program_restarts_if_the_updates_it_has_seen_are_lost(aggregator, st
         worker.join()
 
 
-@pytest.mark.integration
 def test_an_aggregator_of_version_2_cannot_be_asked_to_end_the_job(aggregator, start, line):
     worker = start(model=line, body=ends_when(0, line))
     for _ in range(PROTOCOL, 2, -1):

@@ -36,7 +36,7 @@ QUICK = {"workers": 2, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 0.4}
         (RefusalCode.DUPLICATE, Exit.FENCED),
         (RefusalCode.WRONG_KEY, Exit.CONFIGURATION),
         (RefusalCode.WRONG_JOB, Exit.CONFIGURATION),
-        pytest.param(RefusalCode.PROTOCOL, Exit.CONFIGURATION, marks=pytest.mark.integration),
+        (RefusalCode.PROTOCOL, Exit.CONFIGURATION),
         (RefusalCode.SCHEMA, Exit.BAD_INPUT),
         (RefusalCode.UNSUPPORTED, Exit.BAD_INPUT),
         (RefusalCode.MALFORMED, Exit.CRASHED),

@@ -21,8 +21,6 @@ from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 
 from .line_training import TRAINING, finish
 
-pytestmark = pytest.mark.integration
-
 
 def with_teacher():
     """A model whose buffers are larger than a chunk."""

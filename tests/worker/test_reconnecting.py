@@ -24,8 +24,6 @@ from backupsync_worker.connection.membership import RestartRequired
 
 from .line_training import finish
 
-pytestmark = pytest.mark.integration
-
 QUICK: dict[str, Any] = {"workers": 2, "wire": {"heartbeatSeconds": 0.05, "timeoutSeconds": 0.6}}
 
 

@@ -37,7 +37,6 @@ with backupsync_worker.join() as session:
 """
 
 
-@pytest.mark.slow
 def test_it_replaces_itself_under_its_pid_and_trains_on(aggregator, spawn_interpreter):
     worker = spawn_interpreter(fields=IN_A_POD)
     assert aggregator.welcome().start == 0
@@ -51,7 +50,6 @@ def test_it_replaces_itself_under_its_pid_and_trains_on(aggregator, spawn_interp
     assert worker.wait() == Exit.SUCCESS
 
 
-@pytest.mark.slow
 def test_no_state_of_the_old_process_reaches_the_new_one(aggregator, spawn_interpreter, tmp_path):
     (tmp_path / "train.py").write_text(UNTIDY)
     spec = {
@@ -80,7 +78,6 @@ def test_no_state_of_the_old_process_reaches_the_new_one(aggregator, spawn_inter
     assert worker.wait() == Exit.SUCCESS
 
 
-@pytest.mark.slow
 def test_starts_are_counted_across_containers_of_one_pod(aggregator, spawn_interpreter, tmp_path):
     fields = IN_A_POD | {"scratch_directory": str(tmp_path)}
     worker = spawn_interpreter(fields=fields)

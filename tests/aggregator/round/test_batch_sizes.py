@@ -150,9 +150,7 @@ def test_discarded_batches_are_not_assigned_again():
     assert job.sizes(1, 20) == {16}
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.slow) for n in range(6, 60))]
-)
+@pytest.mark.parametrize("seed", range(60))
 def test_each_epoch_has_every_example_once_despite_changing_speeds_crashes_and_a_resume(seed):
     draw = random.Random(seed)
     speeds = [[draw.choice([1, 1, 1.5, 2, 5]) for _ in range(8)] for _ in range(5)]

@@ -7,7 +7,6 @@ the end. The round must also always be able to make progress.
 
 from collections import Counter
 
-import pytest
 from hypothesis import HealthCheck, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -16,8 +15,6 @@ from hypothesis_examples import examples
 from backupsync_aggregator.round import MemberId, Origin, events
 
 from .round_dsl import Job
-
-pytestmark = pytest.mark.integration
 
 RANKS = st.integers(0, 4)
 

@@ -104,7 +104,6 @@ def test_equal_asynchronous_workers_are_stale_by_all_the_others():
     assert bench.round.now == 5.0
 
 
-@pytest.mark.integration
 @given(
     mode=st.sampled_from(["BackupSync", "Async"]),
     workers=st.integers(1, 5),

@@ -18,8 +18,6 @@ from backupsync.report import from_trace
 from backupsync.trace import Ended, Evaluation, Noticed
 from backupsync_aggregator.checkpoints.model_files import BestModel
 
-pytestmark = pytest.mark.integration
-
 LAYOUTS = {"no shards": (0, None), "shards": (2, False), "mirrors": (2, True)}
 each_layout = pytest.mark.parametrize("layout", LAYOUTS)
 

@@ -8,8 +8,6 @@ from torch import nn
 
 from backupsync.trace import Resumed
 
-pytestmark = pytest.mark.integration
-
 
 class OneTensor(Program):
     """Three parameters, which cannot be divided. Each step of Adam lowers each by the learning rate."""

@@ -22,8 +22,6 @@ from backupsync_worker.connection import join
 from .checked_training import CheckedTraining, same
 from .test_faults_at_every_step import on_its_way, with_checkpoints
 
-pytestmark = pytest.mark.integration
-
 CLIPPED = {"clipMeanNorm": 20.0, "emaDecay": 0.9}
 
 

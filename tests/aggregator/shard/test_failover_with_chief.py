@@ -78,10 +78,7 @@ def receive_mean(link: ChiefConnection, size: int) -> np.ndarray:
     return mean
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 24))]
-)
-@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(24))
 def test_every_step_gets_its_mean_while_machines_are_lost_and_return(seed):
     training = WithChief("BFloat16" if seed % 2 else None)
     with training.job as job:

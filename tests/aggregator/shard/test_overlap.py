@@ -75,7 +75,6 @@ def test_parameters_are_sent_in_the_order_of_their_first_use(compression):
         assert tuple(map(sorted(offsets).index, offsets)) == USED
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("compression", [None, "Int8"])
 @pytest.mark.parametrize("fault", ["killed", "frozen", "worker cut off"])
 def test_a_failover_in_the_middle_of_forward_changes_no_bit(fault, compression):

@@ -7,7 +7,6 @@ that one `ModelState` has after the same gradients. In the end the job must make
 
 import sys
 
-import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -18,8 +17,6 @@ from simulated_sharded_job import AGGREGATOR
 from backupsync_aggregator.round.events import MemberId, ProgramFinished
 
 from .checked_training import CheckedTraining, same
-
-pytestmark = pytest.mark.integration
 
 SHARDS = 3
 RANKS, INDEXES = st.integers(0, 2), st.integers(0, SHARDS - 1)

@@ -9,8 +9,6 @@ from torch import nn
 
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 
-pytestmark = pytest.mark.integration
-
 MODEL = 400_000
 SECTIONS = {
     "training": {"iterations": 4, "optimizer": {"name": "AdamW", "lr": 0.1}},

@@ -12,8 +12,6 @@ from backupsync.report import Report, from_trace
 from backupsync.trace import Header, Line, Resumed, Summary, TraceWriter, read_trace
 from backupsync_aggregator.telemetry.trace_file import Compaction
 
-pytestmark = pytest.mark.integration
-
 EXACT = (
     "iterations", "examples", "wall_seconds", "final", "coverage", "passes", "coverage_by_pass", "gradients",
     "resumes", "outcome", "reason", "dropped_ratio",

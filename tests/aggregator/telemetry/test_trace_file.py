@@ -16,8 +16,6 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.trace_file import TraceFile
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.fixture(autouse=True)
 def unthrottled(monkeypatch):

@@ -111,7 +111,6 @@ def build_windows(maker: WindowBuilder, happened: list[Happened]) -> list[Window
     return windows
 
 
-@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(histories(), st.integers(1, 5), st.sampled_from([0.0, 2.0, 6.0]), st.booleans())
 def test_windows_are_those_of_a_naive_recomputation(happened, iterations, length, is_async):

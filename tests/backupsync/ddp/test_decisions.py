@@ -77,7 +77,6 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.integration  # 400 simulated jobs
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("workers", [3, 8])
 def test_the_time_per_trained_example_is_never_much_above_that_of_ddp(workers, script):

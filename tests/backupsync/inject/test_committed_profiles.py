@@ -37,7 +37,6 @@ def test_a_the_healthy_step_stays_within_two_percent():
     assert fmean(taken) == pytest.approx(T0, rel=0.001)
 
 
-@pytest.mark.integration
 def test_b_the_google_tail_matches_the_papers_two_statistics():
     profile = load("google-tail")
     places = [Place(rank) for rank in range(100)]
@@ -70,7 +69,6 @@ def test_e_the_slightly_slow_worker_takes_a_tenth_longer():
     assert fmean(seconds(load("slightly-slow"), 1, range(500))) == pytest.approx(1.1 * T0, rel=0.002)
 
 
-@pytest.mark.integration
 def test_f_garbage_collections_come_about_every_500_steps_and_not_together():
     profile = load("gc-pause")
     pauses = [

@@ -360,7 +360,6 @@ def test_a_restart_survives_a_kill_at_each_of_its_steps(fault, kill):
 
 
 @BACKENDS
-@pytest.mark.integration
 def test_random_faults_never_mix_attempts_or_leave_the_job_stuck(pods):
     restarts_in_place = 0
     for seed in range(25):

@@ -190,7 +190,6 @@ def test_the_aggregator_moves_only_after_the_workers_have_stopped():
     assert (attempts(world), world.epoch.attempt, world.placeholders) == ([2, 2, 2], 2, {})
 
 
-@pytest.mark.integration
 def test_under_random_faults_workers_are_stopped_for_a_notice_only_if_there_is_room():
     moves = 0
     for seed in range(40):

@@ -25,8 +25,6 @@ from backupsync.lifecycle import is_idle, must_persist, plan, with_candidate, wi
 from backupsync.lifecycle.types import EmitEvent, ReplicaId, Start
 from backupsync.stragglers import unusable_samples
 
-pytestmark = pytest.mark.integration
-
 CODES = st.sampled_from([0, 1, 1, 1, 69, 75, 76, 134, 137, 139])
 PICK = st.integers(0, 50)
 

@@ -19,8 +19,6 @@ from backupsync.lifecycle.quota_wait import QUOTA_LAG_SECONDS
 from backupsync.lifecycle.types import EmitEvent, Stop
 from backupsync_operator.controller.executor import SHORT_BACKOFF_SECONDS
 
-pytestmark = pytest.mark.integration
-
 OTHER_PODS = {"plain": 1, "shards": 3, "chief": 2, "ddp": 1}
 """The pods that a job of each kind has besides its workers."""
 PROMPTLY = 8

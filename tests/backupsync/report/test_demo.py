@@ -22,8 +22,6 @@ from backupsync.stragglers.detection import windows_needed
 from backupsync.trace import Gradient
 from backupsync_client.local.events import Event
 
-pytestmark = pytest.mark.integration  # the demo imports scikit-learn, which takes seconds
-
 ROOT = Path(__file__).parents[3]
 FOLDER = ROOT / "examples/demo"
 DIGITS = 1440
@@ -134,7 +132,7 @@ def test_a_run_without_a_replacement_says_so(demo, results, reason, why):
     assert "replaced" not in labels
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_short_demo_trains_the_same_examples_in_every_run(demo, tmp_path, monkeypatch, capsys):
     job = yaml.safe_load(demo.runs.MANIFEST.read_text())
     job["spec"]["training"]["epochs"] = 2

@@ -55,7 +55,6 @@ def test_the_runs_cause_advice_on_every_field():
     assert set().union(*recommended_changes(document_with({}))) == EVERY_FIELD
 
 
-@pytest.mark.integration
 @settings(max_examples=examples(60), deadline=None)
 @given(valid_documents())
 @example(AUTO)

@@ -3,7 +3,6 @@
 from typing import Any
 
 import msgspec
-import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -15,8 +14,6 @@ from backupsync.stragglers.remediation_history import MAX_NODES
 from backupsync_aggregator.round.tickets import runs_to_the_end
 
 from .simulated_job import NODES, SimulatedJob
-
-pytestmark = pytest.mark.integration
 
 FACTORS = st.sampled_from([0.7, 1.0, 1.0, 1.0, 1.3, 2.0, 8.0])
 RATIOS = st.one_of(st.none(), st.floats(0, 1))

@@ -20,7 +20,6 @@ spec:
 """
 
 
-@pytest.mark.slow
 def test_a_sweep_is_compared(tmp_path, monkeypatch):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)

@@ -129,7 +129,7 @@ def test_missing_packages_are_installed_first(monkeypatch):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left(fork_server):
     commands_after("init")
     script = Path("train.py")
@@ -146,7 +146,7 @@ def test_a_replaced_job_ignores_the_checkpoint_that_the_loop_template_has_left(f
     assert "resuming" not in train(101, "--replace")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("template", "library", "model"),
     [("trainer", "accelerate", "model.safetensors"), ("lightning", "lightning", "model.ckpt")],

@@ -42,7 +42,6 @@ def test_the_cluster_extra_is_enough(command, tmp_path):
         assert mentions(done.stderr, "no such file", "--kubeconfig")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [

@@ -44,7 +44,7 @@ def test_a_signature_shows_every_kind_of_parameter():
     assert f"```py\n{source[4:-5]}\n```" in reference.function_section(source, "f")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_examples_type_check(tmp_path):
     pytest.importorskip("mypy")
     files = []

@@ -311,7 +311,6 @@ def test_refused_credentials_are_renewed_from_the_original_context(send, configu
             send(connection)
 
 
-@pytest.mark.integration
 def test_an_expired_oidc_token_is_refreshed_and_saved(configure, api):
     api.documents = {
         "/.well-known/openid-configuration": {"token_endpoint": f"https://127.0.0.1:{api.port}/token"},

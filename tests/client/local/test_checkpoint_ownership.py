@@ -43,7 +43,6 @@ def test_deleting_the_state_keeps_the_model_under_any_path_to_it(job):
     assert names(moved / "jobs") == set()
 
 
-@pytest.mark.slow
 def test_of_two_jobs_started_together_in_one_directory_one_is_refused(jobs, tmp_path):
     path = tmp_path / "out"
     pair = [jobs("one"), jobs("two")]
@@ -62,7 +61,6 @@ def test_of_two_jobs_started_together_in_one_directory_one_is_refused(jobs, tmp_
     assert any(path.glob("checkpoint-*"))
 
 
-@pytest.mark.slow
 def test_the_checkpoints_of_a_running_job_are_not_replaced_from_another_state_directory(jobs, tmp_path):
     first, second = jobs(), jobs()
     path = str(tmp_path / "out")
@@ -81,7 +79,6 @@ def test_the_checkpoints_of_a_running_job_are_not_replaced_from_another_state_di
     assert mentions(first.output, "another run", "job tiny")
 
 
-@pytest.mark.slow
 def test_only_what_the_job_wrote_is_deleted(jobs, tmp_path):
     parent, child = jobs("parent"), jobs("child")
     path = tmp_path / "out"

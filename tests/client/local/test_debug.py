@@ -137,7 +137,6 @@ def test_pdb_stops_in_every_part_of_a_program_for_longer_than_any_timeout(visite
     assert not (job.directory / "out").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["import", "getitem", "evaluate"])
 def test_quitting_the_debugger_ends_the_run(visited, debug, place):
     terminal = debug(visited(), PLACES=place)
@@ -147,7 +146,6 @@ def test_quitting_the_debugger_ends_the_run(visited, debug, place):
     assert "Traceback" not in terminal.unread
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("ending", "code"), [("Ctrl-C", 130), ("killed", -9), ("aggregator killed", 2)])
 def test_an_interrupted_run_leaves_no_process(job, debug, ending, code):
     terminal = debug(job.write(program={"args": {"step_seconds": 0.1}}, training={"iterations": 10**6}))
@@ -160,7 +158,6 @@ def test_an_interrupted_run_leaves_no_process(job, debug, ending, code):
     assert "Traceback" not in terminal.unread
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["init", "getitem", "loss", "evaluate"])
 def test_the_first_error_ends_the_run_with_the_programs_own_traceback(visited, place):
     job = visited().start("--debug", PLACES=place, ACTION="raise")
@@ -170,7 +167,6 @@ def test_the_first_error_ends_the_run_with_the_programs_own_traceback(visited, p
     assert f"EOFError: planted in {place}" in traceback
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [
@@ -188,7 +184,6 @@ def test_an_error_in_a_short_mini_batch_ends_the_run_and_names_drop_last(job, me
     assert mentions(job.output, "of 7 examples", "spec.training.loader.dropLast")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:3] == (3, 13, 0), reason="this pdb rejects the options of a module")
 def test_a_debugger_that_starts_the_module_has_breakpoints_and_a_post_mortem(visited, debug):
     job = visited({"crashes": True}, aggregation={"overlapForward": True})
@@ -201,7 +196,6 @@ def test_a_debugger_that_starts_the_module_has_breakpoints_and_a_post_mortem(vis
     assert "(3, True)" in terminal.ask("p self.steps, bool(model(batch).isfinite().all())")
 
 
-@pytest.mark.slow
 def test_a_finished_job_gives_its_weights_and_stays_untouched(job):
     def files():
         return {file: file.read_bytes() for file in job.state.rglob("*") if file.is_file()}
@@ -220,13 +214,13 @@ def test_a_finished_job_gives_its_weights_and_stays_untouched(job):
     ("place", "action"),
     [
         ("loss", "breakpoint"),
-        *(
-            pytest.param(*case.split(), marks=pytest.mark.slow)
-            for case in (
-                *("import breakpoint", "getitem swallow", "evaluate swallow", "dataloader breakpoint"),
-                *("getitem set_trace", "loss set_trace", "evaluate set_trace"),
-            )
-        ),
+        ("import", "breakpoint"),
+        ("getitem", "swallow"),
+        ("evaluate", "swallow"),
+        ("dataloader", "breakpoint"),
+        ("getitem", "set_trace"),
+        ("loss", "set_trace"),
+        ("evaluate", "set_trace"),
     ],
 )
 def test_a_breakpoint_ends_an_ordinary_run_and_names_the_option(visited, place, action):
@@ -238,7 +232,6 @@ def test_a_breakpoint_ends_an_ordinary_run_and_names_the_option(visited, place, 
     assert [event.reason for event in read_events(job.home.events_file)].count("Started") == 3
 
 
-@pytest.mark.slow
 def test_pythonbreakpoint_is_respected(visited):
     assert visited().start(PLACES="loss", PYTHONBREAKPOINT="0").finish() == 0
 

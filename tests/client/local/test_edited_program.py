@@ -9,15 +9,14 @@ from documents import job_document
 from local_job import TINY
 from message_facts import mentions
 
-SLOW = pytest.mark.slow
 EDITS = [
     pytest.param("import time", "import tiem", "tiem", id="import"),
-    pytest.param("def model(self):", "def model(self)", "SyntaxError", id="syntax", marks=SLOW),
-    pytest.param("class Tiny", "class Small", "has no class", id="class", marks=SLOW),
-    pytest.param("import time", "open('absent.yaml')", "absent.yaml", id="file", marks=SLOW),
-    pytest.param("import time", "import json; json.loads('{')", "JSONDecodeError", id="json", marks=SLOW),
-    pytest.param("Linear(4, 1)", "Linear(4, 2)", "model", id="model", marks=SLOW),
-    pytest.param("x, y = batch", "x, y = bacth", "bacth", id="loss", marks=SLOW),
+    pytest.param("def model(self):", "def model(self)", "SyntaxError", id="syntax"),
+    pytest.param("class Tiny", "class Small", "has no class", id="class"),
+    pytest.param("import time", "open('absent.yaml')", "absent.yaml", id="file"),
+    pytest.param("import time", "import json; json.loads('{')", "JSONDecodeError", id="json"),
+    pytest.param("Linear(4, 1)", "Linear(4, 2)", "model", id="model"),
+    pytest.param("x, y = batch", "x, y = bacth", "bacth", id="loss"),
 ]
 TRAINS_WITH_DDP = """
 import time, torch
@@ -80,7 +79,6 @@ def publish(volume: Path, version: str, files: dict[str, str]) -> None:
         shutil.rmtree(previous)
 
 
-@SLOW
 @pytest.mark.parametrize("kind", [{}, {"chief": True}, {"ddp": True}], ids=["script", "chief", "ddp"])
 def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kind):
     files = {"train.py": LOOKS_BESIDE_ITSELF, "early.py": "", "late.py": "1"}
@@ -98,7 +96,6 @@ def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kin
     assert (job.directory / "found").read_text() == "22", job.explain()
 
 
-@SLOW
 def test_a_ddp_job_warns_when_its_config_map_is_edited(job):
     publish(job.directory, "..2026_01", {"train.py": TRAINS_WITH_DDP})
     spec = {

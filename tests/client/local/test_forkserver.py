@@ -68,7 +68,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "fork"])
 def test_a_child_of_multiprocessing_gets_its_own_forkserver_and_leaves_the_parents_intact(tmp_path, method):
     (tmp_path / "sweep.py").write_text(_NESTED)

@@ -15,7 +15,6 @@ PING = b"\x04\x07\x04PING\x00\x00"
 
 
 @pytest.mark.parametrize("which", ["-Sn", "-n"], ids=["soft", "hard"])
-@pytest.mark.slow
 def test_more_idle_connections_than_the_file_limit_do_not_lose_the_model(job, free_port, which):
     port, _ = free_port
     job.write(
@@ -43,7 +42,6 @@ def flood(port: int, message: bytes) -> None:
 
 
 @pytest.mark.parametrize("message", [EMPTY_MESSAGE, EMPTY_MESSAGE + PING], ids=["messages", "pings"])
-@pytest.mark.slow
 def test_floods_of_aborted_connections_do_not_crash_the_aggregator(job, free_port, message):
     """Many unread messages on closed connections make libzmq's heartbeats abort."""
     port, _ = free_port

@@ -156,7 +156,6 @@ def description(out, rank):
     return seen
 
 
-@pytest.mark.slow
 def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job):
     write(job, DESCRIBES_ITSELF, processes=2, argv=["--steps", "20"])
     torchrun(job.directory, "--nproc-per-node=2", "train.py", "--steps", "20")
@@ -174,7 +173,6 @@ def test_the_script_sees_what_torchrun_gives_it_and_trains_the_same_weights(job)
     assert "spec.program.ddp" in job.call("export", job.name, "--csv", "metrics.csv").stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "processes"), [(2, 1), (2, 2)])
 def test_with_standalone_the_script_sees_what_one_torchrun_node_gives_it(job, workers, processes):
     write(job, DESCRIBES_ITSELF, workers, processes, argv=["--steps", "20"])
@@ -198,14 +196,12 @@ def same_rank_warning(job):
     return next((line for line in job.output.splitlines() if "warning: SameRank" in line), "")
 
 
-@pytest.mark.slow
 def test_ranks_that_read_the_same_examples_are_told_about_standalone_while_they_run(job):
     write(job, TAKES_ITS_LOCAL_RANK).start()
     job.wait(lambda: same_rank_warning(job) and "trained on 30 of 60" in job.output)
     assert mentions(same_rank_warning(job), "rank 1", "DistributedSampler", "LOCAL_RANK", "--standalone")
 
 
-@pytest.mark.slow
 def test_ranks_that_hang_because_they_claim_the_same_rank_are_told_about_standalone(job):
     write(job, TAKES_ITS_LOCAL_RANK, argv=["--init"]).start()
     job.wait(lambda: same_rank_warning(job))
@@ -230,7 +226,6 @@ def test_with_standalone_a_script_that_takes_its_local_rank_trains_on_all_exampl
     assert "LOCAL_RANK" not in job.output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "number", "ranks", "exception"),
     [
@@ -269,7 +264,6 @@ def start_until_ready(job, processes):
     return [running[int(path.name.split("-")[2])] for path in sorted(job.directory.glob("ready-*"))]
 
 
-@pytest.mark.slow
 def test_after_ctrl_c_a_script_can_save_although_another_rank_has_exited(job):
     _, other = start_until_ready(job, processes=2)
     job.interrupt()
@@ -280,7 +274,6 @@ def test_after_ctrl_c_a_script_can_save_although_another_rank_has_exited(job):
     job.wait_until_nothing_is_left()
 
 
-@pytest.mark.slow
 def test_nothing_outlives_a_killed_backend(job):
     start_until_ready(job, processes=1)
     job.kill(job.engine.pid, signal.SIGKILL)
@@ -329,7 +322,6 @@ def failures_by_worker(job):
     return [history.crashes_total + history.losses_total for history in job.status.ranks]
 
 
-@pytest.mark.slow
 def test_a_finished_worker_exits_while_rank_0_exports(job):
     start_faulty(job)
     (job.directory / "finish-0").touch()
@@ -339,7 +331,6 @@ def test_a_finished_worker_exits_while_rank_0_exports(job):
     assert (job.directory / "final").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "argv"), [(["--hang-timeout", "15"], []), ([], ["--timeout", "20"])])
 def test_either_timeout_names_the_stuck_rank_and_its_line(job, options, argv):
     start_faulty(job, *options, argv=argv)
@@ -352,7 +343,6 @@ def test_either_timeout_names_the_stuck_rank_and_its_line(job, options, argv):
     assert (failed.reason, failures_by_worker(job)) == ("RankHung", [0, 1])
 
 
-@pytest.mark.slow
 def test_a_frozen_worker_is_named_and_all_workers_restart(job):
     start_faulty(job, resumes=True)
     agent = job.processes()[

@@ -1,6 +1,5 @@
 """A DDP job with balanced batches."""
 
-import pytest
 import yaml
 from documents import job_document
 
@@ -25,7 +24,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.integration
 def test_the_trace_has_the_real_sizes_with_a_new_loader_per_epoch_and_the_batch_in_dimension_1(job):
     (job.directory / "train.py").write_text(SCRIPT)
     aggregation = {"workers": 2, "backupWorkers": 0}

@@ -214,7 +214,6 @@ def test_a_restart_after_the_last_step_does_not_warn_that_ddp_is_unused(job):
     assert ("WorkersRestarted" in job.output, "DdpNotUsed" in job.output) == (True, False)
 
 
-@pytest.mark.slow
 def test_after_a_hang_the_blocked_ranks_are_killed_and_their_workers_stay(job):
     start(job, program("stopped_loop.py"), options=["--set", "runPolicy.hangTimeoutSeconds=10"])
     train_more(job, 5)
@@ -231,7 +230,6 @@ def test_an_eviction_and_ctrl_c_cost_a_plain_loop_no_step(job):
     assert torch.load(job.directory / "checkpoint.pt")[0] == steps(job)[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "processes"), [("ddp", 2), pytest.param("fsdp", 1, marks=needs_fsdp2_on_cpu), ("manual", 1)]
 )
@@ -240,7 +238,6 @@ def test_that_holds_with_accumulation_however_the_gradients_are_exchanged(job, k
     evict_and_stop(job, ranks=2 * processes)
 
 
-@pytest.mark.slow
 def test_the_trainer_saves_the_last_step_with_the_random_state_of_every_rank(job):
     pytest.importorskip("transformers", minversion="5.0")
     evict_and_stop(start(job, with_recipe(program("stopped_trainer.py"), "trainer")))
@@ -268,7 +265,6 @@ def evict_while_paused(job, worker, place, *, until_signalled=False):
     evict(job, worker, resume)
 
 
-@pytest.mark.slow
 def test_ten_evictions_leave_the_weights_of_an_undisturbed_run(jobs):
     choose = random.Random(0)
     job = start(jobs(), program("stopped_loop.py"))
@@ -295,7 +291,6 @@ def test_ten_evictions_leave_the_weights_of_an_undisturbed_run(jobs):
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
-@pytest.mark.slow
 def test_a_stop_needs_no_aggregator_and_is_not_taken_for_the_end_of_the_script(job):
     start(job, program("stopped_loop.py"), resumes=False)
     train_more(job, 5)
@@ -307,7 +302,6 @@ def test_a_stop_needs_no_aggregator_and_is_not_taken_for_the_end_of_the_script(j
     assert torch.load(job.directory / "checkpoint.pt")[0] == steps(job)[-1]
 
 
-@pytest.mark.slow
 def test_a_rank_without_a_handler_is_named_and_the_other_still_saves(job):
     start(job, WITHOUT_OPTIMIZER)
     job.wait(lambda: mentions(job.output, "NoSigtermHandler", "savesOnSigterm", "rank 1"))
@@ -317,7 +311,6 @@ def test_a_rank_without_a_handler_is_named_and_the_other_still_saves(job):
     assert int((job.directory / "saved").read_text()) == steps(job, 0)[-1] == steps(job, 1)[-1] + 1
 
 
-@pytest.mark.slow
 def test_a_save_that_fails_is_reported(job):
     (job.directory / "saved").mkdir()
     start(job, WITHOUT_OPTIMIZER)
@@ -331,9 +324,9 @@ def test_a_save_that_fails_is_reported(job):
     ("save", "grace", "cause"),
     [
         ("raise OSError(28, 'No space left')", 60, "No space left"),
-        pytest.param("os.kill(os.getpid(), signal.SIGKILL)", 60, "SIGKILL", marks=pytest.mark.slow),
-        pytest.param("sys.exit(3)", 60, "with code 3", marks=pytest.mark.slow),
-        pytest.param("time.sleep(300)", 5, "suspendGraceSeconds (5)", marks=pytest.mark.slow),
+        ("os.kill(os.getpid(), signal.SIGKILL)", 60, "SIGKILL"),
+        ("sys.exit(3)", 60, "with code 3"),
+        ("time.sleep(300)", 5, "suspendGraceSeconds (5)"),
     ],
 )
 def test_a_failed_save_after_ctrl_c_is_in_the_events_the_summary_and_explain(job, save, grace, cause):
@@ -348,7 +341,6 @@ def test_a_failed_save_after_ctrl_c_is_in_the_events_the_summary_and_explain(job
     assert "no step is lost" not in job.output
 
 
-@pytest.mark.slow
 def test_a_save_that_a_second_ctrl_c_kills_is_reported(job):
     start(job, FAILS_TO_SAVE, "time.sleep(300)")
     job.wait(lambda: job.iteration > 0)
@@ -360,7 +352,6 @@ def test_a_save_that_a_second_ctrl_c_kills_is_reported(job):
         assert mentions(text, "SaveFailed", "was killed")
 
 
-@pytest.mark.slow
 def test_a_rank_that_waits_in_join_gets_its_signal_too(job):
     start(job, JOINS)
     job.wait(lambda: len(steps(job, 1)) > 10)
@@ -369,7 +360,6 @@ def test_a_rank_that_waits_in_join_gets_its_signal_too(job):
     assert [(job.directory / f"signals-{rank}").read_text() for rank in range(2)] == ["1", "1"]
 
 
-@pytest.mark.slow
 def test_a_script_that_only_starts_the_training_process_shares_the_signal_with_it(job):
     start(job, STARTS_ITS_TRAINING, workers=1, grace=20)
     job.wait((job.directory / "ready").exists)
@@ -378,7 +368,6 @@ def test_a_script_that_only_starts_the_training_process_shares_the_signal_with_i
     assert (job.directory / "saved").exists()
 
 
-@pytest.mark.slow
 def test_the_other_workers_log_nothing_about_the_store_when_worker_0_fails(job):
     source = "import os, time; time.sleep(3 if os.environ['RANK'] == '0' else 300); raise ValueError"
     assert start(job, source, resumes=False).finish() == 1

@@ -9,7 +9,6 @@ from backupsync.trace import Iteration, Membership, Resumed
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")
 
 
-@pytest.mark.slow
 def test_a_program_that_raises_each_time_fails_the_job_soon_with_its_traceback(job):
     job.write(program={"args": {"fail_after": 0, "message": "the data is on fire"}})
     assert job.start().finish() == 1
@@ -49,7 +48,6 @@ def test_a_program_that_crashes_after_each_gradient_fails_the_job_too(job):
     assert job.status.progress.iteration == 3
 
 
-@pytest.mark.slow
 def test_a_signal_is_reported_with_its_name_and_stack(job):
     (job.directory / "segfault.py").write_text(
         "import ctypes\n\nimport sklearn.datasets\nfrom tiny import Tiny\n\n\nclass Segfault(Tiny):\n"
@@ -132,7 +130,6 @@ def test_a_killed_aggregator_resumes_from_its_checkpoint_under_a_new_epoch(threa
     assert job.report["iterations"] == 60
 
 
-@pytest.mark.slow
 def test_a_killed_engine_leaves_no_process_even_a_frozen_one(job):
     job.write(training={"iterations": 100_000}, aggregation={"workers": 1, "backupWorkers": 1}).start()
     job.wait_for_iteration(1)
@@ -145,7 +142,6 @@ def test_a_killed_engine_leaves_no_process_even_a_frozen_one(job):
     job.wait_until_nothing_is_left()
 
 
-@pytest.mark.slow
 def test_a_job_whose_engine_was_killed_resumes_where_it_was(job):
     job.write(program={"args": {"step_seconds": 0.01}}, training={"iterations": 40}).start()
     job.wait_for_iteration(15)

@@ -66,7 +66,6 @@ def test_a_failed_job_resumes_after_its_fault_is_fixed(job):
     assert lines[before] in range(4, before + 1), "the job should resume, not start over"
 
 
-@pytest.mark.slow
 def test_a_finished_job_is_trained_longer(job):
     assert job.write(training={"iterations": 5}).run() == 0, job.explain()
     model = (job.home.checkpoints / "model.safetensors").read_bytes()
@@ -114,7 +113,6 @@ def test_a_run_that_trained_nothing_is_replaced_by_the_next(job):
     assert "has succeeded already" in job.output
 
 
-@pytest.mark.slow
 def test_the_same_job_does_not_run_twice_at_once(job):
     job.write(training={"iterations": 100_000}).start()
     job.wait_for_iteration(1)

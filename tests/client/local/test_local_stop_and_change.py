@@ -49,7 +49,6 @@ def test_sigterm_stops_like_ctrl_c(job):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-@pytest.mark.slow
 def test_the_engine_handles_a_signal_sent_to_its_process_group(job, number):
     job.write(training=LONG).start()
     job.wait_for_iteration(3)
@@ -61,7 +60,6 @@ def test_the_engine_handles_a_signal_sent_to_its_process_group(job, number):
     job.wait_until_nothing_is_left()
 
 
-@pytest.mark.slow
 def test_a_second_ctrl_c_ends_at_once_and_leaves_no_process(job):
     job.write(training=LONG).start()
     job.wait_for_iteration(3)
@@ -95,7 +93,7 @@ def test_scaling_restarts_no_other_worker(threaded_job):
     assert {line.accepted for line in job.trace if isinstance(line, Iteration)} == {2, 3, 1}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_suspended_job_runs_nothing_until_it_is_resumed(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW).start()
@@ -110,7 +108,6 @@ def test_a_suspended_job_runs_nothing_until_it_is_resumed(threaded_job):
     assert [line.iteration for line in job.trace if isinstance(line, Resumed)] == [suspended_at]
 
 
-@pytest.mark.slow
 def test_a_copy_of_the_state_resumes_with_a_changed_manifest(jobs):
     job, other = jobs().write(training=LONG, program=SLOW), jobs()
     job.start()

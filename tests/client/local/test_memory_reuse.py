@@ -43,7 +43,7 @@ print(*(faults() for _ in range(4)))
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator can be told")
 @pytest.mark.parametrize("begins", [_FORKED, _CONTAINER])
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_thread_gets_the_pages_that_another_one_has_freed(begins: str) -> None:
     first, *later = map(int, printed(begins)[_PROGRAM].split())
     assert sum(later) < first / 10

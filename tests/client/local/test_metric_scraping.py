@@ -14,8 +14,6 @@ from waiting import eventually
 from backupsync.spec import StragglerSpec
 from backupsync_client.local.aggregator_client import SampleReader
 
-pytestmark = pytest.mark.integration
-
 RULE = StragglerSpec.model_validate({"window": {"seconds": 1}, "staleSeconds": 1})
 
 

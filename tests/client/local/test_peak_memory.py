@@ -8,7 +8,7 @@ from peak_memory_job import (
     write_large_job,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 TEMPLATE = {"shards": 3, "mirrorShards": True, "adaptiveWait": True, "overlapForward": True}
 SGD = {"optimizer": {"name": "SGD", "lr": 0.1}}

@@ -30,7 +30,6 @@ def test_one_worker_every_evaluation_and_each_warning_are_shown(visited):
     assert not job.home.output_file.exists()
 
 
-@pytest.mark.slow
 def test_output_continues_after_the_shown_worker_has_crashed(visited):
     job = visited({"crashes": True})
     assert job.run() == 0, job.explain()
@@ -39,7 +38,6 @@ def test_output_continues_after_the_shown_worker_has_crashed(visited):
     assert job.output.count("Traceback") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--quiet", "--log-format=json"])
 def test_some_options_hide_the_output(visited, option):
     done = visited().call("run", option, "job.yaml")
@@ -47,7 +45,6 @@ def test_some_options_hide_the_output(visited, option):
     assert "UserWarning" not in done.stderr
 
 
-@pytest.mark.slow
 def test_the_python_client_prints_to_its_callers_streams(visited, capsys):
     job = visited()
     backupsync.run(job.manifest, state_dir=job.state)

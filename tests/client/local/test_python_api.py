@@ -22,7 +22,7 @@ from backupsync_client.python_api import api, serialization
 from backupsync_client.python_api.serialization import Assigned, take_over
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_notebook_runs_and_its_best_model_has_the_reported_score(tmp_path, monkeypatch):
     nbclient, nbformat = pytest.importorskip("nbclient"), pytest.importorskip("nbformat")
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path))
@@ -34,7 +34,6 @@ def test_the_notebook_runs_and_its_best_model_has_the_reported_score(tmp_path, m
     assert ["Succeeded" in view for view in views] == [True, True]
 
 
-@pytest.mark.slow
 def test_a_program_error_is_raised_in_the_caller(job):
     class Mistaken(backupsync.Program):
         def model(self):
@@ -51,7 +50,6 @@ def test_a_program_error_is_raised_in_the_caller(job):
     assert raised.value.reason == "ProgramBroken"
 
 
-@pytest.mark.slow
 def test_an_interrupt_leaves_a_checkpoint_that_the_next_call_resumes_from(job, monkeypatch, capsys):
     class Impatient(NullObserver):
         def show(self, snapshot):
@@ -145,7 +143,6 @@ def modules(job, monkeypatch):
         del sys.modules[name]
 
 
-@pytest.mark.slow
 def test_attributes_set_by_the_caller_are_sent_or_reported(job, modules):
     program, nets = modules.assigned.Assigned, modules.nets
     program.target, modules.assigned.CONFIG["decay"] = np.float64(3), 0.5
@@ -163,7 +160,6 @@ def test_attributes_set_by_the_caller_are_sent_or_reported(job, modules):
 
 
 @pytest.mark.parametrize("why", ["no program", "edited file", "state of the module"])
-@pytest.mark.slow
 def test_attributes_that_are_unsafe_to_send_are_only_reported(modules, why, tmp_path, monkeypatch):
     late, program = modules.late, None if why == "no program" else modules.assigned.Assigned
     if why == "state of the module":

@@ -86,7 +86,6 @@ def test_a_script_that_fails_after_its_loop_fails_the_job_and_keeps_the_model(jo
     assert (job.directory / "fetched" / "model.safetensors").exists()
 
 
-@pytest.mark.slow
 def test_a_failure_after_break_counts_even_if_the_aggregator_reads_the_last_gradient_late(job):
     text = """
 with join() as session:
@@ -125,7 +124,6 @@ while os.path.exists("/proc/" + (HERE / "pid").read_text()):
     assert (job.directory / "saved").exists()
 
 
-@pytest.mark.slow
 def test_script_warnings_appear_in_the_summary_and_the_status(job):
     text = """
 def noisy(examples):
@@ -180,7 +178,6 @@ def test_a_script_that_cannot_join_is_refused_while_it_trains(job):
     assert "train.py trains but has never joined" in job.output
 
 
-@pytest.mark.slow
 def test_a_stopped_script_can_tell_that_its_model_is_unfinished(job):
     rest = '(HERE / "succeeded").write_text(str(session.succeeded))'
     write(job, LOOP + rest, training={"iterations": 10**7}).start("-q")

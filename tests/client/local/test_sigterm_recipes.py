@@ -86,19 +86,16 @@ def test_a_stop_in_a_later_epoch_changes_nothing(train, framework):
     assert_same_training(train(framework, "stop@7"), train(framework), steps=20)
 
 
-@pytest.mark.slow
 def test_stops_in_the_first_epoch_around_the_end_of_one_and_in_the_last_step_change_nothing(train, framework):
     stops = [f"stop@{step}" for step in (2, 9, 10, 11, 20)]
     assert_same_training(train(framework, *stops), train(framework), steps=20)
 
 
-@pytest.mark.slow
 def test_stops_before_and_at_early_stopping_change_nothing(train, framework):
     stops = [f"stop@{step}" for step in (7, 10, 15)]
     assert_same_training(train(framework, "early", *stops), train(framework, "early"), steps=15)
 
 
-@pytest.mark.slow
 def test_a_crash_and_an_error_in_one_rank_repeat_only_the_steps_since_a_periodic_checkpoint(train, framework):
     undisturbed = train(framework)
     run = train(framework, "stop@3", "crash@11", "error@15")

@@ -10,7 +10,6 @@ from message_facts import mentions
 from backupsync_client.local.sockets import reserved_port
 
 
-@pytest.mark.slow
 def test_a_slow_start_is_explained_and_a_killed_command_leaves_no_directory(job):
     (job.directory / "large.py").write_text("import time\nprint('shard 1 of 9', flush=True)\ntime.sleep(600)")
     with tempfile.TemporaryDirectory() as short:

@@ -23,7 +23,7 @@ def with_batch_size(text: str) -> str:
     return json.dumps(document)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_corrupt_manifest_is_rejected_and_the_job_continues(threaded_job):
     job = threaded_job
     job.write(training=LONG, program=SLOW).start()
@@ -41,7 +41,6 @@ def test_a_corrupt_manifest_is_rejected_and_the_job_continues(threaded_job):
     assert job.stop() == 130, job.explain()
 
 
-@pytest.mark.slow
 def test_a_deleted_state_directory_fails_the_job_clearly_and_leaves_no_process(job):
     job.write(training=LONG, program=SLOW).start()
     job.wait_for_iteration(3)

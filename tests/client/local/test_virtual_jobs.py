@@ -18,7 +18,6 @@ def profile(job, text=HOURS):
     return "--virtual", str(job.directory / "profile.yaml")
 
 
-@pytest.mark.slow
 def test_any_process_count_gives_the_same_bits_as_one_process_per_worker(job):
     job.write(aggregation={"workers": 4, "backupWorkers": 2})
     assert job.start(*profile(job), "--processes", "1").finish() == 0, job.explain()
@@ -70,7 +69,6 @@ NO_BALANCING = {"batchSize": 1}
 ONE_SLOW = "stepSeconds: 10\nrules: [{kind: Persistent, factor: 3, ranks: [1]}]"
 
 
-@pytest.mark.slow
 def test_an_adaptive_job_reports_and_keeps_its_choice_and_can_be_replayed(job):
     def write(iterations):
         return job.write(
@@ -92,7 +90,6 @@ def test_an_adaptive_job_reports_and_keeps_its_choice_and_can_be_replayed(job):
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
 
 
-@pytest.mark.slow
 def test_compressed_gradients_of_more_ranks_than_processes_can_be_replayed(job):
     job.write(aggregation={"workers": 9, "wire": {"compression": "Int8"}}, training={"iterations": 4})
 
@@ -101,7 +98,6 @@ def test_compressed_gradients_of_more_ranks_than_processes_can_be_replayed(job):
     assert job.run("--replay", str(job.home.trace_file)) == 0, job.output
 
 
-@pytest.mark.slow
 def test_plan_tries_a_manifest_that_has_never_run_and_leaves_nothing(job):
     job.write(
         aggregation={"workers": 4, "mode": "Sync"},

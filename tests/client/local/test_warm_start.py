@@ -44,7 +44,6 @@ def test_an_unusable_source_is_rejected_and_leaves_no_state(job, tmp_path):
     assert "holds no checkpoint" in job.explain()
 
 
-@pytest.mark.slow
 def test_a_running_job_is_a_valid_source_only_by_path(jobs):
     first = jobs("first")
     first.write(training={"iterations": 100_000}, checkpoint={"everyIterations": 5}).start()

@@ -37,7 +37,6 @@ class Home(Tiny):
 """
 
 
-@pytest.mark.slow
 def test_a_program_sees_its_own_modules_numerics_and_multiprocessing_defaults(job):
     pytest.importorskip("tqdm")
     for name in sys.stdlib_module_names - {"__future__"}:

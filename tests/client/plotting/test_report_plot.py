@@ -17,8 +17,6 @@ from backupsync_client.cli.commands.plot import disambiguate_names
 from backupsync_client.plotting import PlotError, plot
 from backupsync_client.plotting.report import COLOURS, draw
 
-pytestmark = pytest.mark.integration
-
 
 def report(name: str = "digits", mode: str = "BackupSync", workers: int = 6, evaluations: int = 5) -> Report:
     scale = 0.1 if mode == "BackupSync" else 0.2

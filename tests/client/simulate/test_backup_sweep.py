@@ -41,7 +41,6 @@ def test_backups_cost_a_healthy_job_what_they_compute():
     assert result.best("gradients_gain") == 0
 
 
-@pytest.mark.integration
 def test_published_gains_of_a_language_model_are_met():
     """A public trace of 32 ranks: 1.089, 1.143, 1.172, 1.199 times the iterations for b = 1 to 4, and most
     gradients with b = 2. Its best simple fit is the Gumbel distribution drawn here.
@@ -79,7 +78,6 @@ def test_the_command_prints_a_table_or_json():
     assert [choice["workers"] for choice in result["choices"]] == [10, 9, 8]
 
 
-@pytest.mark.slow
 def test_short_steps_are_simulated_for_enough_iterations(tmp_path):
     """A job with steps of 30 ms makes half a million of them in four hours."""
     path = tmp_path / "short.yaml"

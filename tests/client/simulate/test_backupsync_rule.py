@@ -18,8 +18,6 @@ from backupsync_client.simulate.job_model import Window
 from backupsync_client.simulate.step_times import ProcessId
 from backupsync_client.simulate.straggler_rules import JobState
 
-pytestmark = pytest.mark.integration
-
 SHAPE = JobShape()
 THRESHOLD = StragglerSpec(rule="Threshold")
 

@@ -115,7 +115,6 @@ def test_nothing_is_replaced_while_the_scrapes_are_lost():
     assert (score.steps, score.found_share) == (0, 0)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "goal"),
     [("one-1.15", 1.02), ("one-1.4", 1.02), ("one-1.4-uneven", 1.02), ("two-1.4", 1.03), ("one-2.36", 1.04)],
@@ -126,14 +125,12 @@ def test_a_job_with_slow_machines_takes_little_longer_than_on_healthy_ones(name,
     assert ours.false_steps == 0
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ["even", "uneven"])
 def test_a_healthy_job_replaces_nothing(name):
     [ours] = scores(name, SMALL, 2)
     assert ours.steps == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mild-episodes", "long-episodes", "short-episodes", "rank-1.4"])
 def test_replacements_that_cannot_pay_cost_at_most_one_percent(name):
     ours, never = scores(name, SMALL, 6, NEVER)
@@ -141,7 +138,6 @@ def test_replacements_that_cannot_pay_cost_at_most_one_percent(name):
     assert ours.seconds <= 1.01 * never.seconds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [scenario.name for scenario in SCENARIOS])
 def test_no_job_is_over_one_percent_slower_than_under_the_threshold_rule(name):
     shape = JobShape()

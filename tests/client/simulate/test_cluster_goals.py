@@ -5,8 +5,6 @@ import pytest
 from backupsync_client.simulate import FIRST_SEED
 from backupsync_client.simulate.cluster.scenarios import BY_NAME
 
-pytestmark = pytest.mark.integration
-
 PARAMETER_SERVER = "parameter-server"
 DDP = "ddp"
 

@@ -72,7 +72,6 @@ def test_a_ddp_job_keeps_its_other_pods_and_stops_only_to_save_and_start():
     assert stopped_seconds == pytest.approx(DDP.save_seconds + DDP.start_seconds, abs=simulation.TICK_SECONDS)
 
 
-@pytest.mark.integration
 def test_the_threshold_rule_restarts_a_worker_before_it_replaces_it():
     job = Job(backups=2, hours=1, stragglers=StragglerSpec(rule="Threshold"))
     result = run(job, Cluster(nodes=steady_nodes(1, 2, 1, 1, 1, 1, 1)))

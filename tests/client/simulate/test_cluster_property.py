@@ -6,7 +6,6 @@ Every job fits on its cluster and meets no fault, so it would finish if the oper
 import math
 import random
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis_examples import examples
@@ -71,21 +70,18 @@ def check(seed):
     return result
 
 
-@pytest.mark.integration
 def test_no_job_fails_or_repeats_a_step():
     results = [check(seed) for seed in range(20)]
     assert sum(result.replacements > 0 for result in results) >= 5
     assert any(result.withdrawals for result in results)
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_no_job_fails_or_repeats_a_step_on_many_more_clusters(seed):
     check(seed)
 
 
-@pytest.mark.integration
 def test_a_ddp_job_survives_if_one_new_pod_waits_for_quota_while_another_pulls():
     competitor = CompetingPod(run_seconds=1800, shares_quota=True)
     nodes = (Node(4),) * 2 + (Node(1),) * 8

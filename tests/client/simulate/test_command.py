@@ -9,8 +9,6 @@ from typer.testing import CliRunner
 
 from backupsync_client.cli.app import app
 
-pytestmark = pytest.mark.integration
-
 FEW = ("--jobs", "1", "--hours", "1")
 
 

@@ -13,8 +13,6 @@ from backupsync_client.simulate import (
 )
 from backupsync_client.simulate.scenarios import builtin_scenarios
 
-pytestmark = pytest.mark.integration
-
 SPEC = StragglerSpec(rule="Threshold")
 JOBS = 2
 
@@ -36,7 +34,6 @@ def test_evaluation_and_tuning_share_no_seed():
     assert max(TUNING_SEEDS) < FIRST_SEED
 
 
-@pytest.mark.slow
 def test_few_healthy_workers_are_replaced(result):
     [mine] = [line for line in result.totals if line.rule == "ours"]
     assert mine.false_per_10000 <= 0.2

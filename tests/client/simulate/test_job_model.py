@@ -159,7 +159,6 @@ NOISE = st.sampled_from(
 )
 
 
-@pytest.mark.integration
 @given(
     st.integers(1, 5), st.integers(0, 3), NOISE, st.integers(0, 99),
     st.lists(st.tuples(st.integers(0, 40), st.integers(0, 7), st.booleans()), max_size=6),

@@ -40,7 +40,6 @@ def test_scenarios_match_their_descriptions(scenario):
     assert np.median(healthy) == pytest.approx(2.0, rel=0.05)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("names", [[], ["break-even"]], ids=["detection", "break-even"])
 def test_a_scenario_fits_the_smallest_job(names):
     shape = JobShape(required=1, backups=0, iterations=600)
@@ -129,7 +128,7 @@ def test_too_short_a_trace_is_refused_with_the_remedy(tmp_path):
         trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1))
 
 
-@pytest.mark.parametrize("rule", ["Threshold", pytest.param("BreakEven", marks=pytest.mark.integration)])
+@pytest.mark.parametrize("rule", ["Threshold", "BreakEven"])
 def test_a_recorded_straggler_is_found_and_its_successor_is_not_slow(tmp_path, rule):
     rows = [
         (rank, (2.0 + at % 7 / 50) * (2.5 if rank == 3 else 1.0), {}) for rank in range(6) for at in range(40)

@@ -9,8 +9,6 @@ from backupsync_client.simulate.scenarios import builtin_scenarios
 from backupsync_client.simulate.scoring import Detection, Score, ScoreKeeper, total
 from backupsync_client.simulate.straggler_rules import NEVER, ORACLE
 
-pytestmark = pytest.mark.integration
-
 HEALTHY, SLOW = np.array([1.0, 1.0, 1.1]), np.array([1.0, 2.0, 1.1])
 
 

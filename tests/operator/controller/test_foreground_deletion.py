@@ -3,11 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 from fake_api import Object, Refusal
 from operator_cluster import Cluster, forever, job
-
-pytestmark = pytest.mark.integration
 
 DELETING = {"metadata": {"deletionTimestamp": "2030-01-01T00:00:00Z", "finalizers": ["foregroundDeletion"]}}
 

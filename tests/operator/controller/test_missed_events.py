@@ -9,8 +9,6 @@ from api_errors import status
 from fake_api import Refusal
 from operator_cluster import Cluster, forever, job, settings
 
-pytestmark = pytest.mark.integration
-
 JOBS = "/apis/backupsync.dev/v1alpha1/backupsyncjobs"
 
 

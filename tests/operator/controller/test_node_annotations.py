@@ -91,7 +91,6 @@ class Windows:
         return page(self.number)
 
 
-@pytest.mark.integration
 def test_a_node_is_annotated_for_as_long_as_it_is_suspected(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async with FakePrometheus(scraped_for_any_target(Windows())) as prometheus:
@@ -118,7 +117,6 @@ def test_a_node_is_annotated_for_as_long_as_it_is_suspected(run: Callable[..., A
     run(body)
 
 
-@pytest.mark.integration
 def test_an_operator_without_permission_warns_and_continues(run: Callable[..., Any]) -> None:
     def refuse(verb: str, plural: str, name: str, body: Object) -> Refusal | None:
         return Refusal(403, "Forbidden", "may not patch nodes") if plural == "nodes" else None

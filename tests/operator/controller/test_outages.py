@@ -90,7 +90,6 @@ def test_fatal_errors_pass_through_unchanged(clock: Clock, text: str) -> None:
     assert filtered("A bug", filter_, KeyError("x")) == "ERROR A bug with a traceback"
 
 
-@pytest.mark.integration
 def test_an_operator_cut_off_from_its_server_warns_once(
     run: Callable[..., Any], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,8 +12,6 @@ from backupsync.kube import names
 from backupsync_operator.controller import executor
 from backupsync_operator.status.writer import TICK_SECONDS
 
-pytestmark = pytest.mark.integration
-
 
 def posts(cluster: Cluster) -> int:
     """Return the number of pod creation requests, including dry runs."""

@@ -21,8 +21,6 @@ from backupsync.kube.suspicions import (
 from ..kueue.test_kueue import admitted
 from .test_node_annotations import Windows, slow_on
 
-pytestmark = pytest.mark.integration
-
 LEASE = ("leases", "backupsync-operator")
 
 

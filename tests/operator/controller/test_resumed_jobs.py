@@ -128,7 +128,6 @@ def test_a_job_without_storage_cannot_resume(run):
     run(body)
 
 
-@pytest.mark.integration
 def test_jobs_in_one_object_store_train_one_after_the_other(run):
     async def body(cluster: Cluster) -> None:
         def training_jobs() -> set[str]:
@@ -160,7 +159,6 @@ def test_jobs_in_one_object_store_train_one_after_the_other(run):
     run(body)
 
 
-@pytest.mark.integration
 def test_a_job_waits_for_the_last_checkpoint_of_its_deleted_predecessor(run):
     async def body(cluster: Cluster) -> None:
         async with cluster.operator():

@@ -3,12 +3,10 @@
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 
-@pytest.mark.integration
 def test_no_pod_is_created_while_the_source_claim_is_missing(run: Callable[..., Any]) -> None:
     async def body(cluster: Cluster) -> None:
         async with cluster.operator():

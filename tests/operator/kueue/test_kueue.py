@@ -13,8 +13,6 @@ from backupsync.kube import names
 
 from ..fake_kueue import FakeKueue
 
-pytestmark = pytest.mark.integration
-
 FLAVOR = {
     "metadata": {"name": "spot"},
     "spec": {

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Any
 
 import aiohttp
-import pytest
 from fake_prometheus import FakePrometheus, json_answer, scraped_for_any_target
 from metrics_page import page
 from operator_cluster import Cluster, forever, job
@@ -38,7 +37,6 @@ def test_without_prometheus_stragglers_are_not_evaluated(run: Run) -> None:
     run(body)
 
 
-@pytest.mark.integration
 def test_a_failing_prometheus_affects_only_the_condition(run: Run) -> None:
     async def body(cluster: Cluster) -> None:
         windows = [1]
@@ -75,7 +73,6 @@ def test_a_failing_prometheus_affects_only_the_condition(run: Run) -> None:
     run(body)
 
 
-@pytest.mark.integration
 def test_series_of_a_job_are_removed_with_it(run: Run) -> None:
     async def body(cluster: Cluster) -> None:
         async with (
@@ -98,7 +95,6 @@ def test_series_of_a_job_are_removed_with_it(run: Run) -> None:
     run(body)
 
 
-@pytest.mark.integration
 def test_a_finished_job_is_no_longer_queried(run: Run) -> None:
     async def body(cluster: Cluster) -> None:
         async with (

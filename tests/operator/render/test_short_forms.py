@@ -73,7 +73,6 @@ def pod_count(cluster: Cluster, role: str) -> int:
     return sum(f"-{role}-" in name for name in cluster.running_pods())
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("workers", "shards"), [(2, 2), (1, None)])
 def test_auto_keeps_its_shards_until_the_job_resumes(run: Callable[..., Any], workers, shards):
     async def change(cluster: Cluster, **spec: Object) -> None:

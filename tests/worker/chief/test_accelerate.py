@@ -66,7 +66,6 @@ def test_two_workers_train_like_one_process_with_twice_the_batch(scripts):
     torch.testing.assert_close(found, expected, atol=1e-6, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_converted_script_gives_the_same_bits_alone_and_a_job_resumes_from_its_state(scripts):
     expected = scripts.alone(SCRIPT.format(**ORIGINAL, batch_size=4, resume=0))
     found = scripts.alone(SCRIPT.format(**CONVERTED, batch_size=4, resume=0))

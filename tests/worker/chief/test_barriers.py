@@ -94,7 +94,6 @@ def test_the_trainers_main_process_goes_first(scripts):
     assert train(scripts, lines) == pytest.approx(2)
 
 
-@pytest.mark.slow
 def test_lightning_and_fabric_wait_and_broadcast(scripts):
     pytest.importorskip("lightning")
     lines = """

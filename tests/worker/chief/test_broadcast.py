@@ -50,8 +50,8 @@ AGGREGATOR = """next(
 FAULTS = [
     pytest.param("not is_chief()", "os.getpid()", "True", id="a new worker loads a later checkpoint"),
     pytest.param("is_chief()", "os.getpid()", "is_chief()", id="workers catch up with a resumed chief"),
-    pytest.param("not is_chief()", "os.getpid()", "False", id="a new worker replays", marks=pytest.mark.slow),
-    pytest.param("is_chief()", AGGREGATOR, "False", id="a new aggregator", marks=pytest.mark.slow),
+    pytest.param("not is_chief()", "os.getpid()", "False", id="a new worker replays"),
+    pytest.param("is_chief()", AGGREGATOR, "False", id="a new aggregator"),
 ]
 
 

@@ -21,7 +21,7 @@ HABITS = (
     *("attribute", "curriculum", "broadcast", "patience", "wipes_output", "peek", "random_offset"),
 )
 SKIPS = ("continue", "out_of_memory", "not_finite")
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 40))]
+SEEDS = range(40)
 STRAGGLER = {"stepSeconds": 0.005, "rules": [{"kind": "Persistent", "ranks": [0], "factor": 5}]}
 
 

@@ -152,11 +152,8 @@ def test_a_loop_that_looks_in_a_new_directory_is_told_where_it_has_saved(scripts
     "use",
     [
         "read()",
-        pytest.param(
-            "for _ in prepare(model, DataLoader(data, collate_fn=read))[1]:"
-            " backward(lambda: model(torch.ones(3)).sum())",
-            marks=pytest.mark.slow,
-        ),
+        "for _ in prepare(model, DataLoader(data, collate_fn=read))[1]:"
+        " backward(lambda: model(torch.ones(3)).sum())",
     ],
     ids=["start-up", "loader"],
 )
@@ -185,7 +182,6 @@ hydra.main(version_base=None)(lambda _: (train(".", "chief"), shutil.copy("resul
     assert len(list(scripts.job.directory.glob("runs/*"))) == 1
 
 
-@pytest.mark.slow
 def test_the_trainer_resumes_from_a_directory_with_the_time_in_its_name(scripts):
     pytest.importorskip("transformers")
     lines = """
@@ -211,7 +207,6 @@ torch.save(steps, "result.pt")
     assert scripts.train(HELPERS + lines) == [2, 3, 4]
 
 
-@pytest.mark.slow
 def test_lightning_resumes_in_a_new_working_directory_and_shows_no_negative_epoch(scripts):
     pytest.importorskip("lightning")
     pytest.importorskip("rich")
@@ -243,7 +238,6 @@ torch.save(shown, "result.pt")
     assert shown[3].endswith("Epoch 0")
 
 
-@pytest.mark.slow
 def test_libraries_keep_their_caches_locks_and_archives(scripts):
     pytest.importorskip("datasets")
     lines = """

@@ -171,7 +171,6 @@ def test_a_script_that_seeds_by_rank_trains_what_it_trains_alone(scripts, case):
     assert "StateDiffers" not in scripts.warnings
 
 
-@pytest.mark.slow
 def test_lightning_trains_on_what_the_chief_draws_after_seeding_by_rank(scripts):
     pytest.importorskip("lightning")
     lines = """

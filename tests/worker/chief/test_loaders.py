@@ -13,7 +13,7 @@ from backupsync_worker.chief.loaders.ticket_batches import TicketBatches
 from backupsync_worker.chief.loaders.training_data import TrainingData
 from backupsync_worker.runtime.local_rank import LocalRank
 
-pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
+pytestmark = pytest.mark.frameworks
 
 DATA = list(range(23))
 OWN_LOADERS = """
@@ -111,6 +111,7 @@ torch.save(model.state_dict(), "result.pt")
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("lines", "workers"),
     [(PLAIN_LOOP, 1), (LIGHTNING, 2), (TRAINER, 2)],

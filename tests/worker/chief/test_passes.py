@@ -157,7 +157,7 @@ def test_a_loop_without_a_loader_follows_the_chief_too(scripts):
     assert scripts.train(lines) == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.parametrize("accumulate", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("accumulate", [1, 2])
 def test_every_pass_uses_each_example_once(accumulate, scripts):
     passes = scripts.train(
         f"""
@@ -179,7 +179,7 @@ def test_every_pass_uses_each_example_once(accumulate, scripts):
     assert passes[0] != passes[1]
 
 
-@pytest.mark.parametrize("broken", [0, pytest.param(13, marks=pytest.mark.slow), 31])
+@pytest.mark.parametrize("broken", [0, 13, 31])
 def test_continue_skips_a_broken_batch(broken, scripts):
     lines = f"""
         data.tensors[0][{broken}] = float("nan")
@@ -235,7 +235,7 @@ def test_a_worker_without_a_loader_may_skip_any_step(scripts):
     ("loop", "statistics", "cause"),
     [
         ("for epoch in range(9)", "sum(losses) / len(losses)", "ZeroDivisionError"),
-        pytest.param("while True", "pass", "does not end", marks=pytest.mark.slow),
+        ("while True", "pass", "does not end"),
     ],
 )
 def test_a_worker_that_cannot_follow_the_chief_names_the_remedy(loop, statistics, cause, scripts):

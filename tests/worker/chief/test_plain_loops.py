@@ -54,7 +54,6 @@ def test_alternating_optimizers_train_as_in_a_single_process(scripts):
     assert scripts.warnings == set()
 
 
-@pytest.mark.slow
 def test_the_script_may_change_its_model_and_create_its_scaler_after_prepare(scripts):
     """Without loss scaling, this float16 gradient would be zero."""
     found = scripts.train("""
@@ -71,7 +70,6 @@ def test_the_script_may_change_its_model_and_create_its_scaler_after_prepare(scr
     assert found.item() == 2**-30
 
 
-@pytest.mark.slow
 def test_a_parameter_that_only_the_chief_freezes_is_no_longer_trained(scripts):
     weights = scripts.train("""
         weights = []
@@ -122,7 +120,6 @@ def test_forked_loaders_read_a_dataset_of_the_script_and_see_its_changes(scripts
     assert means == [1.5, 6, 15, 60, 15, 60]
 
 
-@pytest.mark.slow
 def test_a_range_is_divided_between_workers_and_a_loop_may_fetch_ahead(scripts):
     steps = scripts.train(
         """
@@ -179,7 +176,6 @@ def test_workers_leave_the_chiefs_files_alone_and_warn_of_what_they_should_not_r
     }
 
 
-@pytest.mark.slow
 def test_a_script_that_takes_no_step_succeeds_and_evaluates_on_the_real_batches(scripts):
     examples = scripts.train(
         """
@@ -194,7 +190,7 @@ def test_a_script_that_takes_no_step_succeeds_and_evaluates_on_the_real_batches(
     assert "LengthBeforePrepare" in scripts.job.explain()
 
 
-@pytest.mark.parametrize("loader_workers", [pytest.param(0, marks=pytest.mark.slow), 1])
+@pytest.mark.parametrize("loader_workers", [0, 1])
 def test_a_change_to_the_dataset_takes_effect_in_the_same_epoch(scripts, loader_workers):
     script = f"""
         class Curriculum(Dataset):
@@ -217,7 +213,7 @@ def test_a_change_to_the_dataset_takes_effect_in_the_same_epoch(scripts, loader_
     assert scripts.train(script) == pytest.approx(expected, rel=1e-6)
 
 
-@pytest.mark.parametrize("only_the_chief", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("only_the_chief", [True, False])
 def test_local_frozen_parameters_of_the_chief_are_compared_with_the_workers(scripts, only_the_chief):
     script = f"""
         model[0].requires_grad_(False)

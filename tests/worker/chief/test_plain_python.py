@@ -87,7 +87,7 @@ def truncate(matrix, {name}): return matrix[:{name}, :]"""
     assert mentions(warning(scripts, reason), FIRST_LINE, f"RANK is {value}", "is_chief()", "--ddp")
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("processes", [1, 2])
 def test_a_worker_that_cannot_run_the_code_for_rank_zero_gets_rank_one(scripts, processes):
     lines = """
         me, size, norms = int(os.getenv("RANK", 0)), int(os.getenv("WORLD_SIZE", 1)), []
@@ -152,7 +152,7 @@ torch.save([model.temperature, *(BATCHES * model.bias).tolist(), model.tokens, m
 """
 
 
-@pytest.mark.parametrize("batches", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("batches", [1, 2])
 def test_state_that_the_forward_pass_uses_advances_once_per_step(scripts, batches):
     lines = SCHEDULES.replace("BATCHES", str(batches))
     found = scripts.train(lines, workers=2)
@@ -224,7 +224,7 @@ torch.save(model.examples, "result.pt")
     assert mentions(factor, f"line {first + 7}", "model.factor is 7", "backupsync.broadcast()", "--ddp")
 
 
-@pytest.mark.parametrize("loader_processes", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("loader_processes", [0, 1])
 def test_a_subprocess_reads_what_the_dataset_has_just_written(scripts, loader_processes):
     slope = scripts.train(f"""
         import subprocess

@@ -94,7 +94,6 @@ def test_a_ported_script_keeps_its_ranks_sampler_barriers_and_broadcasts(scripts
     assert scripts.warnings == {reasons.RANK_ONE_ON_WORKERS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", ["rows[rank::size]", "shares.share(rows, rank, size)", "rows[low:high]"])
 def test_a_script_that_selects_data_by_rank_keeps_all_of_it(part, scripts):
     (scripts.job.directory / "shares.py").write_text("def share(rows, rank, size): return rows[rank::size]")
@@ -110,7 +109,6 @@ result = rank == 0
     assert scripts.warnings == {RANK}
 
 
-@pytest.mark.slow
 def test_lightning_and_fabric_know_the_rank_before_a_trainer_exists(scripts):
     pytest.importorskip("lightning")
     lines = """
@@ -192,7 +190,6 @@ accelerator.prepare(optimizer, scheduler)[1].step()
     assert warnings_of(scripts, lines) == SCHEDULES[scheduler]
 
 
-@pytest.mark.slow
 def test_the_patches_do_not_break_a_compiled_graph(scripts):
     lines = """
 @torch.compile(backend="eager", fullgraph=True)

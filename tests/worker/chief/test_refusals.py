@@ -109,7 +109,6 @@ IN_THE_LOOP = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("facts", AT_THE_START)
 def test_the_chief_refuses_before_its_first_step(facts, scripts):
     code, output = scripts.as_chief(AT_THE_START[facts])
@@ -117,7 +116,6 @@ def test_the_chief_refuses_before_its_first_step(facts, scripts):
     assert code == Exit.BAD_INPUT
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("facts", IN_THE_LOOP)
 def test_a_mistake_in_the_loop_fails_the_job(facts, scripts):
     assert mentions(scripts.failure(IN_THE_LOOP[facts]), *facts.split(" | "))

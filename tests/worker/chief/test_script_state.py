@@ -53,9 +53,7 @@ def facts(scripts):
     return {line.reason: str(line) for line in scripts.job.lines(Noticed)}
 
 
-@pytest.mark.parametrize(
-    ("loader_processes", "crashes"), [(0, True), pytest.param(1, False, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("loader_processes", "crashes"), [(0, True), (1, False)])
 def test_attributes_that_the_chief_changes_reach_the_workers(scripts, loader_processes, crashes):
     script = CURRICULUM + CHANGED_BY_THE_CHIEF.format(loader_processes=loader_processes, crashes=crashes)
     expected = scripts.alone(script.replace("num_workers=1", "num_workers=0"))

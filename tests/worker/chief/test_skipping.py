@@ -38,7 +38,7 @@ def run(scripts, lines, processes=1, **aggregation):
     return scripts.job.write_with_chief("train.py", aggregation=aggregation, processes=processes).run()
 
 
-@pytest.mark.parametrize("has_loader", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_loader", [True, False])
 def test_one_worker_trains_what_the_script_trains_alone(has_loader, scripts):
     lines = f"""{PLANNED}
 PLAN, not_finite = "f..nb.c.{"r" * has_loader}.f", []
@@ -71,14 +71,9 @@ if is_chief():
     ("plan", "accumulate", "tokens", "layout"),
     [
         (".c.. n..f b.cc gg.. fncb ....", 2, False, {"workers": 2}),
-        *(
-            pytest.param(*variant, marks=pytest.mark.slow)
-            for variant in [
-                (".c.. n..f b.cc nn.. fncb ....", 2, True, {"workers": 1, "processes": 2}),
-                (".c n. .b f. gg cn ..", 1, False, {"workers": 1, "processes": 2}),
-                (".c n. .b g. fb .. nn ..", 1, True, {"workers": 2, "shards": 2}),
-            ]
-        ),
+        (".c.. n..f b.cc nn.. fncb ....", 2, True, {"workers": 1, "processes": 2}),
+        (".c n. .b f. gg cn ..", 1, False, {"workers": 1, "processes": 2}),
+        (".c n. .b g. fb .. nn ..", 1, True, {"workers": 2, "shards": 2}),
     ],
 )
 def test_a_step_has_the_mean_of_the_other_batches(plan, accumulate, tokens, layout, scripts):
@@ -115,8 +110,8 @@ torch.save((found, expected), "result.pt")
     ("loss", "reason", "facts"),
     [
         ("forward(0, 'f')", "NothingTrained", ["train.py", "OutOfMemoryError"]),
-        pytest.param("forward(0, 'n')", "Diverged", ["NaN"], marks=pytest.mark.slow),
-        pytest.param("1.0", "ProgramRefused", ["must be a tensor"], marks=pytest.mark.slow),
+        ("forward(0, 'n')", "Diverged", ["NaN"]),
+        ("1.0", "ProgramRefused", ["must be a tensor"]),
     ],
 )
 def test_a_job_that_skips_everything_fails(loss, reason, facts, scripts):
@@ -131,7 +126,6 @@ for _ in prepare(model, loader)[1]:
     assert failed_with(scripts.job)[0] == reason
 
 
-@pytest.mark.slow
 def test_lightning_skips_a_batch_without_a_loss_or_with_nan(scripts):
     pytest.importorskip("lightning")
     lines = """
@@ -158,7 +152,6 @@ torch.save((model.state_dict(), trainer.callback_metrics["loss"]), "result.pt")
     torch.testing.assert_close(scripts.train(lines), expected)
 
 
-@pytest.mark.slow
 def test_the_trainer_leaves_out_a_batch_with_nan(scripts):
     pytest.importorskip("transformers")
     lines = """

@@ -16,7 +16,7 @@ from backupsync import reasons
 from .respelling import HELPERS, move_helpers, rename_variables
 from .small_scripts import Scripts
 
-pytestmark = [pytest.mark.integration, pytest.mark.frameworks]
+pytestmark = pytest.mark.frameworks
 
 pytest.importorskip("accelerate")
 
@@ -35,12 +35,6 @@ CHECK_NAMES_OR_LINES = {
     "test_a_guessed_rank_is_reported",
     "test_guesses_about_attributes_are_reported",
     "test_variables_that_differ_and_sums_that_do_not_arrive_are_named",
-}
-NOT_SLOW = {
-    "test_workers_keep_what_they_set_from_their_batch_and_their_sums_arrive-0",
-    "test_a_script_that_selects_data_by_rank_keeps_all_of_it-0",
-    "test_state_that_the_forward_pass_uses_advances_once_per_step-0",
-    "test_a_divided_sum_has_its_value_under_plain_python_or_is_named-0",
 }
 
 
@@ -72,10 +66,10 @@ def rows():
             for number, parts in enumerate(itertools.product(*map(cases_of, marks))):
                 row, arguments = f"{name}-{number}", {key: part[key] for part in parts for key in part}
                 if inspect.signature(test).parameters.keys() == {"scripts", *arguments}:
-                    suite = () if row in NOT_SLOW else pytest.mark.slow
-                    yield pytest.param(test, arguments, GUESSED.get(row), id=row, marks=suite)
+                    yield pytest.param(test, arguments, GUESSED.get(row), id=row)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("test", "arguments", "guess"), list(rows()))
 def test_a_rewritten_script_gives_the_same_result_or_a_warning(scripts, test, arguments, guess):
     with suppress(*[AssertionError] if guess else []):
@@ -87,4 +81,4 @@ def test_the_rewriting_renames_and_moves():
     script, helpers = move_helpers(rename_variables("rank = 1\ndef share(rows): return rows[rank:]"))
     assert helpers == "def v2(v1):\n    return v1[script.v0:]"
     assert "def " not in script
-    assert {*GUESSED, *NOT_SLOW} <= {row.id for row in rows()}
+    assert GUESSED.keys() <= {row.id for row in rows()}

@@ -22,18 +22,14 @@ def loop(setup, update):
     """
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.parametrize(
     ("setup", "update", "remedy"),
     [
         ("", "optimizer.zero_grad(); optimizer.step()", "move zero_grad()"),
-        slow("", "optimizer.zero_grad(); optimizer.step(); break", "move zero_grad()"),
-        slow(DECAYING, "model.zero_grad(set_to_none=False); optimizer.step()", "move zero_grad()"),
-        slow(COPY, "optimizer.step(); optimizer.zero_grad()", "parameters of the prepared model"),
-        slow("", "optimizer.zero_grad()", "call optimizer.step()"),
+        ("", "optimizer.zero_grad(); optimizer.step(); break", "move zero_grad()"),
+        (DECAYING, "model.zero_grad(set_to_none=False); optimizer.step()", "move zero_grad()"),
+        (COPY, "optimizer.step(); optimizer.zero_grad()", "parameters of the prepared model"),
+        ("", "optimizer.zero_grad()", "call optimizer.step()"),
     ],
 )
 def test_a_job_that_cannot_train_stops_early(setup, update, remedy, scripts):
@@ -45,13 +41,13 @@ def test_a_job_that_cannot_train_stops_early(setup, update, remedy, scripts):
     ("setup", "update"),
     [
         ("", f"{UPDATE}; optimizer.step()"),
-        slow("", UPDATE),
-        slow("", f"if index < 8: optimizer.zero_grad()\n{' ' * 16}optimizer.step(); optimizer.zero_grad()"),
-        slow("", "optimizer.param_groups[0]['lr'] = 0; optimizer.step(); optimizer.zero_grad()"),
-        slow("", "if index == 12: optimizer.step(); optimizer.zero_grad()"),
-        slow(COPY, "master[0].bias.grad = model[0].bias.grad; model.zero_grad(); optimizer.step()"),
-        slow(TWO, "(optimizer, other)[index % 2].step(); model.zero_grad()"),
-        slow("fisher = 0", "fisher += model[0].bias.grad ** 2; model.zero_grad()"),
+        ("", UPDATE),
+        ("", f"if index < 8: optimizer.zero_grad()\n{' ' * 16}optimizer.step(); optimizer.zero_grad()"),
+        ("", "optimizer.param_groups[0]['lr'] = 0; optimizer.step(); optimizer.zero_grad()"),
+        ("", "if index == 12: optimizer.step(); optimizer.zero_grad()"),
+        (COPY, "master[0].bias.grad = model[0].bias.grad; model.zero_grad(); optimizer.step()"),
+        (TWO, "(optimizer, other)[index % 2].step(); model.zero_grad()"),
+        ("fisher = 0", "fisher += model[0].bias.grad ** 2; model.zero_grad()"),
     ],
 )
 def test_other_uses_of_the_gradients_are_accepted(setup, update, scripts):
@@ -59,7 +55,6 @@ def test_other_uses_of_the_gradients_are_accepted(setup, update, scripts):
     assert not scripts.warnings
 
 
-@pytest.mark.slow
 def test_one_of_two_optimizers_without_gradients_is_named(scripts):
     other = "other = torch.optim.Adam(model[2].parameters())"
     scripts.train(loop(other, "optimizer.step(); other.zero_grad(); other.step()"))

@@ -46,7 +46,7 @@ def test_changing_sizes_train_as_one_process(found, name):
     balance_cases.check(found[name])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "name",
     ["Accumulation", "FetchesAhead", "SlowLoaderProcess", pytest.param("Fsdp2", marks=needs_fsdp2_on_cpu)],

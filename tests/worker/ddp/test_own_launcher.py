@@ -70,7 +70,6 @@ def test_a_late_rank_skips_and_the_trace_and_summary_say_so(tmp_path):
     assert f"worker 1 skipped 6 of {len(gradients)}" in result.stderr
 
 
-@pytest.mark.slow
 def test_the_example_trains_bit_for_bit_as_under_torchrun_when_nothing_is_skipped(tmp_path):
     torchrun(tmp_path, EXAMPLE, "--steps=20", "--out=plain")
     ours = torchrun(tmp_path, "-m", "backupsync.ddp", "--backup-workers", "0", EXAMPLE, "--steps=20")
@@ -174,7 +173,6 @@ raise SystemExit(1)
     assert mentions(" ".join(output.split()), "first 10 backward passes", "independent copies")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "guard", "enabled"),
     [("spawn", "True", True), ("fork", "True", True), ("spawn", "__name__ == '__main__'", False)],

@@ -78,8 +78,8 @@ for epoch in range(4):
     ("setup", "loader", "advised"),
     [
         ("os.register_at_fork(before=pause)", "loader()", True),
-        pytest.param("data = loader(worker_init_fn=pause)", "data", True, marks=pytest.mark.slow),
-        pytest.param("data = loader(sampler=SlowSampler())", "data", False, marks=pytest.mark.slow),
+        ("data = loader(worker_init_fn=pause)", "data", True),
+        ("data = loader(sampler=SlowSampler())", "data", False),
         ("data = loader(sampler=SlowSampler(), persistent_workers=True)", "data", False),
     ],
     ids=["a new dataset in each epoch", "worker_init_fn", "a slow sampler", "persistent workers"],

@@ -106,7 +106,6 @@ def test_an_optional_stop_begins_only_when_the_step_ends(ranks):
 
 @pytest.mark.parametrize("ending", ["timeout", "withdrawal"])
 @pytest.mark.parametrize("next_stop", ["optional", "with a deadline"])
-@pytest.mark.integration
 def test_a_stop_that_is_called_off_signals_no_rank_and_allows_another(ranks, ending, next_stop):
     ranks.files[0].set_optional_stop(StopAfterStep(1, 0 if ending == "timeout" else 600))
     if ending == "withdrawal":

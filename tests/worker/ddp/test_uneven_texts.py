@@ -47,7 +47,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_trainer_learns_from_its_long_texts(tmp_path, fork_server):
     """Their loss is 0.23 under plain DDP, and above 1 if they are skipped for being late."""
     pytest.importorskip("transformers")

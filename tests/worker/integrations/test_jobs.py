@@ -46,6 +46,7 @@ def logged_steps(job):
     return [line["step"] for line in lines if "loss_step" in line]
 
 
+@pytest.mark.integration
 def test_one_worker_matches_lightning_and_only_the_chief_writes(job):
     options = Options({"accumulate_grad_batches": 2, "limit_train_batches": 6}, {"monitor": "val_loss"})
     assert write(job, options, ONE_WORKER).run() == 0, job.explain()
@@ -62,7 +63,7 @@ def test_one_worker_matches_lightning_and_only_the_chief_writes(job):
     assert progress.evaluation["val_loss"] == pytest.approx(logged(job.directory)[11, "val_loss"])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_backup_workers_with_a_straggler_and_a_killed_worker_match_lightning(job):
     options = Options({"accumulate_grad_batches": 2}, {"monitor": "val_loss"})
     write(job, options, {"workers": 2, "backupWorkers": 1})
@@ -84,7 +85,7 @@ def test_processes_and_shards_match_lightning(job):
     assert_same_results(job.directory, train_reference(job, options, processes=2))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_job_with_a_frozen_shard_matches_lightning(job):
     options = Options({"accumulate_grad_batches": 2, "limit_train_batches": 6}, faults={"4": "wait"})
     write(job, options, {"workers": 1, "shards": 2}).start()
@@ -109,7 +110,7 @@ def test_the_example_trains_alone(tmp_path, monkeypatch):
     assert example_accuracy(tmp_path) > 0.85
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_example_trains_in_a_job(job):
     job.write_with_chief(str(EXAMPLE), "--epochs", "2", aggregation=ONE_WORKER)
     assert job.run() == 0, job.explain()
@@ -146,7 +147,7 @@ def test_a_new_worker_joins_at_a_late_epoch(job):
     assert_same_results(job.directory, train_reference(job, options))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.timeout(600)  # Three chiefs import Lightning, one after another.
 def test_a_terminated_chief_and_a_stopped_job_lose_no_step(job):
     trainer = {"accumulate_grad_batches": 2, "limit_train_batches": 8}
@@ -165,7 +166,7 @@ def test_a_terminated_chief_and_a_stopped_job_lose_no_step(job):
     assert_same_results(job.directory, train_reference(job, options), ignore=OF_AN_EPOCH)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_killed_chief_resumes_from_its_newest_checkpoint(job):
     """Without ReduceLROnPlateau, which Lightning steps only after it has saved an epoch's checkpoint."""
     options = Options(trainer={"limit_train_batches": 4}, plateau=False, faults={"10": "SIGKILL"})
@@ -232,7 +233,7 @@ lightning.Trainer(strategy="backupsync", max_epochs=3, logger=False).fit(model, 
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_hook_changes_the_dataset_for_its_own_epoch(job):
     (job.directory / "curriculum.py").write_text(CURRICULUM)
     assert job.write_with_chief("curriculum.py", aggregation=ONE_WORKER).run() == 0, job.explain()

@@ -9,8 +9,6 @@ pytest.importorskip("transformers")
 
 from backupsync_worker.integrations.transformers.micro_batch import weighted_loss
 
-pytestmark = pytest.mark.integration
-
 
 def divides_by_count(values, count):
     return values.sum() / count.to(values.device)

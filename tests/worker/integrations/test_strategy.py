@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[3]
 QUIET = {"logger": False, "enable_checkpointing": False, "accelerator": "cpu"}
 
 
+@pytest.mark.integration
 def test_the_pth_file_imports_only_the_hook_and_registers_the_name_with_lightning(tmp_path):
     """A package of Lightning's name spares this interpreter the import of torch."""
     strategies = tmp_path / "pytorch_lightning" / "strategies.py"

@@ -156,7 +156,7 @@ def test_buffers_start_as_loaded_for_every_ticket_and_are_sent_with_their_change
     assert worker.flat.buffers() == after, "ticket 5 should leave the buffers unaffected"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_other_processes_compute_the_same_bits_in_any_order():
     def elsewhere(*tickets: int) -> set[str]:
         command = [sys.executable, "-c", ELSEWHERE, *map(str, tickets)]

@@ -361,7 +361,7 @@ def test_data_that_cannot_be_sent_to_another_process_is_refused_at_once_with_the
         reading([lambda: 1] * 40, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_script_without_a_guard_runs_once_and_data_defined_in_it_is_refused(tmp_path):
     script = tmp_path / "own_loop.py"
     script.write_text(SCRIPT)

@@ -23,9 +23,6 @@ from backupsync_client.cli.commands.plan_settings import set_options
 
 from .plan_runs import call, exchanges_of, pasted, run_with_slowdowns, traffic_of
 
-pytestmark = pytest.mark.integration
-
-
 LOCAL_STEPS = {"localSteps": 16, "localState": "Reset", "outerOptimizer": {"lr": 1}}
 
 

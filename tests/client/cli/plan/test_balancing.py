@@ -9,8 +9,6 @@ from backupsync.trace import read_trace
 
 from .plan_runs import advice_of, call, pasted, run_with_slowdowns
 
-pytestmark = pytest.mark.integration
-
 
 def reported_advice(run):
     remedies = " ".join(found.remedy for found in from_trace(read_trace(run)).time_breakdown.findings)

@@ -8,8 +8,6 @@ from backupsync.trace import Iteration
 
 from .plan_runs import advice_of, call, exchanges_of, pasted, traffic_of
 
-pytestmark = pytest.mark.integration
-
 
 def with_chief(seconds, exchange):
     def timed(line):

@@ -10,8 +10,6 @@ from backupsync.trace import Gradient
 
 from .plan_runs import call
 
-pytestmark = pytest.mark.integration
-
 
 def test_machines_and_noise_scale_can_be_overridden(trace):
     result = call("--trace", trace(), "--machines", 6, "--noise-scale", 1e6)

@@ -7,8 +7,6 @@ from message_facts import mentions
 
 from .plan_runs import call, exchanges_of, pasted
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.mark.parametrize(("exchange", "steps"), [(0.01, 1), (0.5, 16), (3.0, 64)])
 def test_the_longer_an_exchange_takes_the_more_local_steps_are_advised(trace, exchange, steps):

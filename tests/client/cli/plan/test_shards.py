@@ -10,8 +10,6 @@ from backupsync.trace import Gradient, TraceWriter
 
 from .plan_runs import advice_of, call, exchanges_of, pasted, traffic_of
 
-pytestmark = pytest.mark.integration
-
 
 def test_shards_are_recommended_before_local_steps(trace, tmp_path):
     run = trace(exchanges_of(0.001), traffic=traffic_of(25, one_host=True))

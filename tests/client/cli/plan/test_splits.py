@@ -1,6 +1,5 @@
 """The split into N and b that `backupsync plan` recommends, and its learning rate."""
 
-import pytest
 from message_facts import mentions
 from msgspec import structs
 
@@ -8,8 +7,6 @@ from backupsync.gradient_noise import NoiseSample
 from backupsync.trace import Gradient, Iteration
 
 from .plan_runs import call
-
-pytestmark = pytest.mark.integration
 
 
 def noisy(line):
