@@ -68,9 +68,9 @@ class Sampling:
         """Return the tests that do not run for a seed. Their IDs are relative to `root`."""
         group_seconds: dict[str, float] = defaultdict(float)
         for item, item_seconds in seconds.items():
-            group_seconds[_group_of(item)] += item_seconds
+            group_seconds[group_of(item)] += item_seconds
         selected = self.select(group_seconds, seed, recently_changed_files(seed, root))
-        return {item for item in seconds if _group_of(item) not in selected}
+        return {item for item in seconds if group_of(item) not in selected}
 
 
 def is_shard_number(seed: str) -> bool:
@@ -78,8 +78,11 @@ def is_shard_number(seed: str) -> bool:
     return seed.isdecimal() and len(seed) < 7
 
 
-def _group_of(item: pytest.Item) -> str:
-    """Tests that share a fixture of their module run together, so that only one shard pays for it."""
+def group_of(item: pytest.Item) -> str:
+    """Return an ID that is common to the tests that share a fixture of their module.
+
+    They are selected together, because the time of that fixture is recorded for only the first of them.
+    """
     definitions = item._fixtureinfo.name2fixturedefs if isinstance(item, pytest.Function) else {}
     shared = {name for name, found in definitions.items() if found[-1].scope == "module"}
     if names := sorted(shared - SESSION_WIDE_FIXTURES):

@@ -4,11 +4,22 @@ import subprocess
 import sys
 
 import pytest
-from suites import DECISION_LOGIC, FOLDERS, SAMPLED_MARKERS, TARGETS, TESTS, suite_of
+from suites import (
+    DECISION_LOGIC,
+    DURATIONS,
+    FOLDERS,
+    LONG_SECONDS,
+    SAMPLED_MARKERS,
+    TARGETS,
+    TESTS,
+    outside_share,
+    suite_of,
+)
+
+from support.durations import read_durations
 
 
-def collect(*options):
-    tests = "client/cli/test_lazy_imports.py"
+def collect(*options, tests="client/cli/test_lazy_imports.py"):
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, tests]
     output = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, check=False).stdout
     return [line for line in output.splitlines() if "::" in line]
@@ -52,3 +63,26 @@ def test_ci_runs_every_suite():
     script = (TESTS.parent / ".ci/run").read_text()
     commands = " ".join(line for line in script.splitlines() if line.startswith("check "))
     assert set(TARGETS.values()) <= set(commands.split())
+
+
+def test_tests_that_share_a_long_fixture_leave_the_fast_suite_together():
+    goals = "client/simulate/test_goals.py"
+    recorded = {test for test in read_durations(DURATIONS) if goals in test}
+    assert set(collect("--suite=slow", tests=goals)) > recorded
+
+
+@pytest.mark.parametrize("commit", ["a" * 40, "b" * 40, "c" * 40])
+def test_a_commit_runs_a_quarter_of_the_short_integration_tests_and_fewer_of_the_long_ones(request, commit):
+    def items(name, seconds):
+        parent = request.node.parent
+        tests = [
+            pytest.Function.from_parent(parent, name=f"{name}{n}", callobj=lambda: None) for n in range(1600)
+        ]
+        return dict.fromkeys(tests, seconds)
+
+    short = items("short", LONG_SECONDS)
+    long = items("long", LONG_SECONDS + 1)
+    durations = {item.nodeid: seconds for item, seconds in (short | long).items()}
+    left_out = outside_share([*short, *long], durations, commit)
+    assert len(short) / 4 < len(short.keys() - left_out) < len(short) / 3
+    assert len(long) / 16 < len(long.keys() - left_out) < len(long) / 8

@@ -3,8 +3,7 @@
 The rows are generated from `FACTORS`. To add a feature, add a factor with its manifest fields, and teach
 `combined_loop.py` what they mean. Pairs that a manifest refuses are left out by themselves.
 
-`make parity` runs all rows. `make test` runs only one of those that compile, which takes seconds in every
-process.
+`make parity` runs all rows, of which CI runs a share.
 `make parity PARITY_STRENGTH=3` covers every triple.
 """
 

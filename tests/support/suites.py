@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.durations import add_recording_option, read_durations, record_if_requested
-from support.shards import Sampling
+from support.shards import Sampling, group_of
 
 TESTS = Path(__file__).parents[1]
 DURATIONS = TESTS / "durations.json"
@@ -35,6 +35,7 @@ DECISION_LOGIC = (
     "backupsync/ddp",
     "backupsync/lifecycle",
     "backupsync/stragglers",
+    "backupsync/test_balancing.py",
     "backupsync/waiting",
     "client/cli/plan",
     "client/local/test_virtual_jobs.py",
@@ -103,7 +104,7 @@ def pytest_report_header(config):
     if not (seed := config.getoption("--shard")):
         return []
     return [
-        f"SHARD={seed}: shard {sampling.shard_index(seed)} of {sampling.shards} of the {name} integration tests"
+        f"SHARD={seed}: shard {sampling.shard_index(seed)} of {sampling.shards} of the {name} tests"
         for name, sampling in (("short", SHORT_TESTS), ("long", LONG_TESTS))
     ]
 
@@ -116,11 +117,13 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(config, items):
     durations = read_durations(DURATIONS)
     wanted = config.getoption("--suite") or TARGETS
+    fast_seconds = config.getoption("--fast-seconds")
+    slow_groups = {group_of(item) for item in items if durations.get(item.nodeid, 0) > fast_seconds}
     selected = []
     sampled = []
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        is_fast = durations.get(item.nodeid, 0) <= config.getoption("--fast-seconds")
+        is_fast = group_of(item) not in slow_groups
         suite = suite_of(item.path, markers, set(item.fixturenames), is_fast=is_fast)
         if suite not in wanted:
             continue
