@@ -105,6 +105,7 @@ def _default_path() -> list[str]:
 def _run_command(arguments, directory, environment, default_path, streams, new_session) -> NoReturn:
     """Run in a child of the warm server."""
     die_with_parent()
+    _reset_signals()
     os.chdir(directory)
     for number, stream in enumerate(streams):
         os.dup2(stream.fileno(), number)
@@ -119,12 +120,15 @@ def _run_command(arguments, directory, environment, default_path, streams, new_s
     _act_as_interpreter(arguments, environment, default_path)
 
 
-def _act_as_interpreter(
-    arguments: list[str], environment: dict[str, str], default_path: list[str]
-) -> NoReturn:
+def _reset_signals() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
+
+
+def _act_as_interpreter(
+    arguments: list[str], environment: dict[str, str], default_path: list[str]
+) -> NoReturn:
     _reset_multiprocessing()
     resource_tracker._resource_tracker._fd = None  # the command starts its own, which ends with it
     sys.orig_argv = [sys.executable, *arguments]
@@ -243,11 +247,16 @@ def _fork_ranks(default_path: list[str], *_) -> None:
 
     class Rank(subprocess.Popen):
         def _execute_child(self, args, executable, preexec_fn, close_fds, pass_fds, cwd, env, *others):
+            reader, writer = os.pipe()
             self.pid = os.fork()
             self._child_created = True
             if self.pid:
+                os.close(writer)
+                os.read(reader, 1)  # until the rank closes its files, after which it can be signalled
+                os.close(reader)
                 return
             os.setsid()
+            _reset_signals()
             _close_files()
             threading.current_thread()._daemonic = False  # new threads would inherit that from the agent's
             logging.basicConfig(handlers=[], level=logging.WARNING, force=True)
