@@ -14,8 +14,11 @@ SAMPLING: Final = Sampling(shards=40, extra_seconds=60)
 """For the tests marked `full`."""
 UNKNOWN_SECONDS: Final = 60.0
 """The assumed duration of a test that has not been recorded."""
-SIDE_BY_SIDE: Final = 3
-"""How many tests run at once if they need only their own namespace. Each waits for much of its time."""
+SIDE_BY_SIDE: Final = 2
+"""How many tests run at once if they need only their own namespace.
+
+Three saturate two cores, and the examples then take up to five times as long, close to their timeouts.
+"""
 EXCLUSIVE_FIXTURES: Final = frozenset({"faults", "operator"})
 """With these, a test can break a node or restart the operator, which every other test would notice."""
 
