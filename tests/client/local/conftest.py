@@ -48,7 +48,7 @@ def threaded_job(tmp_path: Path, fork_server: None) -> Iterator[ThreadedJob]:
 def _commands_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the CLI in this process for `run` and `call`, so that one forkserver serves all jobs.
 
-    Workers and the aggregator are still real processes, and `start` still launches an interpreter.
+    Workers and the aggregator are still real processes, and so is the command that `start` runs.
     """
 
     def call(job: LocalJob, *arguments: str) -> subprocess.CompletedProcess[str]:
