@@ -205,7 +205,8 @@ def _run_tests(arguments: Sequence[str], clock: Stopwatch) -> int:
             report = f"--junitxml={OUT / f'junit-{part}.xml'}"
             exit_codes.add(_pytest([*PYTEST, f"--only={part}", report, *options, *arguments]))
     # Arguments such as `-k` may select the tests of only one part.
-    return max(exit_codes - {ExitCode.NO_TESTS_COLLECTED}, default=ExitCode.NO_TESTS_COLLECTED)
+    exit_codes.discard(ExitCode.NO_TESTS_COLLECTED)
+    return max(exit_codes, key=abs, default=ExitCode.NO_TESTS_COLLECTED)  # a signal gives a negative code
 
 
 def _pytest(command: Sequence[str]) -> int:

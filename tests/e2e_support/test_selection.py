@@ -7,7 +7,9 @@ import subprocess
 import sys
 
 import pytest
+import run as e2e_run
 
+from cluster.stopwatch import Stopwatch
 from support.selection import E2E, SAMPLING
 
 EXAMPLES = """
@@ -67,3 +69,13 @@ def test_the_durations_of_all_processes_are_added_to_the_file(passed, tmp_path):
     recorded = json.loads((tmp_path / "durations.json").read_text())
     assert recorded.pop("test_other.py::test_kept") == 7.0
     assert recorded.keys() == {f"test_examples.py::test_{name}" for name in ran}
+
+
+@pytest.mark.parametrize(
+    ("exit_codes", "expected"),
+    [((0, 0), 0), ((1, 0), 1), ((-9, 0), -9), ((5, 0), 0), ((1, 5), 1), ((5, 5), 5)],
+)
+def test_a_run_fails_if_either_part_fails_or_neither_has_a_test(monkeypatch, exit_codes, expected):
+    remaining = iter(exit_codes)
+    monkeypatch.setattr(e2e_run, "_pytest", lambda command: next(remaining))
+    assert e2e_run._run_tests([], Stopwatch()) == expected
