@@ -206,12 +206,12 @@ class SupervisedWorld(World):
         if self.aggregator is not None:
             self.aggregator.lose(id_.rank, supervisor.state.attempt)
 
-    def crash(self, rank):
+    def crash(self, rank, error="ValueError"):
         """A rank raises, and the others lose their connections to it."""
         for id_, supervisor in self.supervisors.items():
             if supervisor.state.phase == "Running" and id_ not in self.frozen:
-                error = "ValueError" if id_.rank == rank else LOST_PEER
-                failure = RankFailure(id_.rank, self.now, f"raised {error}", f"Traceback of {error}")
+                raised = error if id_.rank == rank else LOST_PEER
+                failure = RankFailure(id_.rank, self.now, f"raised {raised}", f"Traceback of {raised}")
                 self.end_ranks(id_, 1, format_rank_failure(failure))
 
     def exit(self, id_, code, message=""):
