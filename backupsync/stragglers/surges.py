@@ -4,13 +4,14 @@ Under the break-even rule, a pod that finds no room has cost the job nothing. It
 and is tried again after a backoff.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.formatting import name_workers
+from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, Timing, Withdraw, advance
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.stragglers.types import (
     Event,
@@ -23,16 +24,6 @@ from backupsync.stragglers.types import (
     StragglerHistory,
 )
 
-RUNNING_FACTOR: Final = 2.0
-"""A running surge replica has this many times surge.pendingSeconds to deliver its first gradient.
-It gets longer than a pending one, because it also has to load its script and data."""
-PULL_SECONDS: Final = 1800.0
-"""A scheduled pod has at least this long to start its container. The measured start may have had a cached
-image, whereas a new GPU node often needs ten minutes to pull one."""
-RETRY_SECONDS: Final = 60.0
-"""The first backoff is short, because an autoscaler may just have added a node for the withdrawn pod."""
-MAX_RETRY_SECONDS: Final = 900.0
-"""The backoff doubles up to this. A try costs only a pending pod, and a node may become free at any time."""
 UNTRIED_NODE: Final = "room on a node that has not been slow; free one, or add a node"
 
 
@@ -68,16 +59,15 @@ def check_surge(
         history, wait_notices = _note_wait(history, pods)
         notices += wait_notices
     useless = [pod for pod in pods.starting if pod.candidate and pod.node in slow_nodes and not job.silent]
-    ending = useless or _overdue(spec, job, pods.starting, now - surge.at - surge.progressed_after)
+    ending = _withdrawals(spec, job, useless or pods.starting, surge, now, is_useless=bool(useless))
     remedy = None
-    if withdrawn := [pod for pod in ending if pod.candidate]:
-        remedy = _withdrawal(withdrawn, _describe_state(withdrawn[0], slow_nodes, now - surge.at))
-        without_room = [pod.rank for pod in withdrawn if useless or not _has_room(job, pod)]
+    if withdrawn := {pod: decision for pod, decision in ending.items() if pod.candidate}:
+        remedy = _cancellation(withdrawn)
         message = remedy.reason
         if useless:
             history = waiting_for(history, UNTRIED_NODE)
-        if without_room and job.rule is StragglerRule.BREAK_EVEN:
-            history = with_retry(history, without_room, now)
+        if free_tries := [pod.rank for pod, decision in withdrawn.items() if not decision.uses_budget]:
+            history = with_retry(history, free_tries, now)
             message += f"; {describe_retry(history.break_even.room_wait, now)}"
         notices.append(Event(kind="Warning", reason=reasons.SURGE_CANCELLED, message=message))
     continuing = {pod.rank for pod in pods.starting if pod not in ending}
@@ -85,9 +75,9 @@ def check_surge(
     return Outcome(history=history, notices=tuple(notices), remedy=remedy)
 
 
-def scheduled_limit(spec: StragglerSpec, start_seconds: float) -> float:
-    """Return the seconds that a pod has to find a node, pull its image and start its container."""
-    return max(PULL_SECONDS, spec.surge.pending_seconds + RUNNING_FACTOR * start_seconds)
+def cause_of(rule: StragglerRule) -> Cause:
+    """Return the cause of a slow worker's move under this rule."""
+    return Cause.SLOW if rule is StragglerRule.BREAK_EVEN else Cause.SLOW_BY_THRESHOLD
 
 
 def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) -> StragglerHistory:
@@ -97,7 +87,7 @@ def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) ->
         return history
     steps = (past.without(ranks) if past.at == under_way.at else past for past in history.steps)
     wait = history.break_even.room_wait
-    backoff_seconds = min(MAX_RETRY_SECONDS, 2 * wait.backoff_seconds or RETRY_SECONDS)
+    backoff_seconds = POLICIES[Cause.SLOW].backoff.after_pause(wait.backoff_seconds)
     wait = structs.replace(wait, backoff_seconds=backoff_seconds, retry_at=now + backoff_seconds)
     history = structs.replace(history, steps=tuple(filter(None, steps)))
     return with_room_wait(without_follow_ups(history, ranks), wait)
@@ -194,41 +184,46 @@ def _has_room(job: JobView, pod: MemberView) -> bool:
     return pod.ready or bool(pod.node) or not job.nodes_known
 
 
-def _overdue(
-    spec: StragglerSpec, job: JobView, starting: Sequence[MemberView], waited_seconds: float
-) -> list[MemberView]:
-    overdue = [pod for pod in starting if _is_overdue(spec, job, pod, waited_seconds)]
-    if any(_has_room(job, pod) and pod not in overdue for pod in starting):
+def _withdrawals(
+    spec: StragglerSpec,
+    job: JobView,
+    pods: Sequence[MemberView],
+    surge: RemediationRecord,
+    now: float,
+    *,
+    is_useless: bool,
+) -> dict[MemberView, Withdraw]:
+    """Return the pods that are given up. Each takes over by itself, so each is followed by itself."""
+    is_break_even = job.rule is StragglerRule.BREAK_EVEN
+    # The threshold rule's limits do not depend on the measured start.
+    timing = Timing(spec.surge.pending_seconds, job.start_seconds if is_break_even else 0.0)
+    since = surge.at + surge.progressed_after
+    ending = {}
+    for pod in pods:
+        new_pod = NewPod("it", Stage.STARTING if _has_room(job, pod) else Stage.REQUESTED)
+        if pod.ready:
+            new_pod = NewPod("it", Stage.LOADING, "is running but has delivered no gradient", since)
+        move = Move(
+            cause_of(job.rule),
+            [new_pod],
+            since,
+            obstacle=f"it was scheduled on {pod.node}, which has already been slow" if is_useless else "",
+            yields_to=pod.yields_to,
+            is_paused=pod.ready and job.silent,
+        )
+        if isinstance(decision := advance(move, timing, now), Withdraw):
+            ending[pod] = decision
+    if any(_has_room(job, pod) and pod not in ending for pod in pods):
         # Under a quota, the other pods can be created only when that one has taken over.
-        return [pod for pod in overdue if pod.waits_for or _has_room(job, pod)]
-    return overdue
+        return {pod: ending[pod] for pod in ending if pod.waits_for or _has_room(job, pod)}
+    return ending
 
 
-def _is_overdue(spec: StragglerSpec, job: JobView, pod: MemberView, waited_seconds: float) -> bool:
-    pending_seconds = spec.surge.pending_seconds
-    if pod.ready and job.silent:
-        return False
-    if job.rule is StragglerRule.THRESHOLD:
-        return waited_seconds >= pending_seconds * (RUNNING_FACTOR if pod.ready else 1.0)
-    if pod.ready:
-        return waited_seconds >= RUNNING_FACTOR * max(pending_seconds, job.start_seconds)
-    if _has_room(job, pod):
-        return waited_seconds >= scheduled_limit(spec, job.start_seconds)
-    return waited_seconds >= pending_seconds
-
-
-def _describe_state(pod: MemberView, slow_nodes: Collection[str], seconds: float) -> str:
-    if pod.node in slow_nodes:
-        return f"was scheduled on {pod.node}, which has already been slow"
-    state = "is running but has delivered no gradient" if pod.ready else "has not started"
-    return f"{state} after {seconds:.0f} s"
-
-
-def _withdrawal(pods: Sequence[MemberView], state: str) -> Remediation:
-    first, *others = pods
+def _cancellation(withdrawn: Mapping[MemberView, Withdraw]) -> Remediation:
+    first, *others = withdrawn
     reason = (
-        f"the replacement for worker {first.rank} {state}; the replacement is cancelled and the slow worker "
-        "is kept"
+        f"the replacement for worker {first.rank} is cancelled and the slow worker is kept, because "
+        f"{withdrawn[first].why}"
     )
     other_ranks = tuple(pod.rank for pod in others)
     if other_ranks:

@@ -32,6 +32,8 @@ class MemberView(Struct, frozen=True, kw_only=True):
     """A surge replica, which runs beside the worker that it replaces and is never assessed."""
     waits_for: str = ""
     """What keeps a surge replica from getting a node, with the remedy; empty if nothing does."""
+    yields_to: str = ""
+    """For a surge replica, which more important pod finds no room; empty if there is none."""
 
 
 class JobView(Struct, frozen=True, kw_only=True):

@@ -12,8 +12,8 @@ from backupsync.lifecycle.descriptions import describe_exit
 from backupsync.lifecycle.moves.node_drain import notice_text
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
+from backupsync.moves import POLICIES, RUNNING_FACTOR, Cause, Timing
 from backupsync.spec import StragglerRule
-from backupsync.stragglers.surges import RUNNING_FACTOR, scheduled_limit
 
 _SEE_FIELD: Final = "(see spec.stragglers.surge.pendingSeconds)"
 
@@ -107,7 +107,8 @@ def describe_timeout(draft: PlanBuilder, replacement: Replacement) -> str:
     if waiting:
         limit = draft.spec.stragglers.surge.pending_seconds
     elif replacement.purpose == "Straggler" and is_break_even:
-        limit = scheduled_limit(draft.spec.stragglers, draft.status.start_timer.seconds)
+        timing = Timing(draft.spec.stragglers.surge.pending_seconds, draft.status.start_timer.seconds)
+        limit = POLICIES[Cause.SLOW].limits(timing).starting
     else:
         limit = start_limit(draft)
     if draft.waits_until(replacement.since + limit):

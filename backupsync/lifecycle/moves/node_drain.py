@@ -15,7 +15,7 @@ from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of, nodes_to_avoid, with_candidate
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Migration, Replica, ReplicaId
-from backupsync.stragglers.surges import RUNNING_FACTOR
+from backupsync.moves import RUNNING_FACTOR
 
 RETRY_SECONDS: Final = 15.0
 RETRY_CAP_SECONDS: Final = 3600.0

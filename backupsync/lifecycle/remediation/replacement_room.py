@@ -8,7 +8,6 @@ from collections.abc import Collection
 from typing import Final
 
 from backupsync import reasons
-from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import replace_worker
@@ -52,7 +51,7 @@ def describe_quota_wait(refusal: str, obstacle: str) -> str:
 def free_quota_for_replacements(draft: PlanBuilder) -> None:
     """Delete slow pods before their replacements exist, if only a quota refuses these and backups cover."""
     refusal = _quota_refusal(draft)
-    if not refusal or _awaits_other_pod(draft):
+    if not refusal or _awaits_other_pod(draft) or describe_more_important_pod(draft):
         return
     # A refused pod holds nothing, and a user who raises the quota should not wait for a long backoff.
     history = draft.status.stragglers
@@ -158,21 +157,11 @@ def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
     return slower
 
 
-def yield_to_training(draft: PlanBuilder) -> None:
-    """Withdraw the stragglers' replacements while a pod that training needs finds no room."""
-    candidates = _candidates(draft)
-    needed = (blocked_replica(draft) or _blocked_migration(draft)) if candidates else None
-    if needed is None:
-        return
-    for candidate in candidates:
-        draft.replace_member(candidate)
-    ranks = [candidate.rank for candidate in candidates]
-    retry_later(draft, ranks)
-    message = (
-        f"the replacement for {name_workers(ranks)} is cancelled, because {name_of(needed)} finds no room, "
-        "and training needs it more"
-    )
-    draft.emit_event("Warning", reasons.SURGE_CANCELLED, message)
+def describe_more_important_pod(draft: PlanBuilder) -> str:
+    """Say which pod finds no room although it matters more than a straggler's replacement, if one does."""
+    successors = {ReplicaId("worker", move.rank, move.successor) for move in draft.status.moves}
+    needed = blocked_replica(draft) or min(successors & refused_replicas(draft), default=None)
+    return "" if needed is None else f"{name_of(needed)} finds no room, and training needs it more"
 
 
 def retry_later(draft: PlanBuilder, ranks: Collection[int], waits_for: str = "") -> None:
@@ -190,9 +179,3 @@ def _candidates(draft: PlanBuilder) -> list[MemberIntent]:
         return []
     ranks = under_way.attempts.keys() - {move.rank for move in draft.status.moves if move.successor}
     return [member for member in draft.status.members if member.candidate and member.rank in ranks]
-
-
-def _blocked_migration(draft: PlanBuilder) -> ReplicaId | None:
-    """Return a pod without room that is to take over from a worker whose node is about to be removed."""
-    successors = {ReplicaId("worker", move.rank, move.successor) for move in draft.status.moves}
-    return min(successors & refused_replicas(draft), default=None)

@@ -15,12 +15,13 @@ from backupsync.lifecycle.membership import id_of, with_candidate, with_restart
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.start_failures import has_start_failures
 from backupsync.lifecycle.remediation.replacement_room import (
+    describe_more_important_pod,
     describe_wait,
     free_quota_for_replacements,
-    yield_to_training,
 )
 from backupsync.lifecycle.remediation.straggler_rule import measured_start
 from backupsync.lifecycle.types import MemberIntent
+from backupsync.moves import RUNNING_FACTOR
 from backupsync.spec import StragglerMode, StragglerRule
 from backupsync.stragglers import (
     JobView,
@@ -31,7 +32,6 @@ from backupsync.stragglers import (
     assess,
     unusable_samples,
 )
-from backupsync.stragglers.surges import RUNNING_FACTOR
 from backupsync.stragglers.types import BreakEvenHistory
 
 PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"
@@ -52,7 +52,6 @@ _NO_RESULT_REASONS: Final = (
 
 def handle_stragglers(draft: PlanBuilder) -> None:
     """Run straggler detection, emit its events and conditions, and apply its remediation."""
-    yield_to_training(draft)
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
     if (remedy := assess_stragglers(draft)) is not None:
@@ -206,6 +205,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatu
         ready = reported is not None and reported.state == "Live"
     # Metrics carry the aggregator's count. The backend's count may have been reset.
     starts = max(member.starts, replica.starts if replica is not None else 0)
+    is_drained = member.candidate and any(m.successor and m.rank == member.rank for m in draft.status.moves)
     return MemberView(
         rank=member.rank,
         attempt=member.attempt,
@@ -214,6 +214,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatu
         ready=ready,
         candidate=member.candidate,
         waits_for=describe_wait(draft, member) if member.candidate else "",
+        yields_to=describe_more_important_pod(draft) if member.candidate and not is_drained else "",
     )
 
 
