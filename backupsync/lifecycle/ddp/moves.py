@@ -12,11 +12,16 @@ from backupsync.lifecycle.ddp import stragglers
 from backupsync.lifecycle.ddp.pods import assign_pods, has_room
 from backupsync.lifecycle.ddp.saving import why_stop_loses
 from backupsync.lifecycle.ddp.workers import restart_workers, update_group
-from backupsync.lifecycle.moves.node_drain import BEYOND_QUOTA, notice_text, retry_delay
+from backupsync.lifecycle.moves.new_pods import (
+    BEYOND_QUOTA,
+    backs_off,
+    notice_text,
+)
 from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.types import Replacement
+from backupsync.moves import POLICIES, Cause
 
 SCHEDULING_SECONDS: Final = 30.0
 """How long a restart waits for the scheduler's first answer about a pod that it could do without."""
@@ -61,7 +66,7 @@ def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None
         update_group(draft, replacement=None)
         return
     if current is None or current.stage == "Backoff":
-        is_due = current is None or not draft.waits_until(current.since + retry_delay(current.tries))
+        is_due = current is None or not backs_off(draft, Cause.NOTICE, current.tries, current.since)
         if not is_due or not new_pods.can_stop_together(draft):
             return
         tries = 1 if current is None else current.tries + 1
@@ -84,7 +89,7 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
     elif why := why or new_pods.describe_timeout(draft, move):
         report_cancellation(draft, "worker", why, needed=True)
         update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
-        draft.requeue_at(draft.now + retry_delay(move.tries))
+        draft.requeue_at(draft.now + POLICIES[Cause.NOTICE].backoff.after_tries(move.tries))
     else:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 

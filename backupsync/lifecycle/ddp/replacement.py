@@ -9,10 +9,17 @@ from backupsync.lifecycle.ddp import hangs
 from backupsync.lifecycle.ddp.pods import has_room, is_alive
 from backupsync.lifecycle.ddp.workers import has_trained, update_group
 from backupsync.lifecycle.descriptions import describe_exit
-from backupsync.lifecycle.moves.node_drain import notice_text
+from backupsync.lifecycle.moves.new_pods import (
+    notice_text,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
-from backupsync.moves import POLICIES, RUNNING_FACTOR, Cause, Timing
+from backupsync.moves import (
+    POLICIES,
+    RUNNING_FACTOR,
+    Cause,
+    Timing,
+)
 from backupsync.spec import StragglerRule
 
 _SEE_FIELD: Final = "(see spec.stragglers.surge.pendingSeconds)"

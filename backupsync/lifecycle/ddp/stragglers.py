@@ -12,7 +12,9 @@ from backupsync.lifecycle.ddp import replacement as new_pods
 from backupsync.lifecycle.ddp.pods import can_stay, has_room
 from backupsync.lifecycle.ddp.supervisors import reports
 from backupsync.lifecycle.ddp.workers import replacement_counts, restart_workers, update_group, why_no_restart
-from backupsync.lifecycle.moves.node_drain import BEYOND_QUOTA
+from backupsync.lifecycle.moves.new_pods import (
+    BEYOND_QUOTA,
+)
 from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.crash_nodes import with_crash_nodes

@@ -9,11 +9,14 @@ from typing import NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.descriptions import name_of
-from backupsync.lifecycle.moves.node_drain import blocked_replica, retry_delay
+from backupsync.lifecycle.moves.new_pods import (
+    backs_off,
+    describe_blocked_pod,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
 from backupsync.lifecycle.types.status import RelocationStage
+from backupsync.moves import POLICIES, Cause
 
 
 class MoveRequest(NamedTuple):
@@ -42,9 +45,9 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
     can_stop = can_stop and not _has_stopped_replicas(draft)
     if relocation is not None and relocation.stage == "Reserving":
         return _await_placeholders(draft, _assign_placeholders(draft, relocation, request), can_stop=can_stop)
-    if relocation is not None and draft.waits_until(relocation.since + retry_delay(relocation.tries)):
+    if relocation is not None and backs_off(draft, Cause.NOTICE, relocation.tries, relocation.since):
         return False
-    if can_stop and blocked_replica(draft) is None:
+    if can_stop and not describe_blocked_pod(draft):
         tries = 1 if relocation is None else relocation.tries + 1
         attempt = request.replicas[0].id.attempt
         relocation = Relocation(role=role, attempt=attempt, stage="Reserving", since=draft.now, tries=tries)
@@ -56,7 +59,7 @@ def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> N
     """Give up the placeholders of replicas that keep running, and try again after a backoff."""
     report_cancellation(draft, relocation.role, why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholders=()), "Backoff")
-    draft.requeue_at(draft.now + retry_delay(relocation.tries))
+    draft.requeue_at(draft.now + POLICIES[Cause.NOTICE].backoff.after_tries(relocation.tries))
 
 
 def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
@@ -132,8 +135,7 @@ def _await_placeholders(draft: PlanBuilder, relocation: Relocation, *, can_stop:
     placeholders = [observed.get(number, Placeholder(number=number)) for number in relocation.placeholders]
     pending = [placeholder for placeholder in placeholders if not _shows_room(relocation, placeholder)]
     timeout = draft.spec.stragglers.surge.pending_seconds
-    if (blocked := blocked_replica(draft)) is not None:
-        why = f"training is waiting for {name_of(blocked)}, which cannot be scheduled"
+    if why := describe_blocked_pod(draft):
         cancel_relocation(draft, relocation, why)
     elif problem := placeholder_problem(draft, relocation):
         cancel_relocation(draft, relocation, problem)

@@ -13,7 +13,10 @@ from backupsync.lifecycle.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
-from backupsync.lifecycle.moves.node_drain import notice_text, on_terminating_node
+from backupsync.lifecycle.moves.new_pods import (
+    notice_text,
+    on_terminating_node,
+)
 from backupsync.lifecycle.moves.relocation import MoveRequest
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.slow_aggregator import handle_slow_aggregator

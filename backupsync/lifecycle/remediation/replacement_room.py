@@ -11,7 +11,10 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.membership import replace_worker
-from backupsync.lifecycle.moves.node_drain import blocked_replica, refused_replicas
+from backupsync.lifecycle.moves.new_pods import (
+    blocked_replica,
+    refused_replicas,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.start_failures import has_start_failures
 from backupsync.lifecycle.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details

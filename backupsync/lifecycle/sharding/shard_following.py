@@ -10,7 +10,10 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.descriptions import name_of
-from backupsync.lifecycle.moves.node_drain import exceeds_quota, refused_replicas
+from backupsync.lifecycle.moves.new_pods import (
+    exceeds_quota,
+    refused_replicas,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.straggler_remediation import is_paused
 from backupsync.lifecycle.sharding.shard_nodes import (

@@ -10,13 +10,18 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.backoff import backoff
 from backupsync.lifecycle.descriptions import duration, name_of
-from backupsync.lifecycle.moves.node_drain import blocked_replica, exceeds_quota, notice_text, retry_delay
+from backupsync.lifecycle.moves.new_pods import (
+    describe_blocked_pod,
+    exceeds_quota,
+    notice_text,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION, is_paused
 from backupsync.lifecycle.sharding.shard_failures import cancel_move
 from backupsync.lifecycle.sharding.shard_following import cancel_if_stuck
 from backupsync.lifecycle.sharding.shards import allocate_shard, candidate_for
 from backupsync.lifecycle.types import ShardIntent
+from backupsync.moves import POLICIES, Cause
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.stragglers.remediation_history import cooldown_after
 
@@ -31,13 +36,13 @@ def move_shards(draft: PlanBuilder) -> None:
     _report_slow(draft)
     for shard in draft.current_shards:
         cancel_if_stuck(draft, shard, leaving=_cause(draft, shard) is not None)
-    blocked = blocked_replica(draft)
+    blocked = describe_blocked_pod(draft)
     for shard in draft.current_shards:
         cause = _cause(draft, shard)
         candidate = candidate_for(draft, shard)
         urgent = cause is not None and cause.kind == "terminating"
         if candidate is None:
-            if cause is not None and (urgent or blocked is None) and _may_move(draft, shard, cause):
+            if cause is not None and (urgent or not blocked) and _may_move(draft, shard, cause):
                 _start_move(draft, shard, cause)
         elif candidate.requires_target:
             draft.note(f"{name_of(shard.id)} is moving to a worker on node {candidate.target}")
@@ -46,9 +51,8 @@ def move_shards(draft: PlanBuilder) -> None:
                 f"{name_of(candidate.id)} takes over once it has received the old shard's weights and "
                 "optimizer state"
             )
-        elif blocked is not None:
-            why = f"training is waiting for {name_of(blocked)}, which cannot be scheduled"
-            cancel_move(draft, candidate, why)
+        elif blocked:
+            cancel_move(draft, candidate, blocked)
         elif cause is None:
             cancel_move(draft, candidate, "it is no longer needed")
         elif why := _why_useless(draft, shard, candidate):
@@ -85,7 +89,7 @@ def _may_move(draft: PlanBuilder, shard: ShardIntent, cause: _Cause) -> bool:
     """Whether the backoff, the quota and the limits for slow shards allow a move now."""
     urgent = cause.kind == "terminating"
     if shard.moved_at is not None:
-        pause = backoff(shard.moves) if urgent else retry_delay(shard.moves)
+        pause = backoff(shard.moves) if urgent else POLICIES[Cause.NOTICE].backoff.after_tries(shard.moves)
         if draft.waits_until(shard.moved_at + pause):
             return False
     if urgent:

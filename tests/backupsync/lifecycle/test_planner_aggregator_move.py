@@ -8,8 +8,8 @@ from simulated_chief import ChiefWorld
 from simulated_failover import MirroredWorld
 
 from backupsync.lifecycle.moves.aggregator_move import HANDOVER_VERSION
-from backupsync.lifecycle.moves.node_drain import RETRY_SECONDS
 from backupsync.lifecycle.types import EmitEvent, Start, Stop
+from backupsync.moves import NOTICE_RETRY_SECONDS
 
 
 def new_job(kind: str = "plain") -> World:
@@ -85,7 +85,7 @@ def test_without_room_it_stays_and_tries_again_less_and_less_often(world):
         pauses.append(world.reconcile().requeue_after)
         assert (trains_in_place(world), world.placeholders) == (True, {})
         world.now += pauses[-1]
-    assert pauses == [RETRY_SECONDS, 2 * RETRY_SECONDS, 4 * RETRY_SECONDS]
+    assert pauses == [NOTICE_RETRY_SECONDS, 2 * NOTICE_RETRY_SECONDS, 4 * NOTICE_RETRY_SECONDS]
     assert mentions(world.events("MoveCancelled")[0].message, "pendingSeconds", "0/2 nodes")
     world.settle()
     assert world.epoch.attempt == 2
@@ -115,7 +115,7 @@ def test_it_keeps_training_if_the_final_checkpoint_fails(world):
     world.act(request)
     world.reconcile()
     assert "No space left" in world.events("MoveCancelled")[0].message
-    world.now += RETRY_SECONDS
+    world.now += NOTICE_RETRY_SECONDS
     world.reconcile()
     assert (trains_in_place(world), world.placeholders, world.aggregator.desired.hand_over) == (
         True,

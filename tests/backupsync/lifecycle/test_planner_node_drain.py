@@ -5,8 +5,8 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import with_candidate
-from backupsync.lifecycle.moves.node_drain import RETRY_SECONDS, retry_delay
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.moves import NOTICE_RETRY_SECONDS, POLICIES, Cause
 
 FULL = ("Unschedulable", "0/2 nodes are available")
 FIRST, SECOND = ReplicaId("worker", 1, 1), ReplicaId("worker", 1, 2)
@@ -60,7 +60,7 @@ def test_a_withdrawn_notice_lets_a_running_replacement_take_over(moving):
 
 def test_without_capacity_the_worker_stays_and_retries_back_off(moving):
     moving.stuck["worker", 1] = FULL
-    for pause in (RETRY_SECONDS, 2 * RETRY_SECONDS, 4 * RETRY_SECONDS):
+    for pause in (NOTICE_RETRY_SECONDS, 2 * NOTICE_RETRY_SECONDS, 4 * NOTICE_RETRY_SECONDS):
         moving.now += moving.reconcile().requeue_after
         moving.reconcile()
         assert moving.reconcile().requeue_after == pause
@@ -84,14 +84,15 @@ def test_a_replacement_that_never_delivers_a_gradient_is_cancelled(moving):
 
 
 def test_a_node_that_stays_cordoned_for_weeks_gets_one_try_an_hour():
-    assert retry_delay(tries=20) == retry_delay(tries=500) == 3600
+    backoff = POLICIES[Cause.NOTICE].backoff
+    assert backoff.after_tries(20) == backoff.after_tries(5000) == 3600
 
 
 def test_a_crashed_replacement_is_retried_after_a_backoff_despite_clock_changes(moving):
     moving.exit(SECOND, 1)
     moving.reconcile()
     moving.now -= 500
-    assert moving.reconcile().requeue_after == RETRY_SECONDS
+    assert moving.reconcile().requeue_after == NOTICE_RETRY_SECONDS
     moving.settle()
     assert (moving.worker(1).attempt, moving.history(1).crashes_total) == (3, 0)
 
@@ -106,7 +107,7 @@ def test_replacements_are_cancelled_for_an_unschedulable_aggregator(moving, acti
     moving.vanish(moving.epoch)
     moving.reconcile()
     assert actions_of(moving.reconcile()) == ["Stop worker-1-2"]
-    moving.now += 2 * RETRY_SECONDS
+    moving.now += 2 * NOTICE_RETRY_SECONDS
     moving.reconcile()
     assert not candidates(moving)
 

@@ -1,0 +1,101 @@
+"""Applies the policy in `backupsync.moves` to what the planner observes, for every kind of move."""
+
+import math
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.aggregator import briefly_silent
+from backupsync.lifecycle.descriptions import describe_exit, name_of
+from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.remediation.straggler_rule import measured_start
+from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, TakeOver, Timing, Wait, Withdraw, advance
+
+BEYOND_QUOTA: Final = 1
+"""Number of new pods that a queued job may run beyond its quota."""
+
+
+def observe_pod(draft: PlanBuilder, id_: ReplicaId, name: str, *, was_seen: bool = False) -> NewPod:
+    """Return the stage of a new pod. Only its way to take over knows when a running one is ready."""
+    pod = draft.replicas.get(id_)
+    if pod is None:
+        if was_seen:
+            return NewPod(name, Stage.BROKEN, "was deleted")
+        rejection = next((r.message for r in draft.observed.rejections if r.replica == id_), "")
+        return NewPod(name, Stage.REFUSED if rejection else Stage.REQUESTED, rejection)
+    if problem := _describe_problem(pod):
+        return NewPod(name, Stage.BROKEN, problem)
+    if pod.phase == "Running":
+        return NewPod(name, Stage.LOADING)
+    if pod.reason == reasons.UNSCHEDULABLE:
+        return NewPod(name, Stage.UNSCHEDULED, pod.message)
+    has_node = bool(pod.node) or not draft.observed.pods
+    return NewPod(name, Stage.STARTING if has_node else Stage.REQUESTED, pod.message)
+
+
+def _describe_problem(pod: Replica) -> str:
+    if pod.phase == "Exited" and not pod.stopping:
+        return f"has ended: {describe_exit(pod)}"
+    if not pod.node_ready:
+        return f"is on node {pod.node}, which is unreachable"
+    if pod.notice:
+        return f"cannot stay: its own {notice_text(pod)}"
+    return "was deleted" if pod.stopping or pod.disruption else ""
+
+
+def job_timing(draft: PlanBuilder) -> Timing:
+    """Return what the job's time limits are derived from."""
+    return Timing(draft.spec.stragglers.surge.pending_seconds, measured_start(draft))
+
+
+def follow(draft: PlanBuilder, move: Move) -> Wait | TakeOver | Withdraw:
+    """Decide what happens to the new pods of a move, and requeue for its time limit."""
+    decision = advance(move, job_timing(draft), draft.now)
+    if isinstance(decision, Wait) and decision.until < math.inf:
+        draft.requeue_at(decision.until)
+    return decision
+
+
+def backs_off(draft: PlanBuilder, cause: Cause, tries: int, since: float) -> bool:
+    """Whether the pause after so many failed tries, which began at `since`, lasts. If so, requeue for it."""
+    return draft.waits_until(since + POLICIES[cause].backoff.after_tries(tries))
+
+
+def exceeds_quota(draft: PlanBuilder) -> bool:
+    """Whether one more new pod, of a worker or a shard, would be too many for a queued job."""
+    if not draft.observed.quota:
+        return False
+    running = (replica.id for replica in draft.replicas.values() if replica.phase != "Exited")
+    pods = {id_ for id_ in (*draft.intended(), *running) if id_.role in ("shard", "worker")}
+    return len(pods) >= draft.spec.aggregation.total + len(draft.current_shards) + BEYOND_QUOTA
+
+
+def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
+    """Return a pod that training needs and that finds no room. It has priority over all moves."""
+    if not draft.kind.cannot_train(draft) or briefly_silent(draft):
+        return None
+    refused = refused_replicas(draft)
+    return next((id_ for id_ in draft.needed() if id_ in refused), None)
+
+
+def describe_blocked_pod(draft: PlanBuilder) -> str:
+    """Say which pod that is, if there is one."""
+    blocked = blocked_replica(draft)
+    return "" if blocked is None else f"training is waiting for {name_of(blocked)}, which cannot be scheduled"
+
+
+def refused_replicas(draft: PlanBuilder) -> set[ReplicaId]:
+    """Return the pods that the API server has rejected, and those for which the scheduler finds no node."""
+    rejected = {rejection.replica for rejection in draft.observed.rejections if rejection.replica}
+    return rejected | {pod.id for pod in draft.observed.replicas if pod.reason == reasons.UNSCHEDULABLE}
+
+
+def on_terminating_node(draft: PlanBuilder, id_: ReplicaId) -> Replica | None:
+    """Return the replica if it is on a node with a termination notice."""
+    replica = draft.replicas.get(id_)
+    return replica if replica is not None and replica.notice and replica.phase != "Exited" else None
+
+
+def notice_text(replica: Replica) -> str:
+    """Describe the termination notice of a replica's node."""
+    return f"node {replica.node} is about to be removed ({replica.notice})"
