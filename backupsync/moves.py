@@ -150,16 +150,20 @@ class Backoff(NamedTuple):
 
     first_seconds: float
     longest_seconds: float = MAX_RETRY_SECONDS
+    immediate_retries: int = 0
 
     def after_tries(self, tries: int) -> float:
         """Return the pause after so many tries have failed."""
-        if not tries:
-            return 0.0
-        return min(self.longest_seconds, self.first_seconds * 2.0 ** min(tries - 1, _MAX_DOUBLINGS))
+        doublings = min(tries - self.immediate_retries - 1, _MAX_DOUBLINGS)
+        return 0.0 if doublings < 0 else min(self.longest_seconds, self.first_seconds * 2.0**doublings)
 
     def after_pause(self, seconds: float) -> float:
         """Return the pause that follows one of this length, or the first one for 0."""
         return min(self.longest_seconds, 2 * seconds or self.first_seconds)
+
+
+RESTART_BACKOFF: Final = Backoff(0.5, 60.0, immediate_retries=1)
+"""For a replica that has failed. It restarts at once after a single failure, which need not repeat."""
 
 
 class Policy(NamedTuple):
@@ -175,7 +179,7 @@ class Policy(NamedTuple):
 
 
 POLICIES: Final = {
-    Cause.TERMINATING: Policy(_no_limits, yields=False),
+    Cause.TERMINATING: Policy(_no_limits, RESTART_BACKOFF, yields=False),
     Cause.NOTICE: Policy(_threshold_limits, Backoff(NOTICE_RETRY_SECONDS, 3600.0)),
     Cause.RESTART: Policy(_restart_limits),
     Cause.SLOW: Policy(_usual_limits, Backoff(RETRY_SECONDS), uses_budget="if scheduled"),

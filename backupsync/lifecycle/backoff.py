@@ -8,17 +8,13 @@ from typing import Literal, NamedTuple, Unpack
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.types import JobStatus, RankHistory, Role
 from backupsync.lifecycle.types.changes import RankHistoryChanges
+from backupsync.moves import RESTART_BACKOFF
 
-BACKOFF_SECONDS = 0.5
-BACKOFF_CAP_SECONDS = 60.0
-"""The first and the longest delay before a restart. It doubles with each consecutive failure."""
+BACKOFF_SECONDS = RESTART_BACKOFF.first_seconds
+BACKOFF_CAP_SECONDS = RESTART_BACKOFF.longest_seconds
 POD_SECONDS = 10.0
 POD_CAP_SECONDS = 300.0
 """Pods back off like those of a Job, since each start costs the scheduler, kubelet and registry work."""
-_FIRST_DELAYED_FAILURE = 2
-"""A replica restarts at once after a single failure, which need not repeat."""
-_MAX_DOUBLINGS = 32
-"""Every cap is reached sooner. Without a limit, the power would overflow after about 1,000 failures."""
 RESET_SECONDS = 600.0
 RESET_GRADIENTS = 10
 """Training that resets the crash count. One gradient is not enough: a program may crash after each."""
@@ -36,24 +32,16 @@ class CrashCount(NamedTuple):
     """When training was first observed after the last crash."""
 
 
-def exponential(first: float, doublings: int, cap: float) -> float:
-    """Return the delay `first` after it has doubled so many times, up to `cap`; 0 for a negative number."""
-    return 0.0 if doublings < 0 else min(cap, first * 2.0 ** min(doublings, _MAX_DOUBLINGS))
-
-
 def backoff(failures: int) -> float:
     """Return the delay in seconds after `failures` consecutive failures: 0, 0.5, 1, 2, ... 60."""
-    return exponential(BACKOFF_SECONDS, failures - _FIRST_DELAYED_FAILURE, BACKOFF_CAP_SECONDS)
+    return RESTART_BACKOFF.after_tries(failures)
 
 
 def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
     """Return the restart delay in seconds. For pods, crashes alone give 0, 10, 20, 40, ... 300."""
     delay = backoff(crashes + losses)
-    return (
-        max(delay, exponential(POD_SECONDS, crashes - _FIRST_DELAYED_FAILURE, POD_CAP_SECONDS))
-        if pods
-        else delay
-    )
+    pod_backoff = RESTART_BACKOFF._replace(first_seconds=POD_SECONDS, longest_seconds=POD_CAP_SECONDS)
+    return max(delay, pod_backoff.after_tries(crashes)) if pods else delay
 
 
 def delay_after(history: RankHistory, *, pods: bool) -> float:

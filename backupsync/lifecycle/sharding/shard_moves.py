@@ -4,16 +4,18 @@ A move adds a candidate for the index, and the old shard keeps its copies until 
 Removing a candidate that has just taken over would lose that state, so a running one is never cancelled here.
 """
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.backoff import backoff
 from backupsync.lifecycle.descriptions import duration, name_of
 from backupsync.lifecycle.moves.new_pods import (
+    backs_off,
     describe_blocked_pod,
     exceeds_quota,
+    follow,
     notice_text,
+    observe_pod,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION, is_paused
@@ -21,80 +23,75 @@ from backupsync.lifecycle.sharding.shard_failures import cancel_move
 from backupsync.lifecycle.sharding.shard_following import cancel_if_stuck
 from backupsync.lifecycle.sharding.shards import allocate_shard, candidate_for
 from backupsync.lifecycle.types import ShardIntent
-from backupsync.moves import POLICIES, Cause
+from backupsync.moves import POLICIES, Cause, Move, Withdraw
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.stragglers.remediation_history import cooldown_after
 
 
-class _Cause(NamedTuple):
-    kind: Literal["terminating", "node", "slow"]
+class _Reason(NamedTuple):
+    """Why a shard should move."""
+
+    cause: Cause
     text: str
+    is_slow: bool = False
 
 
 def move_shards(draft: PlanBuilder) -> None:
     """Report slow shards, start a move for each shard that needs one, and cancel useless ones."""
     _report_slow(draft)
     for shard in draft.current_shards:
-        cancel_if_stuck(draft, shard, leaving=_cause(draft, shard) is not None)
+        cancel_if_stuck(draft, shard, leaving=_reason_to_move(draft, shard) is not None)
     blocked = describe_blocked_pod(draft)
     for shard in draft.current_shards:
-        cause = _cause(draft, shard)
+        reason = _reason_to_move(draft, shard)
         candidate = candidate_for(draft, shard)
-        urgent = cause is not None and cause.kind == "terminating"
         if candidate is None:
-            if cause is not None and (urgent or not blocked) and _may_move(draft, shard, cause):
-                _start_move(draft, shard, cause)
+            if reason is not None and _may_move(draft, shard, reason, is_blocked=bool(blocked)):
+                _start_move(draft, shard, reason)
         elif candidate.requires_target:
             draft.note(f"{name_of(shard.id)} is moving to a worker on node {candidate.target}")
-        elif urgent or draft.aggregator is None or draft.is_running(candidate.id) or candidate.joined:
+        elif draft.aggregator is None or draft.is_running(candidate.id) or candidate.joined:
             draft.note(
                 f"{name_of(candidate.id)} takes over once it has received the old shard's weights and "
                 "optimizer state"
             )
-        elif blocked:
-            cancel_move(draft, candidate, blocked)
-        elif cause is None:
-            cancel_move(draft, candidate, "it is no longer needed")
-        elif why := _why_useless(draft, shard, candidate):
-            cancel_move(draft, candidate, why)
+        else:
+            move = Move(
+                Cause.NOTICE if reason is None else reason.cause,
+                [observe_pod(draft, candidate.id, "it")],
+                shard.moved_at or 0.0,
+                obstacle="it is no longer needed" if reason is None else "",
+                yields_to=blocked,
+            )
+            if isinstance(decision := follow(draft, move), Withdraw):
+                cancel_move(draft, candidate, decision.why)
 
 
-def _cause(draft: PlanBuilder, shard: ShardIntent) -> _Cause | None:
+def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
     """Return why a shard should move; None if it should stay."""
     replica = draft.replicas.get(shard.id)
     if replica is None or not draft.may_hold_state(shard.id):
         return None
     if replica.stopping or draft.shard_states.get(shard.id) == "Leaving":
-        return _Cause("terminating", "it is being terminated")
+        return _Reason(Cause.TERMINATING, "it is being terminated")
     if replica.node_lost:
-        return _Cause("node", f"node {replica.node} is unreachable")
+        return _Reason(Cause.NOTICE, f"node {replica.node} is unreachable")
     if replica.notice:
-        return _Cause("node", notice_text(replica))
+        return _Reason(Cause.NOTICE, notice_text(replica))
     enforced = draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
-    return _Cause("slow", "it is slow") if enforced and shard.told else None
+    return _Reason(Cause.NOTICE, "it is slow", is_slow=True) if enforced and shard.told else None
 
 
-def _why_useless(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent) -> str:
-    """Return why a candidate that has not started should be given up, or an empty string."""
-    replica = draft.replicas.get(candidate.id)
-    timeout = draft.spec.stragglers.surge.pending_seconds
-    if replica is not None and replica.notice:
-        return f"its own {notice_text(replica)}"
-    if draft.waits_until((shard.moved_at or 0.0) + timeout):
-        return ""
-    return f"it has not started after {timeout:.0f} s (see spec.stragglers.surge.pendingSeconds)"
-
-
-def _may_move(draft: PlanBuilder, shard: ShardIntent, cause: _Cause) -> bool:
+def _may_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
     """Whether the backoff, the quota and the limits for slow shards allow a move now."""
-    urgent = cause.kind == "terminating"
-    if shard.moved_at is not None:
-        pause = backoff(shard.moves) if urgent else POLICIES[Cause.NOTICE].backoff.after_tries(shard.moves)
-        if draft.waits_until(shard.moved_at + pause):
-            return False
-    if urgent:
-        return True
-    return not exceeds_quota(draft) and (cause.kind != "slow" or _within_budget(draft, shard))
+    can_wait = POLICIES[reason.cause].yields
+    if can_wait and is_blocked:
+        return False
+    if shard.moved_at is not None and backs_off(draft, reason.cause, shard.moves, shard.moved_at):
+        return False
+    if can_wait and exceeds_quota(draft):
+        return False
+    return not reason.is_slow or _within_budget(draft, shard)
 
 
 def _within_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
@@ -125,18 +122,18 @@ def _within_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
     return not any(other.candidate for other in draft.status.shards)
 
 
-def _start_move(draft: PlanBuilder, shard: ShardIntent, cause: _Cause) -> None:
+def _start_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason) -> None:
     # A pod that is merely deleted may return to its node, which may be the only one with room.
-    node = "" if cause.kind == "terminating" else draft.replicas[shard.id].node
+    node = "" if reason.cause is Cause.TERMINATING else draft.replicas[shard.id].node
     candidate = structs.replace(allocate_shard(draft, shard.index), candidate=True, leaves=node)
     draft.set_shard(candidate)
     draft.set_shard(structs.replace(shard, moves=shard.moves + 1, moved_at=draft.now))
-    if cause.kind == "slow":
+    if reason.is_slow:
         draft.update(slow_shard_moves=(*draft.status.slow_shard_moves, (shard.index, draft.now)))
     where = " on another node" if node else ""
     message = (
         f"{name_of(shard.id)} hands over to a replacement (attempt {candidate.attempt}){where}, because "
-        f"{cause.text}"
+        f"{reason.text}"
     )
     draft.emit_event("Normal", reasons.SHARD_MOVING, message)
     draft.requeue_at(draft.now + draft.spec.stragglers.surge.pending_seconds)
