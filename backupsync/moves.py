@@ -229,7 +229,7 @@ def advance(move: Move, timing: Timing, now: float) -> Wait | TakeOver | Withdra
     deadline = _deadline(first_due, move.since, limits)
     if now < deadline:
         return Wait(deadline)
-    return _withdraw(policy, _describe_timeout(first_due, now - move.since), first_due)
+    return _withdraw(policy, _describe_timeout(move.cause, first_due, now - move.since), first_due)
 
 
 def _deadline(pod: NewPod, since: float, limits: Limits) -> float:
@@ -246,14 +246,16 @@ def _deadline(pod: NewPod, since: float, limits: Limits) -> float:
             return since + max(limits.starting, limits.loading)
 
 
-def _describe_timeout(pod: NewPod, seconds: float) -> str:
+def _describe_timeout(cause: Cause, pod: NewPod, seconds: float) -> str:
     if pod.stage is Stage.READY:
         return f"training could not be interrupted safely within {seconds:.0f} s"
     if pod.stage is Stage.LOADING:
         return f"{pod.name} {pod.detail or 'did not become ready'} within {seconds:.0f} s{_SEE_FIELD}"
-    cause = ", as no other node had room" if pod.stage is Stage.UNSCHEDULED else ""
     detail = f": {pod.detail}" if pod.detail else ""
-    return f"{pod.name} has not started after {seconds:.0f} s{_SEE_FIELD}{cause}{detail}"
+    if cause is Cause.FOLLOWS_WORKER and pod.stage in (Stage.REFUSED, Stage.UNSCHEDULED):
+        return f"there is no room for {pod.name}{detail}"
+    why = ", as no other node had room" if pod.stage is Stage.UNSCHEDULED else ""
+    return f"{pod.name} has not started after {seconds:.0f} s{_SEE_FIELD}{why}{detail}"
 
 
 def _withdraw(policy: Policy, why: str, pod: NewPod | None = None) -> Withdraw:

@@ -5,14 +5,15 @@ all, and a node is tried only once.
 """
 
 from collections import Counter
-from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.descriptions import name_of
 from backupsync.lifecycle.moves.new_pods import (
+    describe_blocked_pod,
     exceeds_quota,
-    refused_replicas,
+    follow,
+    observe_pod,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.straggler_remediation import is_paused
@@ -24,9 +25,7 @@ from backupsync.lifecycle.sharding.shard_nodes import (
 )
 from backupsync.lifecycle.sharding.shards import allocate_shard, candidate_for
 from backupsync.lifecycle.types import ShardIntent
-
-ROOM_SECONDS: Final = 10.0
-"""How long the new pod may be refused. A quota counts the worker's old pod for a moment after it has gone."""
+from backupsync.moves import ROOM_SECONDS, Cause, Move, Withdraw
 
 
 def follow_workers(draft: PlanBuilder) -> None:
@@ -62,8 +61,6 @@ def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) ->
 
 def _obstacle(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, *, leaving: bool) -> str:
     pod = draft.replicas.get(candidate.id)
-    started_at = shard.moved_at or 0.0
-    timeout_seconds = draft.spec.stragglers.surge.pending_seconds
     if pod is None or not pod.node:
         if leaving:
             return "it has to leave its own node and cannot wait for that one"
@@ -71,16 +68,14 @@ def _obstacle(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, *,
             return "the worker has left that node"
     if draft.aggregator is None:  # only the aggregator knows whether it has taken over
         return ""
-    refused = refused_replicas(draft)
-    if candidate.id in refused and not draft.waits_until(started_at + ROOM_SECONDS):
-        rejections = (r.message for r in draft.observed.rejections if r.replica == candidate.id)
-        cause = next(rejections, "") if pod is None else pod.message
-        return f"there is no room for its new pod: {cause}"
-    if not leaving and draft.kind.cannot_train(draft) and refused.intersection(draft.needed()):
-        return "training is waiting for a pod that has no room"
-    if draft.waits_until(started_at + timeout_seconds):
-        return ""
-    return f"its new pod has not started after {timeout_seconds:.0f} s"
+    move = Move(
+        Cause.FOLLOWS_WORKER,
+        [observe_pod(draft, candidate.id, "its new pod")],
+        shard.moved_at or 0.0,
+        yields_to="" if leaving else describe_blocked_pod(draft),
+    )
+    decision = follow(draft, move)
+    return decision.why if isinstance(decision, Withdraw) else ""
 
 
 def _is_settled(draft: PlanBuilder) -> bool:
