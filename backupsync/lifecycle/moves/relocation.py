@@ -12,11 +12,12 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import (
     backs_off,
     describe_blocked_pod,
+    follow,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
 from backupsync.lifecycle.types.status import RelocationStage
-from backupsync.moves import POLICIES, Cause
+from backupsync.moves import Cause, Move, NewPod, Stage, TakeOver, Withdraw
 
 
 class MoveRequest(NamedTuple):
@@ -59,15 +60,13 @@ def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> N
     """Give up the placeholders of replicas that keep running, and try again after a backoff."""
     report_cancellation(draft, relocation.role, why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholders=()), "Backoff")
-    draft.requeue_at(draft.now + POLICIES[Cause.NOTICE].backoff.after_tries(relocation.tries))
+    backs_off(draft, Cause.NOTICE, relocation.tries, draft.now)
 
 
 def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
     """Return why one of a relocation's placeholders holds no room, or an empty string."""
-    for placeholder in draft.observed.placeholders:
-        if placeholder.problem and placeholder.number in relocation.placeholders:
-            return f"a placeholder pod {placeholder.problem}"
-    return ""
+    pods = _observe_placeholders(draft, relocation)
+    return next((f"{pod.name} {pod.detail}" for pod in pods if pod.stage is Stage.BROKEN), "")
 
 
 def release_placeholders(draft: PlanBuilder) -> None:
@@ -131,42 +130,42 @@ def _assign_placeholders(draft: PlanBuilder, relocation: Relocation, request: Mo
 
 def _await_placeholders(draft: PlanBuilder, relocation: Relocation, *, can_stop: bool) -> bool:
     """Return whether the replicas must stop now. Cancel a relocation that has failed or timed out."""
-    observed = {placeholder.number: placeholder for placeholder in draft.observed.placeholders}
-    placeholders = [observed.get(number, Placeholder(number=number)) for number in relocation.placeholders]
-    pending = [placeholder for placeholder in placeholders if not _shows_room(relocation, placeholder)]
-    timeout = draft.spec.stragglers.surge.pending_seconds
-    if why := describe_blocked_pod(draft):
-        cancel_relocation(draft, relocation, why)
-    elif problem := placeholder_problem(draft, relocation):
-        cancel_relocation(draft, relocation, problem)
-    elif can_stop and not pending:
+    pods = _observe_placeholders(draft, relocation)
+    blocked = describe_blocked_pod(draft)
+    decision = follow(
+        draft, Move(Cause.NOTICE, pods, relocation.since, yields_to=blocked, can_take_over=can_stop)
+    )
+    if isinstance(decision, TakeOver):
         _enter_stage(draft, relocation, "Stopping")
-        return True
-    elif draft.waits_until(relocation.since + timeout):
-        awaited = "a placeholder pod has found room" if pending else "training can be interrupted safely"
-        draft.note(f"the move of {_subject(relocation.role)} begins once {awaited}")
+    elif isinstance(decision, Withdraw):
+        cancel_relocation(draft, relocation, decision.why)
     else:
-        cancel_relocation(draft, relocation, _describe_timeout(pending, timeout))
-    return False
+        has_room = all(pod.stage is Stage.READY for pod in pods)
+        awaited = "training can be interrupted safely" if has_room else "a placeholder pod has found room"
+        draft.note(f"the move of {_subject(relocation.role)} begins once {awaited}")
+    return isinstance(decision, TakeOver)
 
 
-def _shows_room(relocation: Relocation, placeholder: Placeholder) -> bool:
-    """Whether a successor could take the placeholder's place.
+def _observe_placeholders(draft: PlanBuilder, relocation: Relocation) -> list[NewPod]:
+    """A placeholder is ready once a successor could take its place.
 
     The aggregator's must run, which shows that its node can mount the checkpoints. A worker's image may take
     longer to pull than a notice lasts, so its placeholder need only be scheduled.
     """
-    if not placeholder.node or placeholder.node in relocation.nodes:
-        return False
-    return placeholder.running or relocation.role == "worker"
-
-
-def _describe_timeout(pending: list[Placeholder], timeout: float) -> str:
-    limit = f"within {timeout:.0f} s (see spec.stragglers.surge.pendingSeconds)"
-    if not pending:
-        return f"training could not be interrupted safely {limit}"
-    detail = f": {pending[0].message}" if pending[0].message else ""
-    return f"a placeholder pod did not start on another node {limit}{detail}"
+    observed = {placeholder.number: placeholder for placeholder in draft.observed.placeholders}
+    pods = []
+    for number in relocation.placeholders:
+        placeholder = observed.get(number, Placeholder(number=number))
+        if placeholder.problem:
+            stage = Stage.BROKEN
+        elif not placeholder.node or placeholder.node in relocation.nodes:
+            stage = Stage.UNSCHEDULED
+        elif placeholder.running or relocation.role == "worker":
+            stage = Stage.READY
+        else:
+            stage = Stage.STARTING
+        pods.append(NewPod("a placeholder pod", stage, placeholder.problem or placeholder.message))
+    return pods
 
 
 def _subject(role: Role) -> str:
