@@ -7,7 +7,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.ddp import replacement as new_pods
+from backupsync.lifecycle.ddp import replacement as replacement_pods
 from backupsync.lifecycle.ddp import stragglers
 from backupsync.lifecycle.ddp.pods import assign_pods, has_room
 from backupsync.lifecycle.ddp.saving import why_stop_loses
@@ -15,13 +15,14 @@ from backupsync.lifecycle.ddp.workers import restart_workers, update_group
 from backupsync.lifecycle.moves.new_pods import (
     BEYOND_QUOTA,
     backs_off,
+    follow,
     notice_text,
 )
 from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.types import Replacement
-from backupsync.moves import POLICIES, Cause
+from backupsync.moves import Cause, TakeOver, Withdraw
 
 SCHEDULING_SECONDS: Final = 30.0
 """How long a restart waits for the scheduler's first answer about a pod that it could do without."""
@@ -45,13 +46,13 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
         request = None
     if request is not None:
         stragglers.cancel_replacement(draft, request.cause)
-    if new_pods.is_supervised(draft):
+    if replacement_pods.is_supervised(draft):
         reserve_room(draft, "worker", None, can_stop=False)
         _move_with_new_pods(draft, request)
     elif request is None and draft.status.group.replacement is not None:
         stragglers.move_with_placeholders(draft, draft.status.group.replacement)
     else:
-        can_stop = request is not None and new_pods.can_stop_together(draft)
+        can_stop = request is not None and replacement_pods.can_stop_together(draft)
         if reserve_room(draft, "worker", request, can_stop=can_stop) and request is not None:
             restart_workers(draft, request.cause, counts=False, keeps_pods=False)
 
@@ -67,7 +68,7 @@ def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None
         return
     if current is None or current.stage == "Backoff":
         is_due = current is None or not backs_off(draft, Cause.NOTICE, current.tries, current.since)
-        if not is_due or not new_pods.can_stop_together(draft):
+        if not is_due or not replacement_pods.can_stop_together(draft):
             return
         tries = 1 if current is None else current.tries + 1
         current = Replacement(purpose="Notice", cause="", ranks=(), since=draft.now, tries=tries)
@@ -78,18 +79,17 @@ def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None
         nodes=tuple(sorted({replica.node for replica in request.replicas})),
         avoid=with_crash_nodes((), draft.status),
     )
-    _await_room(draft, new_pods.store(draft, new_pods.with_pods(draft, current)))
+    _await_room(draft, replacement_pods.store(draft, replacement_pods.with_pods(draft, current)))
 
 
 def _await_room(draft: PlanBuilder, move: Replacement) -> None:
-    """Stop the ranks as soon as the new pods have nodes, because their start may outlast the notice."""
-    why = next(filter(None, (new_pods.describe_problem(draft, pod) for pod in move.pods)), "")
-    if not why and all(has_room(draft, pod) for pod in move.pods) and new_pods.can_stop_together(draft):
+    decision = follow(draft, replacement_pods.as_move(draft, move, Cause.NOTICE))
+    if isinstance(decision, TakeOver):
         restart_workers(draft, move.cause, counts=False, leaving=move.ranks)
-    elif why := why or new_pods.describe_timeout(draft, move):
-        report_cancellation(draft, "worker", why, needed=True)
+    elif isinstance(decision, Withdraw):
+        report_cancellation(draft, "worker", decision.why, needed=True)
         update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
-        draft.requeue_at(draft.now + POLICIES[Cause.NOTICE].backoff.after_tries(move.tries))
+        backs_off(draft, Cause.NOTICE, move.tries, draft.now)
     else:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
@@ -120,7 +120,7 @@ def move_during_restart(draft: PlanBuilder, failed_twice: int | None, failing_no
             avoid=with_crash_nodes((), draft.status),
             since=draft.now,
         )
-        new_pods.store(draft, new_pods.with_pods(draft, move))
+        replacement_pods.store(draft, replacement_pods.with_pods(draft, move))
 
 
 def settle_move_during_restart(draft: PlanBuilder) -> None:
@@ -128,12 +128,12 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
     move = draft.status.group.replacement
     if move is None or move.purpose != "Restart":
         return
-    move = new_pods.store(draft, move)
+    move = replacement_pods.store(draft, move)
     scheduled = [pod.rank for pod in move.pods if has_room(draft, pod)]
     refused = [
         pod.rank
         for pod in move.pods
-        if new_pods.is_unschedulable(draft, pod) or new_pods.describe_problem(draft, pod)
+        if replacement_pods.is_unschedulable(draft, pod) or replacement_pods.describe_problem(draft, pod)
     ]
     is_decided = len(scheduled) + len(refused) >= len(move.pods)
     if not is_decided and draft.waits_until(move.since + SCHEDULING_SECONDS):

@@ -7,10 +7,12 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.ddp import hangs
 from backupsync.lifecycle.ddp.pods import has_room, is_alive
+from backupsync.lifecycle.ddp.supervisors import reports
 from backupsync.lifecycle.ddp.workers import has_trained, update_group
 from backupsync.lifecycle.descriptions import describe_exit
 from backupsync.lifecycle.moves.new_pods import (
     notice_text,
+    observe_pod,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
@@ -18,6 +20,9 @@ from backupsync.moves import (
     POLICIES,
     RUNNING_FACTOR,
     Cause,
+    Move,
+    NewPod,
+    Stage,
     Timing,
 )
 from backupsync.spec import StragglerRule
@@ -128,3 +133,32 @@ def describe_timeout(draft: PlanBuilder, replacement: Replacement) -> str:
     if can_stop_together(draft):
         return f"a new pod did not become ready {within}"
     return f"training could not be interrupted safely {within}"
+
+
+def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
+    """Return the stages of its pods.
+
+    A slow worker trains on until its new pod answers. For any other purpose a node is enough, because the
+    start may outlast a notice, or the ranks have stopped anyway.
+    """
+    answering = reports(draft)
+    pods = []
+    for intent in replacement.pods:
+        pod = observe_pod(draft, intent.id, f"the new pod of worker {intent.rank}", was_seen=intent.seen)
+        if pod.stage in (Stage.STARTING, Stage.LOADING):
+            is_ready = replacement.purpose != "Straggler" or intent.id in answering
+            pod = NewPod(pod.name, Stage.READY if is_ready else Stage.LOADING)
+        pods.append(pod)
+    return pods
+
+
+def as_move(draft: PlanBuilder, replacement: Replacement, cause: Cause) -> Move:
+    """Return the move for which all ranks stop once all of its pods are ready."""
+    return Move(
+        cause,
+        observe_pods(draft, replacement),
+        replacement.since,
+        can_take_over=can_stop_together(draft),
+        is_paused=replacement.stage == "Stopping",
+        waits_if_refused=False,
+    )
