@@ -3,13 +3,11 @@
 The new pods themselves find that room. Workers whose image is too old for that use placeholders instead.
 """
 
-from typing import Final
-
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.ddp import replacement as replacement_pods
 from backupsync.lifecycle.ddp import stragglers
-from backupsync.lifecycle.ddp.pods import assign_pods, has_room
+from backupsync.lifecycle.ddp.pods import assign_pods
 from backupsync.lifecycle.ddp.saving import why_stop_loses
 from backupsync.lifecycle.ddp.workers import restart_workers, update_group
 from backupsync.lifecycle.moves.new_pods import (
@@ -22,10 +20,7 @@ from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellati
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.types import Replacement
-from backupsync.moves import Cause, TakeOver, Withdraw
-
-SCHEDULING_SECONDS: Final = 30.0
-"""How long a restart waits for the scheduler's first answer about a pod that it could do without."""
+from backupsync.moves import Cause, Move, TakeOver, Wait, Withdraw
 
 
 def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
@@ -129,15 +124,13 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
     if move is None or move.purpose != "Restart":
         return
     move = replacement_pods.store(draft, move)
-    scheduled = [pod.rank for pod in move.pods if has_room(draft, pod)]
-    refused = [
-        pod.rank
-        for pod in move.pods
-        if replacement_pods.is_unschedulable(draft, pod) or replacement_pods.describe_problem(draft, pod)
-    ]
-    is_decided = len(scheduled) + len(refused) >= len(move.pods)
-    if not is_decided and draft.waits_until(move.since + SCHEDULING_SECONDS):
+    decisions = {
+        intent.rank: follow(draft, Move(Cause.RESTART, [pod], move.since))
+        for intent, pod in zip(move.pods, replacement_pods.observe_pods(draft, move), strict=True)
+    }
+    if any(isinstance(decision, Wait) for decision in decisions.values()):
         return
+    scheduled = [rank for rank, decision in decisions.items() if isinstance(decision, TakeOver)]
     for rank in move.ranks:
         if rank in scheduled:
             message = f"worker {rank} gets a new pod on another node, because {move.cause}"

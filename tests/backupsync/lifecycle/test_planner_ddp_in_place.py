@@ -10,9 +10,9 @@ from slow_workers import message
 
 from backupsync.lifecycle import plan
 from backupsync.lifecycle.ddp.in_place import AGGREGATOR_WAIT_SECONDS
-from backupsync.lifecycle.ddp.moves import SCHEDULING_SECONDS
 from backupsync.lifecycle.job_time import job_time
 from backupsync.lifecycle.types import Start, Stop
+from backupsync.moves import SCHEDULING_SECONDS
 from backupsync.runtime.termination_message import SAVE_FAILED
 from backupsync.status_fields import Hang
 
