@@ -10,10 +10,12 @@ from backupsync import reasons
 from backupsync.control_api import SUPERVISOR_WAIT_SECONDS
 from backupsync.lifecycle.ddp.hangs import silence_limit
 from backupsync.lifecycle.ddp.pods import assign_pods, is_alive
-from backupsync.lifecycle.ddp.replacement import start_limit
 from backupsync.lifecycle.ddp.supervisors import relaying_aggregator, reports
 from backupsync.lifecycle.ddp.workers import earlier_pods, update_group
 from backupsync.lifecycle.descriptions import on_node
+from backupsync.lifecycle.moves.new_pods import (
+    job_timing,
+)
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.recovery import failures
 from backupsync.lifecycle.types import MemberIntent
@@ -37,7 +39,7 @@ def unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
         is_silent = can_answer and draft.is_running(member.id) and member.id not in answering
         since = failures.track_silence(draft, member.id, silent=is_silent)
         is_loading = draft.status.group.awaits_start and not waits_in_old_pod(draft, member)
-        limit = start_limit(draft) if is_loading else silence_limit(draft)
+        limit = job_timing(draft).loading_seconds if is_loading else silence_limit(draft)
         if since is not None and not draft.waits_until(since + limit):
             overdue.append(member)
     return overdue
@@ -73,7 +75,8 @@ def _why_no_start(draft: PlanBuilder) -> str:
         return f"no aggregator could start the ranks for {AGGREGATOR_WAIT_SECONDS:g} s"
     for member in unanswering_workers(draft):
         if not waits_in_old_pod(draft, member):
-            return f"the new pod of worker {member.rank} has not answered within {start_limit(draft):g} s"
+            seconds = job_timing(draft).loading_seconds
+            return f"the new pod of worker {member.rank} has not answered within {seconds:g} s"
     return ""
 
 

@@ -1,43 +1,27 @@
 """The new pods of a DDP job's `Replacement`, which wait beside the old ones until a restart adopts them."""
 
 from collections.abc import Collection
-from typing import Final
 
-from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.ddp import hangs
-from backupsync.lifecycle.ddp.pods import has_room, is_alive
 from backupsync.lifecycle.ddp.supervisors import reports
 from backupsync.lifecycle.ddp.workers import has_trained, update_group
-from backupsync.lifecycle.descriptions import describe_exit
 from backupsync.lifecycle.moves.new_pods import (
-    notice_text,
     observe_pod,
 )
 from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
 from backupsync.moves import (
-    POLICIES,
-    RUNNING_FACTOR,
     Cause,
     Move,
     NewPod,
     Stage,
-    Timing,
 )
-from backupsync.spec import StragglerRule
-
-_SEE_FIELD: Final = "(see spec.stragglers.surge.pendingSeconds)"
 
 
 def is_supervised(draft: PlanBuilder) -> bool:
     """Whether all workers can restart in place. Only then can a new pod wait beside them."""
     return all(member.supervised for member in draft.status.members)
-
-
-def start_limit(draft: PlanBuilder) -> float:
-    """Return the seconds that a scheduled pod has to pull its image, install its packages and answer."""
-    return RUNNING_FACTOR * max(draft.spec.stragglers.surge.pending_seconds, draft.status.start_timer.seconds)
 
 
 def can_stop_together(draft: PlanBuilder) -> bool:
@@ -81,58 +65,6 @@ def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 def without_pods(replacement: Replacement, ranks: Collection[int]) -> Replacement:
     """Withdraw the pods of these ranks."""
     return structs.replace(replacement, pods=tuple(pod for pod in replacement.pods if pod.rank not in ranks))
-
-
-def rejection_of(draft: PlanBuilder, pod: MemberIntent) -> str:
-    """Return why the API server has refused a pod, or an empty string."""
-    return next((r.message for r in draft.observed.rejections if r.replica == pod.id), "")
-
-
-def is_unschedulable(draft: PlanBuilder, pod: MemberIntent) -> bool:
-    """Whether the scheduler has found no node for a pod."""
-    replica = draft.replicas.get(pod.id)
-    return replica is not None and replica.reason == reasons.UNSCHEDULABLE
-
-
-def describe_problem(draft: PlanBuilder, pod: MemberIntent) -> str:
-    """Return why a new pod will never take over, or an empty string."""
-    replica = draft.replicas.get(pod.id)
-    who = f"the new pod of worker {pod.rank}"
-    if replica is None:
-        if pod.seen:
-            return f"{who} was deleted"
-        rejection = rejection_of(draft, pod)
-        return f"{who} was rejected: {rejection}" if rejection else ""
-    if replica.phase == "Exited" and not replica.stopping:
-        return f"{who} has ended: {describe_exit(replica)}"
-    if not replica.node_ready:
-        return f"{who} is on node {replica.node}, which is unreachable"
-    if replica.notice:
-        return f"{who} cannot stay: {notice_text(replica)}"
-    return "" if is_alive(replica) else f"{who} was deleted"
-
-
-def describe_timeout(draft: PlanBuilder, replacement: Replacement) -> str:
-    """Return why a replacement has taken too long, or an empty string. Until then, requeue for that."""
-    waiting = [pod for pod in replacement.pods if not has_room(draft, pod)]
-    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
-    if waiting:
-        limit = draft.spec.stragglers.surge.pending_seconds
-    elif replacement.purpose == "Straggler" and is_break_even:
-        timing = Timing(draft.spec.stragglers.surge.pending_seconds, draft.status.start_timer.seconds)
-        limit = POLICIES[Cause.SLOW].limits(timing).starting
-    else:
-        limit = start_limit(draft)
-    if draft.waits_until(replacement.since + limit):
-        return ""
-    within = f"within {limit:.0f} s {_SEE_FIELD}"
-    if waiting:
-        replica = draft.replicas.get(waiting[0].id)
-        detail = f": {replica.message}" if replica is not None and replica.message else ""
-        return f"no other node had room for worker {waiting[0].rank} {within}{detail}"
-    if can_stop_together(draft):
-        return f"a new pod did not become ready {within}"
-    return f"training could not be interrupted safely {within}"
 
 
 def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:

@@ -8,12 +8,13 @@ from collections.abc import Collection
 from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.ddp import replacement as new_pods
+from backupsync.lifecycle.ddp import replacement as replacement_pods
 from backupsync.lifecycle.ddp.pods import can_stay, has_room
 from backupsync.lifecycle.ddp.supervisors import reports
 from backupsync.lifecycle.ddp.workers import replacement_counts, restart_workers, update_group, why_no_restart
 from backupsync.lifecycle.moves.new_pods import (
     BEYOND_QUOTA,
+    follow,
 )
 from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
 from backupsync.lifecycle.plan_builder import PlanBuilder
@@ -26,14 +27,15 @@ from backupsync.lifecycle.remediation.replacement_room import (
     retry_later,
 )
 from backupsync.lifecycle.remediation.straggler_remediation import assess_stragglers, is_enforcing
-from backupsync.lifecycle.types import MemberIntent, Replacement
+from backupsync.lifecycle.types import Replacement
+from backupsync.moves import NewPod, Stage, TakeOver, Withdraw
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import StragglerRule
 from backupsync.stragglers import Remediation
 from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
 from backupsync.stragglers.break_even_records import STANDS_OUT
 from backupsync.stragglers.remediation_history import useless_nodes
-from backupsync.stragglers.surges import UNTRIED_NODE, follow_ups_in_progress, waiting_for
+from backupsync.stragglers.surges import UNTRIED_NODE, cause_of, follow_ups_in_progress, waiting_for
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -49,8 +51,8 @@ def replace_straggler(draft: PlanBuilder) -> None:
         cancel_replacement(draft, f"all workers would have to restart, and {blocked}")
     elif not is_enforcing(draft):
         cancel_replacement(draft, "the job no longer replaces stragglers")
-    elif new_pods.is_supervised(draft):
-        _advance(draft, new_pods.store(draft, replacement))
+    elif replacement_pods.is_supervised(draft):
+        _advance(draft, replacement_pods.store(draft, replacement))
 
 
 def _current(draft: PlanBuilder) -> Replacement | None:
@@ -66,7 +68,7 @@ def _why_not_now(draft: PlanBuilder) -> str:
         return why
     if reasons.PROGRAM_EDITED in draft.status.remarked:
         return "they would then run the edited script, which may not work"
-    if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not new_pods.is_supervised(draft):
+    if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not replacement_pods.is_supervised(draft):
         return "their image is too old to wait for a step that is longer than the grace period"
     is_moving = group.replacement is not None or draft.status.relocation("worker") is not None
     return "a worker has to leave its node first" if is_moving and _current(draft) is None else ""
@@ -85,8 +87,8 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     replacement = Replacement(
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
-    if new_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
-        replacement = _slowest_first(draft, new_pods.with_pods(draft, replacement))
+    if replacement_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
+        replacement = _slowest_first(draft, replacement_pods.with_pods(draft, replacement))
         message = f"{cause}; training continues until the replacement is ready"
         draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
     update_group(draft, replacement=replacement)
@@ -129,26 +131,39 @@ def _forget(draft: PlanBuilder) -> None:
 
 
 def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
-    needs_old_room = [pod.rank for pod in replacement.pods if _needs_room_of_old_pod(draft, pod)]
+    observed = zip(replacement.pods, replacement_pods.observe_pods(draft, replacement), strict=True)
+    needs_old_room = [intent.rank for intent, pod in observed if _needs_room_of_old_pod(draft, pod)]
     if needs_old_room and (why := _why_pull_costs_too_much(draft, replacement)):
         cancel_replacement(draft, why, waits_for="room and quota for one more worker")
         return
-    replacement = new_pods.store(draft, new_pods.without_pods(replacement, needs_old_room))
-    for pod in replacement.pods:
-        if problem := new_pods.describe_problem(draft, pod):
-            rejection = new_pods.rejection_of(draft, pod)
-            if EXCEEDED_QUOTA in rejection:
-                cancel_replacement(draft, problem, waits_for=describe_quota_wait(rejection, OVER_QUOTA))
-            else:
-                cancel_replacement(draft, problem, has_failed=True)
-            return
-    if replacement.stage == "Stopping":
+    replacement = replacement_pods.without_pods(replacement, needs_old_room)
+    obstacle = ""
+    if replacement.stage == "Starting":
+        if node := _useless_node(draft, replacement):
+            obstacle = f"its new pod was scheduled on {node}, which has already been slow"
+        replacement = _without_hopeless_ranks(draft, replacement)
+    replacement = replacement_pods.store(draft, replacement)
+    move = replacement_pods.as_move(draft, replacement, cause_of(draft.status.straggler_rule.rule))
+    decision = follow(draft, move._replace(obstacle=obstacle, pods=move.pods or [NewPod("", Stage.READY)]))
+    if isinstance(decision, Withdraw):
+        waits_for = _describe_wait(decision.pod)
+        cancel_replacement(draft, decision.why, has_failed=decision.uses_budget, waits_for=waits_for)
+    elif isinstance(decision, TakeOver):
+        stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
+        update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
+    elif replacement.stage == "Stopping":
         _await_step(draft)
-    elif node := _useless_node(draft, replacement):
-        why = f"its new pod was scheduled on {node}, which has already been slow"
-        cancel_replacement(draft, why, waits_for=UNTRIED_NODE)
     else:
-        _await_pods(draft, replacement)
+        draft.note("training continues until the new pod of each slow worker is ready")
+
+
+def _describe_wait(withdrawn: NewPod | None) -> str:
+    """Return what the next try needs. Without a pod that is at fault, the node was useless."""
+    if withdrawn is None:
+        return UNTRIED_NODE
+    if EXCEEDED_QUOTA in withdrawn.detail:
+        return describe_quota_wait(withdrawn.detail, OVER_QUOTA)
+    return ROOM_ON_ANOTHER_NODE
 
 
 def _why_pull_costs_too_much(draft: PlanBuilder, replacement: Replacement) -> str:
@@ -183,23 +198,10 @@ def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
     return {pod.id.rank: pod.node for pod in pods}
 
 
-def _needs_room_of_old_pod(draft: PlanBuilder, pod: MemberIntent) -> bool:
+def _needs_room_of_old_pod(draft: PlanBuilder, pod: NewPod) -> bool:
     """Whether a new pod can be created, or scheduled, only after the slow one has exited."""
-    is_over_quota = fits_after_deletion(new_pods.rejection_of(draft, pod))
-    return is_over_quota or (draft.observed.single_node and new_pods.is_unschedulable(draft, pod))
-
-
-def _await_pods(draft: PlanBuilder, replacement: Replacement) -> None:
-    replacement = new_pods.store(draft, _without_hopeless_ranks(draft, replacement))
-    answering = reports(draft)
-    if all(pod.id in answering for pod in replacement.pods) and new_pods.can_stop_together(draft):
-        stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
-        update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
-    elif why := new_pods.describe_timeout(draft, replacement):
-        all_have_room = all(has_room(draft, pod) for pod in replacement.pods)
-        cancel_replacement(draft, why, has_failed=all_have_room, waits_for=ROOM_ON_ANOTHER_NODE)
-    else:
-        draft.note("training continues until the new pod of each slow worker is ready")
+    is_over_quota = pod.stage is Stage.REFUSED and fits_after_deletion(pod.detail)
+    return is_over_quota or (draft.observed.single_node and pod.stage is Stage.UNSCHEDULED)
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
@@ -216,7 +218,7 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
     if staying.issuperset(pod.rank for pod in replacement.pods) or _stays_as_slow(draft, staying):
         return replacement
     ranks = tuple(rank for rank in replacement.ranks if rank not in staying)
-    return new_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
+    return replacement_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
 
 
 def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
@@ -262,7 +264,7 @@ def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None
     )
     if leaving and not is_over_quota:
         request = MoveRequest(leaving, replacement.cause)
-        must_stop = reserve_room(draft, "worker", request, can_stop=new_pods.can_stop_together(draft))
+        must_stop = reserve_room(draft, "worker", request, can_stop=replacement_pods.can_stop_together(draft))
     else:
         others = tuple(move for move in draft.status.relocations if move.role != "worker")
         draft.update(relocations=others)
