@@ -6,10 +6,13 @@ from collections.abc import Iterable, Iterator
 from backupsync.control_api import MemberStatus
 from backupsync.kube import template_validation
 from backupsync.kube.template_validation import container_of, template_of
+from backupsync.moves import cooldown_after
 from backupsync.report.builder import WorkersByIteration
 from backupsync.report.trace_history import History
 from backupsync.spec import BackupSyncJob
-from backupsync.spec.stragglers import SlowSpec
+from backupsync.spec.stragglers import SlowSpec, StragglerSpec
+from backupsync.stragglers.remediation_history import recent_remediations
+from backupsync.stragglers.types import StragglerHistory
 
 __all__ = ["SLOW_RATIO", "Places", "container_of", "slowness", "template_of", "template_problems"]
 
@@ -42,3 +45,9 @@ def slowness(members: Iterable[MemberStatus], ratio: float = SLOW_RATIO) -> dict
 def template_problems(job: BackupSyncJob) -> Iterator[str]:
     """Yield a message for each malformed field in the job's templates."""
     return map(str, template_validation.template_problems(job))
+
+
+def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now: float) -> float:
+    """Return the Unix time at which the cooldown of `rank` ends; 0 if it has no recent remediation."""
+    times = [past.at for past in recent_remediations(spec, history, now) if rank in past.attempts]
+    return max(times) + cooldown_after(spec.cooldown, len(times)) if times else 0.0

@@ -9,6 +9,7 @@ from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.formatting import name_workers
+from backupsync.moves import budget_refusal
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.stragglers.break_even import retry_threshold
 from backupsync.stragglers.detection import Reading, WindowView, assessed_members
@@ -17,7 +18,6 @@ from backupsync.stragglers.remediation_history import (
     MAX_NODES,
     avoided_nodes,
     budget_used,
-    cooldown_end,
     follows_others,
     recent_remediations,
     surge_replica,
@@ -176,21 +176,18 @@ def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator
     now = ctx.now
     yield from _useless_move_guards(ctx, ctx.records[rank])
     recent = recent_remediations(spec, history, now)
+    own_moves = [past.at for past in recent if rank in past.attempts]
+    job_moves = 0 if follows_others(recent, ctx.fault_domains[rank], {rank}) else budget_used(recent)
+    if (refusal := budget_refusal(spec, own_moves, job_moves, now)) is None:
+        return
     hours = f"{spec.budget.period_seconds / 3600:.3g} h"
-    used = sum(rank in past.attempts for past in recent)
-    if used >= spec.budget.per_rank:
-        yield GuardRefusal(
-            "RankBudget",
-            f"this rank has used up its budget of restarts and replacements ({used} within {hours})",
-        )
-    job_used = budget_used(recent)
-    if job_used >= spec.budget.per_job and not follows_others(recent, ctx.fault_domains[rank], {rank}):
-        yield GuardRefusal(
-            "JobBudget",
-            f"the job has used up its budget of restarts and replacements ({job_used} within {hours})",
-        )
-    wait = cooldown_end(spec, history, rank, now) - now
-    if wait > 0:
+    used_up = f"has used up its budget of restarts and replacements ({refusal.used} within {hours})"
+    if refusal.field == "perRank":
+        yield GuardRefusal("RankBudget", f"this rank {used_up}")
+    elif refusal.field == "perJob":
+        yield GuardRefusal("JobBudget", f"the job {used_up}")
+    else:
+        wait = refusal.until - now
         yield GuardRefusal("Cooldown", f"this worker can be restarted or replaced again in {wait:.0f} s")
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import structs
 
-from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
+from backupsync.spec.stragglers import StragglerSpec
 from backupsync.stragglers.surges import (
     Outcome,
     check_surge,
@@ -147,17 +147,6 @@ def follows_others(earlier: Sequence[RemediationRecord], fault_domain: str, rank
     """Whether other workers have already left this node, and none of these ranks was among them."""
     left = {rank for past in earlier if past.fault_domain == fault_domain for rank in past.attempts}
     return bool(fault_domain and left) and left.isdisjoint(ranks)
-
-
-def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now: float) -> float:
-    """Return the Unix time at which the cooldown of `rank` ends; 0 if it has no recent remediation."""
-    times = [past.at for past in recent_remediations(spec, history, now) if rank in past.attempts]
-    return max(times) + cooldown_after(spec.cooldown, len(times)) if times else 0.0
-
-
-def cooldown_after(cooldown: CooldownSpec, steps: int) -> float:
-    """Return a rank's cooldown in seconds after `steps` remediations within the budget period."""
-    return min(cooldown.maximum_seconds, cooldown.seconds * cooldown.factor ** (steps - 1))
 
 
 def surge_replica(job: JobView) -> MemberView | None:

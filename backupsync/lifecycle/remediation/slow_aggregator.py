@@ -15,12 +15,13 @@ from backupsync.lifecycle.plan_builder import PlanBuilder
 from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION, is_paused
 from backupsync.lifecycle.types import AggregatorMove, Replica
 from backupsync.lifecycle.types.changes import SlowAggregatorStateChanges
+from backupsync.moves import BudgetRefusal, budget_refusal
 from backupsync.spec import suggestions
 from backupsync.spec.quantities import cpu_limit_of, parse_quantity
 from backupsync.spec.stragglers import StragglerMode, StragglerRule
 from backupsync.stragglers import break_even
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
-from backupsync.stragglers.remediation_history import cooldown_after, with_suspicion
+from backupsync.stragglers.remediation_history import with_suspicion
 
 CONDITION: Final = "SlowAggregator"
 AGGREGATOR_LASTING_SECONDS: Final = 60.0
@@ -165,9 +166,13 @@ def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _
     return _Decision("it moves once a placeholder pod runs on another node", reasons.AGGREGATOR_MOVING)
 
 
+def _budget_refusal(draft: PlanBuilder) -> BudgetRefusal | None:
+    return budget_refusal(draft.spec.stragglers, draft.status.slow_aggregator.moved_at, 0, draft.now)
+
+
 def _exhausted_budget(draft: PlanBuilder) -> str:
     budget = draft.spec.stragglers.budget
-    if len(draft.status.slow_aggregator.moved_at) < budget.per_rank:
+    if (refusal := _budget_refusal(draft)) is None or refusal.field == "cooldown":
         return ""
     return (
         f"it has used up spec.stragglers.budget.perRank ({budget.per_rank}) within "
@@ -178,13 +183,12 @@ def _exhausted_budget(draft: PlanBuilder) -> str:
 def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
     """Return why a move does not pay, or is not allowed yet; else an empty string."""
     price = move_price(draft)
-    moved_at = draft.status.slow_aggregator.moved_at
-    cooldown = draft.spec.stragglers.cooldown
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
     if not break_even.repays_at_rate(lost_share, price, seconds_left):
         return f"it is not moved, because training ends before a move has repaid its {duration(price)}"
-    if moved_at and draft.waits_until(max(moved_at) + cooldown_after(cooldown, len(moved_at))):
+    if (cooldown := _budget_refusal(draft)) is not None:
+        draft.requeue_at(cooldown.until)
         return "it was moved recently, and is not moved again before spec.stragglers.cooldown has passed"
     if timing.slow_seconds < AGGREGATOR_LASTING_SECONDS or timing.lost_seconds < PRICE_MULTIPLE * price:
         return (

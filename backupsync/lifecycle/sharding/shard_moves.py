@@ -23,9 +23,8 @@ from backupsync.lifecycle.sharding.shard_failures import cancel_move
 from backupsync.lifecycle.sharding.shard_following import cancel_if_stuck
 from backupsync.lifecycle.sharding.shards import allocate_shard, candidate_for
 from backupsync.lifecycle.types import ShardIntent
-from backupsync.moves import POLICIES, Cause, Move, Withdraw
+from backupsync.moves import POLICIES, Cause, Move, Withdraw, budget_refusal
 from backupsync.spec.stragglers import StragglerMode
-from backupsync.stragglers.remediation_history import cooldown_after
 
 
 class _Reason(NamedTuple):
@@ -98,28 +97,24 @@ def _within_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
     """Whether a slow shard may move: one at a time, and within the cooldown and the budget of stragglers."""
     settings = draft.spec.stragglers
     moves = draft.status.slow_shard_moves
-    move_times = [at for index, at in moves if index == shard.index]
-    if len(move_times) >= settings.budget.per_rank or len(moves) >= settings.budget.per_job:
-        if len(move_times) >= settings.budget.per_rank:
-            field = "perRank"
-            count = len(move_times)
-        else:
-            field = "perJob"
-            count = len(moves)
-        message = (
-            f"{name_of(shard.id)} is slow but is not moved, because spec.stragglers.budget.{field} allows "
-            f"only {count} moves within {duration(settings.budget.period_seconds)}; give the shards "
-            "more CPU or a faster network"
-        )
-        _warn_once(draft, shard, reasons.SHARD_BUDGET_EXHAUSTED, message)
-        return False
-    if move_times and draft.waits_until(max(move_times) + cooldown_after(settings.cooldown, len(move_times))):
+    own_moves = [at for index, at in moves if index == shard.index]
+    refusal = budget_refusal(settings, own_moves, len(moves), draft.now)
+    if refusal is None:
+        return not any(other.candidate for other in draft.status.shards)
+    if refusal.field == "cooldown":
+        draft.requeue_at(refusal.until)
         draft.note(
             f"{name_of(shard.id)} is slow, but was moved recently; it is moved again once "
             "spec.stragglers.cooldown has passed"
         )
-        return False
-    return not any(other.candidate for other in draft.status.shards)
+    else:
+        message = (
+            f"{name_of(shard.id)} is slow but is not moved, because spec.stragglers.budget.{refusal.field} "
+            f"allows only {refusal.used} moves within {duration(settings.budget.period_seconds)}; give the "
+            "shards more CPU or a faster network"
+        )
+        _warn_once(draft, shard, reasons.SHARD_BUDGET_EXHAUSTED, message)
+    return False
 
 
 def _start_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason) -> None:
