@@ -19,21 +19,21 @@ starts and stops from that again.
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.clock_skew import correct_clock_skew
-from backupsync.lifecycle.completion import delete_lost_pods
-from backupsync.lifecycle.conditions import forward_warnings, refresh_conditions
-from backupsync.lifecycle.job_key import handle_lockout, observe_key
-from backupsync.lifecycle.job_kinds import job_kind
-from backupsync.lifecycle.job_time import record_time
-from backupsync.lifecycle.membership import id_of
+from backupsync.lifecycle.job.completion import delete_lost_pods
+from backupsync.lifecycle.job.conditions import forward_warnings, refresh_conditions
+from backupsync.lifecycle.job.job_key import handle_lockout, observe_key
+from backupsync.lifecycle.job.job_time import record_time
+from backupsync.lifecycle.kinds.job_kinds import job_kind
 from backupsync.lifecycle.moves.relocation import release_placeholders
-from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.remediation.straggler_remediation import durable_history
-from backupsync.lifecycle.remediation.straggler_rule import choose_rule, time_pod_start
-from backupsync.lifecycle.server_memory import check_server_memory
-from backupsync.lifecycle.sharding.shard_redundancy import report_takeovers
-from backupsync.lifecycle.time_account import TimeAccount
+from backupsync.lifecycle.moves.straggler_remediation import durable_history
+from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.roles.server_memory import check_server_memory
+from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
+from backupsync.lifecycle.state.clock_skew import correct_clock_skew
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, StartTimer
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.spec import BackupSyncJob
 from backupsync.status_fields import TrainingMetrics, WorkerMetrics, values_of
 

@@ -13,9 +13,9 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.formatting import format_count, format_duration, name_workers
-from backupsync.lifecycle.descriptions import duration, on_node, truncate_middle
-from backupsync.lifecycle.quota_order import RAISE_QUOTA
-from backupsync.lifecycle.rejections import exceeded_quota
+from backupsync.lifecycle.state.descriptions import duration, on_node, truncate_middle
+from backupsync.lifecycle.state.rejections import exceeded_quota
+from backupsync.lifecycle.types.quota_order import RAISE_QUOTA
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import Member, TrainingMetrics

@@ -14,7 +14,6 @@ from backupsync.control_api import (
     ShardStatus,
 )
 from backupsync.gradient_noise import NoiseScale
-from backupsync.lifecycle.time_account import TimeAccount
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     ChiefIntent,
@@ -27,6 +26,7 @@ from backupsync.lifecycle.types import (
     RuleChoice,
     ShardIntent,
 )
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.reasons import Remark
 from backupsync.spec import StragglerRule, parse_manifest
 from backupsync.status_fields import Hang

@@ -7,7 +7,8 @@ import pytest
 from fake_api import Object, Refusal
 from operator_cluster import Cluster, forever, job
 
-from backupsync.lifecycle import quota_order, quota_wait
+from backupsync.lifecycle.job import quota_wait
+from backupsync.lifecycle.types import quota_order
 from backupsync_operator.controller import executor
 
 

@@ -13,7 +13,6 @@ from simulated_aggregator import Aggregator
 from backupsync import reasons
 from backupsync.control_api import TERMINATED, AggregatorStatus, Desired
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import (
     Action,
     Delete,
@@ -30,6 +29,7 @@ from backupsync.lifecycle.types import (
     Start,
     Stop,
 )
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples

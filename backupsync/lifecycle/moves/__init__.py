@@ -1,1 +1,1 @@
-"""Moves workers and the aggregator to other nodes."""
+"""Starts a new pod beside an old one that is slow or must leave its node. Begin with `new_pods.py`."""

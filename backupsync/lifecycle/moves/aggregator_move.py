@@ -7,15 +7,15 @@ has written a checkpoint, and `check_aggregator` then allocates the next epoch.
 from typing import Final
 
 from backupsync import reasons
-from backupsync.lifecycle.aggregator import durable
-from backupsync.lifecycle.job_key import membership_is_frozen
+from backupsync.lifecycle.job.job_key import membership_is_frozen
 from backupsync.lifecycle.moves.relocation import (
     MoveRequest,
     cancel_relocation,
     placeholder_problem,
     reserve_room,
 )
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.roles.aggregator import durable
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Role
 
 HANDOVER_VERSION: Final = 6

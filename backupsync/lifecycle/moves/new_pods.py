@@ -4,10 +4,10 @@ import math
 from typing import Final
 
 from backupsync import reasons
-from backupsync.lifecycle.aggregator import briefly_silent
-from backupsync.lifecycle.descriptions import describe_exit, name_of
-from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.remediation.straggler_rule import measured_start
+from backupsync.lifecycle.moves.straggler_rule import measured_start
+from backupsync.lifecycle.roles.aggregator import briefly_silent
+from backupsync.lifecycle.state.descriptions import describe_exit, name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, TakeOver, Timing, Wait, Withdraw, advance
 

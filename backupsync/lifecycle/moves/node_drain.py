@@ -7,8 +7,6 @@ the replicas that cannot run beside their successors.
 from backupsync import reasons
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.descriptions import name_of
-from backupsync.lifecycle.membership import id_of, nodes_to_avoid, with_candidate
 from backupsync.lifecycle.moves.new_pods import (
     backs_off,
     describe_blocked_pod,
@@ -18,7 +16,9 @@ from backupsync.lifecycle.moves.new_pods import (
     observe_pod,
     on_terminating_node,
 )
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.roles.membership import id_of, nodes_to_avoid, with_candidate
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Migration
 from backupsync.moves import Cause, Move, NewPod, Stage, Withdraw
 

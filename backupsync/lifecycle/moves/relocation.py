@@ -14,7 +14,7 @@ from backupsync.lifecycle.moves.new_pods import (
     describe_blocked_pod,
     follow,
 )
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
 from backupsync.lifecycle.types.status import RelocationStage
 from backupsync.moves import Cause, Move, NewPod, Stage, TakeOver, Withdraw

@@ -7,19 +7,19 @@ and `shard_moves` handle the replicas that can run beside their successors.
 from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.aggregator import durable
-from backupsync.lifecycle.ddp.moves import move_workers, why_workers_stay
-from backupsync.lifecycle.ddp.saving import saves_on_sigterm
-from backupsync.lifecycle.descriptions import name_of
-from backupsync.lifecycle.membership import id_of
 from backupsync.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
+from backupsync.lifecycle.moves.ddp.leaving_nodes import move_workers, why_workers_stay
 from backupsync.lifecycle.moves.new_pods import (
     notice_text,
     on_terminating_node,
 )
 from backupsync.lifecycle.moves.relocation import MoveRequest
-from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.remediation.slow_aggregator import handle_slow_aggregator
+from backupsync.lifecycle.moves.slow_aggregator import handle_slow_aggregator
+from backupsync.lifecycle.roles.aggregator import durable
+from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
 
 

@@ -12,6 +12,8 @@ from backupsync.stragglers import Assessment
 
 STOP_GRACE_SECONDS: Final = 10.0
 """The time between SIGTERM and SIGKILL for a replica that has no checkpoint to write."""
+DRAIN_SECONDS = 10.0
+"""How long workers have to exit on their own after the aggregator tells them to."""
 
 
 class Start(Struct, frozen=True, tag=True):

@@ -7,8 +7,7 @@ from typing import TypedDict
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, AggregatorTiming, Desired
-from backupsync.lifecycle.quota_order import QuotaWait
-from backupsync.lifecycle.time_account import TimeAccount
+from backupsync.lifecycle.types.quota_order import QuotaWait
 from backupsync.lifecycle.types.status import (
     AggregatorIntent,
     AggregatorMove,
@@ -32,6 +31,7 @@ from backupsync.lifecycle.types.status import (
     StartTimer,
     WorkerGroup,
 )
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.stragglers import StragglerHistory

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus
-from backupsync.lifecycle.quota_order import NamespaceJobs
+from backupsync.lifecycle.types.quota_order import NamespaceJobs
 from backupsync.memory_needs import ContainerMemory
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.stragglers import Samples

@@ -11,10 +11,10 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, AggregatorStatus, AggregatorTiming, Desired, PartStatus
-from backupsync.lifecycle.quota_order import QuotaWait
-from backupsync.lifecycle.stored_status import FLAT_FIELDS
-from backupsync.lifecycle.time_account import TimeAccount
 from backupsync.lifecycle.types.observed import ReplicaId, Role
+from backupsync.lifecycle.types.quota_order import QuotaWait
+from backupsync.lifecycle.types.stored_status import FLAT_FIELDS
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.spec.stragglers import StragglerRule

@@ -13,8 +13,8 @@ from rich.table import Table
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.remediation.straggler_status import applied_rule
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.spec import BackupSyncJob

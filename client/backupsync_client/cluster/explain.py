@@ -12,7 +12,7 @@ import msgspec
 from backupsync import reasons
 from backupsync.formatting import format_count
 from backupsync.kube import names
-from backupsync.lifecycle import descriptions
+from backupsync.lifecycle.state import descriptions
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.reasons import groups
 from backupsync.runtime.logs import as_text, printable

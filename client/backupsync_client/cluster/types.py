@@ -9,7 +9,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct, field
 
-from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.status_fields import Aggregator, AppliedRule, Chief, JobTime, Member, Progress, Shard, Workers
 from backupsync_client.cluster.errors import ClusterError
 

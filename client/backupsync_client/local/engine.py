@@ -14,9 +14,9 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import control_token
 from backupsync.lifecycle import must_persist, plan
-from backupsync.lifecycle.aggregator import overdue_seconds
-from backupsync.lifecycle.ddp.supervisors import attempt_id
-from backupsync.lifecycle.descriptions import name_of
+from backupsync.lifecycle.roles.aggregator import overdue_seconds
+from backupsync.lifecycle.roles.ddp.supervisors import attempt_id
+from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.types import (
     Action,
     Delete,

@@ -19,7 +19,7 @@ from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
 from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.ddp.supervisors import with_supervision
+from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.lifecycle.types import JobStatus, ReplicaId
 from backupsync.runtime import termination_message
 from backupsync.spec import BackupSyncJob, JobSpec, Transport

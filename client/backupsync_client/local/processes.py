@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from backupsync.launch_config import Launch
-from backupsync.lifecycle.descriptions import MESSAGE_LIMIT
+from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of

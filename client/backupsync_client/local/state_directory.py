@@ -21,8 +21,8 @@ from pydantic import ValidationError
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync.stragglers import WorkerHealth

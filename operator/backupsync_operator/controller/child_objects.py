@@ -226,7 +226,7 @@ def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ..
 
     The scheduler places pods in this order too. A chief may need a GPU and its volume, so it precedes the
     aggregator, which can follow it anywhere. In the same way, the `needed` workers precede the shards.
-    Shards that wait for their workers' nodes come in a later plan; see `lifecycle/sharding/shard_room.py`.
+    Shards that wait for their workers' nodes come in a later plan; see the planner's `shard_room.py`.
     """
     chiefs, aggregators, shards, workers = (
         [replica for replica in replicas if replica.role == role]

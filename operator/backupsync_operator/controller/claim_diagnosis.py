@@ -12,7 +12,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.lifecycle.pending_pods import SETTLING_SECONDS
+from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync.lifecycle.types import Replica
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Object

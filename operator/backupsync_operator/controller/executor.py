@@ -8,9 +8,9 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.lifecycle.membership import id_of
-from backupsync.lifecycle.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
-from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import (
     Action,
     Delete,

@@ -14,7 +14,7 @@ from backupsync.control_api import AggregatorStatus
 from backupsync.kube import names, pod_status
 from backupsync.kube.checkpoint_storage import CheckpointLocation, training_uid
 from backupsync.launch_config import control_token
-from backupsync.lifecycle.aggregator import overdue_seconds
+from backupsync.lifecycle.roles.aggregator import overdue_seconds
 from backupsync.lifecycle.types import JobStatus, Observed, ReplicaId
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import Samples

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from backupsync import reasons
 from backupsync.kube import names, pod_status
-from backupsync.lifecycle.pending_pods import TRANSIENT_REASONS
+from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims, claim_diagnosis

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from backupsync import reasons
 from backupsync.control_api import Refusal
-from backupsync.lifecycle.descriptions import truncate_middle
+from backupsync.lifecycle.state.descriptions import truncate_middle
 from backupsync_operator.k8s.api import AlreadyExists, Api, ApiError, NotFound, Object, Transient
 from backupsync_operator.k8s.kinds import EVENTS, JOBS, Key
 

@@ -17,7 +17,7 @@ from backupsync.kube.checkpoint_storage import (
     warm_start_of,
 )
 from backupsync.kube.template_validation import fields_of
-from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, KIND

@@ -7,8 +7,8 @@ from msgspec import structs
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, can_share
 from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.ddp.saving import saves_on_sigterm
-from backupsync.lifecycle.ddp.supervisors import with_supervision
+from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 

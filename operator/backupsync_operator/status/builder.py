@@ -14,9 +14,9 @@ from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ShardStatus
 from backupsync.kube import names
 from backupsync.kube.template_validation import TEMPLATE_REASONS, template_warnings
-from backupsync.lifecycle.descriptions import truncate_middle
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.remediation.straggler_status import applied_rule, straggler_ranks
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.state.descriptions import truncate_middle
+from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob

@@ -15,8 +15,8 @@ from backupsync import reasons
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.lifecycle import strip_metrics
-from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
 from backupsync.lifecycle.types import JobKey, JobStatus, Role
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
 
 _FIRST_CONDITIONS: Final = frozenset(
     ("Accepted", "Ready", "Suspended", "Succeeded", "Failed", "StragglersPresent", "MetricsAvailable")

@@ -11,9 +11,9 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from backupsync import reasons
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.membership import id_of
-from backupsync.lifecycle.remediation.straggler_status import applied_rule, straggler_ranks
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.status_fields import AppliedRule, JobTime

@@ -10,7 +10,7 @@ from message_facts import mentions
 from safetensors.torch import load_file
 from simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
-from backupsync.lifecycle.completion import DRAIN_SECONDS
+from backupsync.lifecycle.job.completion import DRAIN_SECONDS
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
 from backupsync.wire import shard_messages as shard

@@ -5,7 +5,7 @@ from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
 
-from backupsync.lifecycle.membership import with_candidate
+from backupsync.lifecycle.roles.membership import with_candidate
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.exit_codes import Exit
 

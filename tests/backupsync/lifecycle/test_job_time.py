@@ -6,7 +6,7 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 
 from backupsync.lifecycle import must_persist, plan
-from backupsync.lifecycle.job_time import job_time
+from backupsync.lifecycle.job.job_time import job_time
 from backupsync.status_fields import JobTime
 from backupsync.waiting.totals import TimeBreakdown
 

@@ -4,7 +4,7 @@ import pytest
 from message_facts import mentions
 
 from backupsync.control_api import Desired, DesiredMember
-from backupsync.lifecycle.descriptions import explain, truncate_middle
+from backupsync.lifecycle.state.descriptions import explain, truncate_middle
 from backupsync.lifecycle.types import SendDesired
 
 MEMBERS = tuple(DesiredMember(rank, 1) for rank in range(3))

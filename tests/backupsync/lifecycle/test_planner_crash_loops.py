@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from message_facts import mentions
 from simulated_backend import World
 
-from backupsync.lifecycle.backoff import restart_delay
-from backupsync.lifecycle.stored_status import flatten_aggregator, nest_aggregator
+from backupsync.lifecycle.state.backoff import restart_delay
 from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
 
 TRACEBACK = "Traceback ...\nRuntimeError: file /data/shard-17 is truncated"
 

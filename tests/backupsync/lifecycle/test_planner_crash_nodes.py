@@ -7,7 +7,7 @@ from pod_rendering import context_of
 from simulated_backend import World
 from simulated_supervisors import SupervisedWorld
 
-from backupsync.lifecycle.membership import with_candidate
+from backupsync.lifecycle.roles.membership import with_candidate
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure

@@ -9,7 +9,7 @@ from simulated_backend import World
 from slow_workers import begin, message
 
 from backupsync.lifecycle import reopen
-from backupsync.lifecycle.backoff import RESET_SECONDS
+from backupsync.lifecycle.state.backoff import RESET_SECONDS
 from backupsync.lifecycle.types import Start, Stop
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, ExitKind
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, format_rank_failure

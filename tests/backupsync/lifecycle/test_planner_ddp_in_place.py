@@ -9,8 +9,8 @@ from simulated_supervisors import SupervisedWorld
 from slow_workers import message
 
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.ddp.in_place import AGGREGATOR_WAIT_SECONDS
-from backupsync.lifecycle.job_time import job_time
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.kinds.ddp.in_place import AGGREGATOR_WAIT_SECONDS
 from backupsync.lifecycle.types import Start, Stop
 from backupsync.moves import SCHEDULING_SECONDS
 from backupsync.runtime.termination_message import SAVE_FAILED

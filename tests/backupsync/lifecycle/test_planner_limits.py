@@ -5,13 +5,13 @@ from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
 
-from backupsync.lifecycle.aggregator import overdue_seconds
-from backupsync.lifecycle.backoff import backoff, with_history
-from backupsync.lifecycle.ddp.hangs import has_lasted
-from backupsync.lifecycle.job_kinds import job_kind
-from backupsync.lifecycle.plan_builder import PlanBuilder
-from backupsync.lifecycle.recovery.worker_failures import join_timeout, response_timeout
-from backupsync.lifecycle.remediation.straggler_rule import time_pod_start
+from backupsync.lifecycle.kinds.job_kinds import job_kind
+from backupsync.lifecycle.moves.straggler_rule import time_pod_start
+from backupsync.lifecycle.roles.aggregator import overdue_seconds
+from backupsync.lifecycle.roles.ddp.hangs import has_lasted
+from backupsync.lifecycle.roles.recovery.worker_failures import join_timeout, response_timeout
+from backupsync.lifecycle.state.backoff import backoff, with_history
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import StartTimer, Stop
 from backupsync.spec import WireSpec
 

@@ -7,7 +7,7 @@ from simulated_chief import ChiefWorld
 
 from backupsync.kube.names import pod_name
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.backoff import history_of
+from backupsync.lifecycle.state.backoff import history_of
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_client.cluster.pods import state_of
 from backupsync_operator.k8s.pod_observer import replicas

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.pending_pods import (
+from backupsync.lifecycle.roles.pending_pods import (
     OVER_QUOTA_SECONDS,
     SETTLING_SECONDS,
     PendingPod,

@@ -8,15 +8,15 @@ from message_facts import mentions
 from msgspec import structs
 from simulated_namespace import KINDS, Job, Namespace
 
-from backupsync.lifecycle.pending_pods import VOLUME_SECONDS
-from backupsync.lifecycle.quota_order import (
+from backupsync.lifecycle.job.quota_wait import QUOTA_LAG_SECONDS
+from backupsync.lifecycle.roles.pending_pods import VOLUME_SECONDS
+from backupsync.lifecycle.types import EmitEvent, Stop
+from backupsync.lifecycle.types.quota_order import (
     RESTART_SECONDS,
     RETRY_SECONDS,
     TERMINATION_SECONDS,
     NamespaceJobs,
 )
-from backupsync.lifecycle.quota_wait import QUOTA_LAG_SECONDS
-from backupsync.lifecycle.types import EmitEvent, Stop
 from backupsync_operator.controller.executor import SHORT_BACKOFF_SECONDS
 
 OTHER_PODS = {"plain": 1, "shards": 3, "chief": 2, "ddp": 1}

@@ -6,7 +6,7 @@ from msgspec import structs
 from simulated_backend import World
 from simulated_failover import MirroredWorld, ShardedChiefWorld
 
-from backupsync.lifecycle.sharding.shard_failures import POD_EXIT_SECONDS
+from backupsync.lifecycle.roles.sharding.shard_failures import POD_EXIT_SECONDS
 from backupsync.lifecycle.types import EmitEvent
 
 with_mirrors = pytest.mark.parametrize("world", [MirroredWorld], indirect=True)

@@ -8,8 +8,8 @@ from message_facts import mentions
 from simulated_backend import World
 
 from backupsync.lifecycle import is_idle
-from backupsync.lifecycle.stored_status import nest_aggregator
 from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop
+from backupsync.lifecycle.types.stored_status import nest_aggregator
 from backupsync_client.local.state_directory import status_document
 
 

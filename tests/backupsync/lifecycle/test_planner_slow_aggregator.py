@@ -7,8 +7,8 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 
 from backupsync.control_api import AggregatorTiming
-from backupsync.lifecycle.remediation import slow_aggregator
-from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.lifecycle.moves import slow_aggregator
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.types import EmitEvent, Start, Stop
 from backupsync.stragglers import StragglerHistory
 from backupsync.stragglers.break_even import FAILURE_FACTOR, MIN_PRICE_SECONDS, PRICE_MULTIPLE

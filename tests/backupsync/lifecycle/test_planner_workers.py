@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import plan, with_restart
-from backupsync.lifecycle.backoff import backoff
+from backupsync.lifecycle.state.backoff import backoff
 from backupsync.lifecycle.types import ReplicaId, Start, Stop
 from backupsync.runtime.exit_codes import ExitKind
 

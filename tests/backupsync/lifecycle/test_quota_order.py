@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.lifecycle.quota_order import (
+from backupsync.lifecycle.types.quota_order import (
     NamespaceJob,
     NamespaceJobs,
     QuotaWait,

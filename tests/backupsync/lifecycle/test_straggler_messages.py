@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.lifecycle.descriptions import RankHealth, describe_detection, describe_health, duration
+from backupsync.lifecycle.state.descriptions import RankHealth, describe_detection, describe_health, duration
 from backupsync.spec.stragglers import StragglerSpec
 from backupsync.stragglers.detection import detection_latency
 

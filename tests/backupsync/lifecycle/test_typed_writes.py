@@ -24,7 +24,7 @@ follow_imports = silent
 WRITES = """
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 
 def step(draft: PlanBuilder) -> None:
     draft.update(phase="Running", halted_at=None)

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
-from backupsync.lifecycle.quota_order import NamespaceJobs, QuotaWait, describe_wait
+from backupsync.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES

@@ -13,8 +13,8 @@ from msgspec import structs
 from rich.console import Console, Group
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
-from backupsync.lifecycle.time_account import TimeAccount
 from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.report import read_report

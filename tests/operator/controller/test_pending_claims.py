@@ -6,7 +6,7 @@ import pytest
 from message_facts import mentions
 from operator_cluster import forever, job
 
-from backupsync.lifecycle.pending_pods import SETTLING_SECONDS
+from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync_operator.controller.claim_diagnosis import diagnose, explained
 from backupsync_operator.k8s.api import ApiError
 from backupsync_operator.k8s.claim_observer import MAX_CLAIMS_PER_READ, SELECTED_NODE, PendingClaims

@@ -175,7 +175,7 @@ def test_an_unresponsive_webhook_is_named_in_the_condition(run: Callable[..., An
 def test_a_job_starts_once_its_quota_allows_it(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("backupsync.lifecycle.quota_order.RETRY_SECONDS", (0.3,))
+    monkeypatch.setattr("backupsync.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
 
     async def body(cluster: Cluster) -> None:
         message = (

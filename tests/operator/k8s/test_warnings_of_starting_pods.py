@@ -3,7 +3,7 @@
 import pytest
 from simulated_backend import World
 
-from backupsync.lifecycle.pending_pods import SETTLING_SECONDS
+from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync.lifecycle.types import EmitEvent
 from backupsync_operator.k8s.pod_observer import cause
 

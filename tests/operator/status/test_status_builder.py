@@ -14,9 +14,7 @@ from pod_rendering import context_of
 
 from backupsync.control_api import AggregatorStatus, AggregatorTiming, Desired, DesiredMember, MemberStatus
 from backupsync.lifecycle import must_persist, plan, strip_metrics
-from backupsync.lifecycle.plan_builder import with_condition
-from backupsync.lifecycle.quota_order import QuotaWait
-from backupsync.lifecycle.time_account import TimeAccount
+from backupsync.lifecycle.state.plan_builder import with_condition
 from backupsync.lifecycle.types import (
     AggregatorIntent,
     AggregatorMove,
@@ -40,6 +38,8 @@ from backupsync.lifecycle.types import (
     StartTimer,
     WorkerGroup,
 )
+from backupsync.lifecycle.types.quota_order import QuotaWait
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.reasons import Remark
 from backupsync.status_fields import Hang, Progress
 from backupsync.stragglers import (

@@ -6,7 +6,6 @@ import pytest
 from msgspec import structs
 from pod_rendering import resource
 
-from backupsync.lifecycle.time_account import TimeAccount
 from backupsync.lifecycle.types import (
     JobCondition,
     JobStatus,
@@ -18,6 +17,7 @@ from backupsync.lifecycle.types import (
     ReplicaId,
     RuleChoice,
 )
+from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.spec import StragglerRule
 from backupsync.stragglers import (
     Assessment,

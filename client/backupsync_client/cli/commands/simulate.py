@@ -9,7 +9,7 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.ddp.saving import why_stop_loses
+from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import JobSpec, Mode, StragglerRule, StragglerSpec
 from backupsync_client.cli.backend import CommandResult

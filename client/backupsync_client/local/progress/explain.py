@@ -7,10 +7,10 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.formatting import format_count
-from backupsync.lifecycle import descriptions
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.remediation.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.lifecycle.remediation.straggler_status import applied_rule
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.lifecycle.state import descriptions
+from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, StragglerRule
 from backupsync.spec.stragglers import StragglerMode

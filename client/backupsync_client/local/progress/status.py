@@ -9,8 +9,8 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus, MemberStatus, PartStatus
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.remediation.straggler_status import applied_rule, straggler_ranks
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.status_fields import Member

@@ -13,8 +13,8 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL, NOT_WRITTEN
 from backupsync.ddp.totals import describe_saving
 from backupsync.formatting import format_count, name_workers, percent
-from backupsync.lifecycle.job_time import job_time
-from backupsync.lifecycle.remediation.straggler_status import applied_rule
+from backupsync.lifecycle.job.job_time import job_time
+from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import JobStatus
 from backupsync.memory_needs import ContainerMemory
 from backupsync.reasons import Remark

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.lifecycle.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
 
 SCALE_DOWN_SECONDS: Final = 600.0

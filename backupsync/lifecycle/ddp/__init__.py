@@ -1,1 +1,0 @@
-"""The planner's steps for a DDP job, whose workers start, stop and fail together."""

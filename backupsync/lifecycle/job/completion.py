@@ -1,0 +1,194 @@
+"""Job completion: detecting success, failure and deadlines, stopping replicas, and deletion after the TTL."""
+
+from backupsync import reasons
+from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
+from backupsync.lifecycle.roles.gpus import describe_missing_gpus
+from backupsync.lifecycle.roles.pending_pods import describe_pending, list_pending
+from backupsync.lifecycle.roles.recovery.start_failures import describe_start_failure
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Delete, Replica
+from backupsync.lifecycle.types.actions import DRAIN_SECONDS
+
+POD_DRAIN_SECONDS = 60.0
+"""How long the pods of a finished job have to exit. It is longer because deleting a pod deletes its log."""
+
+
+def check_completion(draft: PlanBuilder) -> None:
+    """Finish the job when the aggregator reports that training succeeded or failed."""
+    agg = draft.last_aggregator_status
+    if agg is not None and agg.phase == "Succeeded" and not draft.finished:
+        message = agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
+        draft.succeed(agg.reason or reasons.COMPLETED, message)
+    check_training_failed(draft)
+
+
+def check_training_failed(draft: PlanBuilder) -> None:
+    """Fail the job when the aggregator reports that training failed."""
+    agg = draft.last_aggregator_status
+    if agg is not None and agg.phase == "Failed" and not draft.finished:
+        pending_pods = describe_pending(list_pending(draft)) if draft.observed.pods else ""
+        parts = [agg.message or "the aggregator reported a failure", pending_pods]
+        if agg.reason == reasons.BELOW_QUORUM:
+            parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
+        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, "; ".join(filter(None, parts)))
+
+
+def check_deadline(draft: PlanBuilder) -> None:
+    """Fail the job if it has been active, excluding suspensions, for longer than its deadline."""
+    limit = draft.spec.run_policy.active_deadline_seconds
+    if limit is None or draft.finished or draft.status.start_time is None:
+        return
+    seconds_left = limit - draft.status.active_seconds
+    if seconds_left <= 0:
+        active_seconds = draft.status.active_seconds
+        message = (
+            f"the job ran {active_seconds:.1f} s and reached its time limit "
+            f"(spec.runPolicy.activeDeadlineSeconds is {limit:g})"
+        )
+        draft.fail(reasons.DEADLINE_EXCEEDED, message)
+    else:
+        draft.requeue_at(draft.now + seconds_left)
+
+
+def clean_up(draft: PlanBuilder) -> None:
+    """Stop the replicas of a finished job, and delete the job once its TTL has passed."""
+    since = draft.now if draft.status.completion_time is None else draft.status.completion_time
+    pod_policy = draft.spec.run_policy.clean_pod_policy if draft.observed.pods else None
+    timeout = POD_DRAIN_SECONDS if pod_policy == "Running" else DRAIN_SECONDS
+    # A finished aggregator stays to tell its workers to exit. One that is still training is stopped at once.
+    if not draft.dismissed or not draft.running_replicas("worker") or draft.now >= since + timeout:
+        request_shutdown(draft, stop=True)
+    send_desired(draft)
+    if pod_policy == "None":
+        draft.note("cleanPodPolicy is None, so running replicas are left alone")
+    else:
+        notified = draft.dismissed or draft.aggregator is not None
+        drain(draft, since=since, dismissed=notified, reason="the job has ended", timeout=timeout)
+        if draft.observed.pods:
+            remove_sidecar_pods(draft, "the job has ended and only sidecars are still running in the pod")
+    if pod_policy == "All":
+        remove_exited(draft, "cleanPodPolicy is All, which also deletes finished pods")
+    _apply_ttl(draft, since)
+
+
+def delete_lost_pods(draft: PlanBuilder) -> None:
+    """Force-delete exited pods on lost nodes, where no kubelet would confirm the deletion."""
+    for replica in draft.replicas.values():
+        if replica.phase == "Exited" and replica.stopping and replica.node_lost:
+            draft.stop(replica, "it has exited, and its node is lost")
+
+
+def drain(
+    draft: PlanBuilder, *, since: float, dismissed: bool, reason: str, timeout: float = DRAIN_SECONDS
+) -> None:
+    """Stop workers, aggregator and shards in turn. Dismissed workers have until `since + timeout` to exit."""
+    _drain_shards(draft, reason, since + timeout)
+    if draft.finished:  # a suspension has waited for the chief already
+        release_chief(draft, since, reason)
+    workers = draft.running_replicas("worker")
+    aggregators = draft.running_replicas("aggregator")
+    waiting = dismissed and draft.now < since + timeout
+    leaving = [r for r in workers if waiting and not _unreachable(draft, r) and not _never_joined(draft, r)]
+    for replica in workers:
+        if replica not in leaving:
+            draft.stop(replica, reason)
+    if leaving:
+        draft.requeue_at(since + timeout)
+        draft.note(f"waiting for {len(leaving)} workers to exit on their own")
+        return
+    until = since + draft.spec.run_policy.suspend_grace_seconds
+    for replica in aggregators:
+        # After its final status an aggregator stops responding, but still needs time to exit.
+        notified = draft.aggregator is not None or draft.dismissed
+        is_current = replica.id == draft.aggregator_id and notified
+        if is_current and draft.finished and draft.waits_until(until):
+            draft.note("waiting for the aggregator to write its final output and exit")
+        else:
+            draft.stop(replica, reason)
+
+
+def release_chief(draft: PlanBuilder, since: float, reason: str) -> None:
+    """Let the chief save and exit within the grace period from `since`, and then kill it."""
+    until = since + draft.spec.run_policy.suspend_grace_seconds
+    for replica in draft.running_replicas("chief"):
+        saves = replica.phase == "Running" and not replica.node_lost and draft.waits_until(until)
+        if saves and _aggregator_dismisses_chief(draft, replica):
+            draft.note("waiting for the chief to save and exit")
+        else:
+            draft.stop(replica, reason, until - draft.now if saves else 0.0)
+
+
+def _aggregator_dismisses_chief(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the aggregator asks the chief to exit. SIGTERM does the same, but deletes a pod and its log."""
+    progress = draft.status.progress
+    if progress is None or progress.chief is None or progress.chief.attempt != replica.id.attempt:
+        return False
+    relays = draft.chief_is_live and progress.reason not in (TERMINATED, SHARD_LOST)
+    return not replica.frozen and (draft.dismissed or relays)
+
+
+def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
+    """Stop the shards once the aggregator, which reads its last checkpoint from them, has exited."""
+    aggregator = draft.replicas.get(draft.aggregator_id)
+    aggregator_runs = aggregator is not None and aggregator.phase == "Running" and not aggregator.node_lost
+    # Deleting a pod deletes its log, so a shard that the aggregator has told to exit may do so on its own.
+    were_dismissed = draft.finished and draft.observed.pods and draft.dismissed
+    progress = draft.status.progress
+    states = {} if progress is None else {(s.index, s.attempt): s.state for s in progress.shards}
+    for replica in draft.running_replicas("shard"):
+        state = states.get((replica.id.rank, replica.id.attempt))
+        if state == "Lost":
+            draft.stop(replica, reason, grace_seconds=0.0)
+        elif aggregator_runs and replica.phase == "Running":
+            draft.note("the shards keep running until the aggregator has exited")
+        elif were_dismissed and state is not None and not replica.node_lost and draft.waits_until(until):
+            draft.note("waiting for the shards to exit on their own")
+        else:
+            draft.stop(replica, reason)
+
+
+def _unreachable(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether a worker cannot be told to exit, because it has not started or is unreachable."""
+    if replica.phase == "Pending" or replica.node_lost:
+        return True
+    members = () if draft.aggregator is None else draft.aggregator.members
+    pair = (replica.id.rank, replica.id.attempt)
+    return any((m.rank, m.attempt) == pair and m.state == "Lost" for m in members)
+
+
+def _never_joined(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the aggregator exited before this worker joined, so that nothing will tell it to exit."""
+    progress = draft.status.progress
+    joined = () if progress is None else ((m.rank, m.attempt) for m in progress.members)
+    return not draft.running_replicas("aggregator") and (replica.id.rank, replica.id.attempt) not in joined
+
+
+def remove_exited(draft: PlanBuilder, reason: str) -> None:
+    """Delete the pods of replicas that have exited."""
+    for replica in draft.observed.replicas:
+        if replica.phase == "Exited":
+            draft.stop(replica, reason)
+
+
+def remove_sidecar_pods(draft: PlanBuilder, reason: str) -> None:
+    """Delete the pods in which only sidecars are still running."""
+    for replica in draft.observed.replicas:
+        if replica.phase == "Exited" and replica.lingers:
+            draft.stop(replica, reason)
+
+
+def _apply_ttl(draft: PlanBuilder, since: float) -> None:
+    ttl = draft.spec.run_policy.ttl_seconds_after_finished
+    if ttl is None:
+        draft.note("the job has ended and is kept until it is deleted")
+        return
+    due = since + ttl
+    # Pods that cleanPodPolicy leaves running are deleted with the job. Nothing else would stop them.
+    abandoned = draft.observed.pods and draft.spec.run_policy.clean_pod_policy == "None"
+    if draft.waits_until(due):
+        draft.note(f"the job will be deleted {ttl} s after it ended")
+    elif not abandoned and any(replica.phase != "Exited" for replica in draft.observed.replicas):
+        draft.note("the job will be deleted once its replicas have exited")
+    else:
+        draft.add_action(Delete(f"ttlSecondsAfterFinished ({ttl}) has passed since the job ended"))

@@ -1,0 +1,403 @@
+"""The job's Kubernetes-style conditions, and the warning events that go with them."""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.control_api import WAITING_FOR_CHIEF, AggregatorStatus, SplitChoice
+from backupsync.formatting import format_ranks
+from backupsync.lifecycle.job.ineffective_settings import ineffective_settings
+from backupsync.lifecycle.job.suspension import queued, why_refused
+from backupsync.lifecycle.roles.aggregator import briefly_silent, stopped_responding
+from backupsync.lifecycle.roles.ddp.hangs import describe_hang, may_be_normal
+from backupsync.lifecycle.roles.pending_pods import (
+    PendingPod,
+    describe_pending,
+    describe_sidecars,
+    list_pending,
+    may_be_rejected,
+)
+from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
+from backupsync.lifecycle.roles.sharding.shard_redundancy import set_shards_redundant
+from backupsync.lifecycle.state.backoff import RESET_RULE
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.rejections import is_permanent
+from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection
+from backupsync.lifecycle.types.status import ConditionStatus
+from backupsync.run_warnings.checks import SUMMED_UP
+
+_REJECTED: Final = (reasons.TEMPLATE_REFUSED, reasons.CLAIM_DIFFERS)
+"""Reasons for Accepted=False, which last until the user edits the manifest or removes the conflict."""
+_FIX_BEFORE_START: Final = "correct the manifest and apply it again"
+_FIX_AFTER_START: Final = "set spec.runPolicy.suspend to true, correct the template, then set it to false"
+"""The API server rejects template edits while a job runs."""
+_UNREACHABLE = (
+    "its last reported readiness probe passed, so either its node is down, or the operator cannot reach it "
+    "and training continues; check the node, the network and the NetworkPolicies"
+)
+_BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count resets after {RESET_RULE}"
+_CRASHES_IN_A_LOOP: Final = 2
+"""A replica is in a crash loop once a crash has repeated before its crash count was reset."""
+_TRAINING_PHASES = ("Training", "Evaluating")
+_PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
+"""Long-lived reasons of the aggregator. Short-lived ones would cause an API write per evaluation."""
+
+
+def set_accepted(draft: PlanBuilder) -> None:
+    """Update the Accepted condition from the API server's rejections."""
+    rejections = _permanent_rejections(draft)
+    accepted = draft.find_condition("Accepted")
+    if rejections and not draft.finished:
+        return _reject(draft, rejections)
+    if _may_still_be_rejected(draft) and not draft.finished:
+        return None  # keep it until a create succeeds or is rejected again
+    if draft.observed.losing and draft.status.begun and not draft.finished:
+        return _warn_checkpoints_lost(draft, accepted)
+    if draft.observed.durable is False and (accepted is None or accepted.status != "True"):
+        owner = draft.kind.checkpoint_owner
+        message = (
+            f"the model will be deleted with the {owner}'s pod when the job ends; {draft.kind.keep_model}"
+        )
+        draft.emit_event("Warning", reasons.MODEL_NOT_KEPT, message)
+    place = f"; {draft.observed.place}" if draft.observed.place else ""
+    message = f"the manifest is valid and the job was accepted{place}"
+    problems = list(ineffective_settings(draft))
+    for problem in problems:
+        if accepted is None or problem not in accepted.message:
+            draft.emit_event("Warning", reasons.SETTING_HAS_NO_EFFECT, problem)
+    reason = reasons.SETTING_HAS_NO_EFFECT if problems else reasons.ACCEPTED
+    return draft.condition("Accepted", "True", reason, "; ".join([*problems, message]))
+
+
+def is_editable(draft: PlanBuilder) -> bool:
+    """Whether the job was rejected before anything ran, so that its whole spec can be edited."""
+    status = draft.status
+    intents = (status.aggregator, status.chief, *status.members, *status.shards)
+    any_seen = any(intent is not None and intent.seen for intent in intents)
+    if any_seen or status.begun or status.aggregator.attempt > 1 or draft.replicas:
+        return False
+    return bool(_permanent_rejections(draft)) or _may_still_be_rejected(draft)
+
+
+def _may_still_be_rejected(draft: PlanBuilder) -> bool:
+    accepted = draft.find_condition("Accepted")
+    return accepted is not None and accepted.reason in _REJECTED and may_be_rejected(draft)
+
+
+def _permanent_rejections(draft: PlanBuilder) -> list[Rejection]:
+    """Return the rejections that only the user can resolve."""
+    return list(filter(is_permanent, draft.observed.rejections))
+
+
+def _reject(draft: PlanBuilder, rejections: list[Rejection]) -> None:
+    message = "; ".join(dict.fromkeys(map(_describe_rejection, rejections)))
+    if rejections[0].reason == reasons.CLAIM_DIFFERS:  # its message already includes the fix
+        return draft.condition("Accepted", "False", reasons.CLAIM_DIFFERS, message)
+    remedy = _FIX_BEFORE_START if draft.status.start_time is None else _FIX_AFTER_START
+    return draft.condition("Accepted", "False", reasons.TEMPLATE_REFUSED, f"{remedy}: {message}")
+
+
+def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
+    """Warn that the job has no checkpoint to resume from."""
+    message = (
+        f"{draft.observed.losing}. Training cannot resume if the {draft.kind.checkpoint_owner} stops; run "
+        f"`{draft.get_model_command}` before then to save the model"
+    )
+    if accepted is None or accepted.reason != reasons.CHECKPOINTS_DOOMED:
+        draft.emit_event("Warning", reasons.CHECKPOINTS_DOOMED, message)
+    draft.condition("Accepted", "True", reasons.CHECKPOINTS_DOOMED, message)
+
+
+def _describe_rejection(rejection: Rejection) -> str:
+    """Return a rejection's message, prefixed with the rejected object if the API server wrote it."""
+    if rejection.reason == reasons.CLAIM_DIFFERS or rejection.message.startswith("spec."):
+        return rejection.message
+    subject = (
+        "one of the job's objects" if rejection.replica is None else f"the {rejection.replica.role}'s pod"
+    )
+    return f"the API server rejected {subject}: {rejection.message}"
+
+
+def refresh_conditions(draft: PlanBuilder) -> None:
+    """Update the conditions from the status. Succeeded and Failed become true where the job finishes."""
+    set_accepted(draft)
+    if draft.status.scripts is None:  # otherwise `wait_for_scripts` has set it
+        _set_ready(draft)
+    _set_suspended(draft)
+    _set_straggler_conditions(draft)
+    _set_crash_looping(draft)
+    if not draft.status.shards:
+        draft.remove_condition("SlowShards")
+    if not draft.status.active:
+        draft.remove_condition("SlowAggregator")
+    set_shards_redundant(draft)
+    for kind in ("Succeeded", "Failed"):
+        if draft.find_condition(kind) is None:
+            draft.condition(kind, "False", reasons.NOT_FINISHED)
+
+
+def _set_ready(draft: PlanBuilder) -> None:
+    status = draft.status
+    if status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
+        return draft.condition("Ready", "True", reasons.FINISHED, "the job has succeeded")
+    if draft.finished:
+        return draft.condition("Ready", "False", reasons.FINISHED, "the job has ended")
+    if status.phase == "Suspended" and queued(draft):
+        return draft.condition("Ready", "False", reasons.QUEUED, draft.observed.held)
+    if status.phase == "Suspended":
+        return draft.condition(
+            "Ready", "False", reasons.SUSPENDED, "no workers run while the job is suspended"
+        )
+    if draft.script_finished:
+        return draft.condition(
+            "Ready", "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
+        )
+    return draft.kind.set_ready(draft)
+
+
+def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
+    """Return the pods that have not started, and their description."""
+    pending = list_pending(draft) if draft.observed.pods else []
+    return pending, "; ".join(filter(None, (describe_pending(pending), describe_sidecars(draft))))
+
+
+def set_ready_with_aggregator(draft: PlanBuilder) -> None:
+    """Set Ready for a job that trains through its aggregator."""
+    pending, pending_text = _list_and_describe_pending(draft)
+    agg = draft.aggregator
+    if stopped_responding(draft):
+        return _set_not_responding(draft)
+    if draft.status.quota_wait is not None:
+        return draft.condition(
+            "Ready", "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), pending_text
+        )
+    if agg is None:
+        replica = draft.replicas.get(draft.aggregator_id)
+        if replica is not None and replica.phase == "Running" and briefly_silent(draft):
+            return None  # a newly started backend keeps the condition until its first poll
+        causes = ("the aggregator is not responding yet", describe_shard_wait(draft), pending_text)
+        message = "; ".join(filter(None, causes))
+        return draft.condition("Ready", "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), message)
+    if draft.awaits_chief:
+        causes = (_describe_missing_chief(agg), pending_text, _describe_crash_loops(draft))
+        message = "; ".join(filter(None, causes))
+        return draft.condition("Ready", "False", _root_cause(pending, WAITING_FOR_CHIEF), message)
+    return _set_ready_to_train(draft, agg, pending, pending_text)
+
+
+def _set_not_responding(draft: PlanBuilder) -> None:
+    replica = draft.replicas[draft.aggregator_id]
+    where = f" on node {replica.node}" if replica.node else ""
+    message = f"the aggregator{where} has stopped responding"
+    if replica.ready:
+        draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, f"{message}; {_UNREACHABLE}")
+    else:
+        cause = "" if replica.node_ready else "; its node is unreachable"
+        draft.condition("Ready", "False", reasons.AGGREGATOR_NOT_READY, message + cause)
+
+
+def set_ready_with_ddp(draft: PlanBuilder) -> None:
+    """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
+    pending, pending_text = _list_and_describe_pending(draft)
+    total = draft.spec.aggregation.total
+    agg = draft.aggregator
+    if draft.kind.cannot_train(draft):
+        message = "; ".join(filter(None, (f"training needs all {total} workers to run", pending_text)))
+        draft.condition("Ready", "False", _root_cause(pending, reasons.JOINING), message)
+        return
+    if (hang := describe_hang(draft)) is not None:
+        reason, message = hang
+        draft.condition("Ready", "True" if may_be_normal(draft, reason) else "False", reason, message)
+        return
+    silent = stopped_responding(draft)
+    if silent or not briefly_silent(draft):
+        alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
+        started = f"all {total} workers have started"
+        if (downtime := draft.status.group.downtime) is not None and agg is not None:
+            started += f" again, but have not completed an iteration yet; cause: {downtime.cause}"
+        message = "; ".join(filter(None, (started, alone, pending_text)))
+        draft.condition("Ready", "True", reasons.TRAINING, message)
+
+
+def _describe_missing_chief(agg: AggregatorStatus) -> str:
+    if agg.chief is not None and agg.chief.state == "Lost":
+        return "the aggregator has lost its connection to the chief"
+    if agg.reason == WAITING_FOR_CHIEF and agg.message:
+        return agg.message  # it may name the script's line
+    return "waiting for the chief's script to reach its next training step"
+
+
+def _set_ready_to_train(
+    draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
+) -> None:
+    """Set Ready for a job whose aggregator responds."""
+    live = sum(member.state == "Live" for member in agg.members)
+    needed = agg.required or draft.spec.aggregation.workers
+    workers = f"{live} live worker{'' if live == 1 else 's'}; an iteration needs {needed}"
+    crash_loops = _describe_crash_loops(draft)
+    shards = describe_shard_wait(draft)
+    missing = [] if shards else draft.missing_shards
+    if missing:
+        shards = f"waiting for shard{'s' if len(missing) > 1 else ''} {format_ranks(missing)}"
+    summary = "; ".join(filter(None, (shards, workers, pending_text, crash_loops)))
+    phase = reasons.Reason(agg.phase)
+    if draft.kind.cannot_train(draft):
+        if crash_loops:
+            reason = reasons.CRASH_LOOP
+        elif missing:
+            reason = reasons.WAITING_FOR_SHARDS
+        elif agg.phase in _TRAINING_PHASES:
+            reason = reasons.BELOW_QUORUM
+        else:
+            reason = phase
+        # The aggregator's message counts seconds, which would cause an API write on every reconcile.
+        message = summary if draft.observed.pods or not agg.message else agg.message
+        return draft.condition("Ready", "False", _root_cause(pending, reason), message)
+    if agg.phase not in _TRAINING_PHASES:
+        return draft.condition("Ready", "False", phase, agg.message or summary)
+    if agg.reason == reasons.CHECKPOINT_FAILED:
+        summary = f"{summary}; {agg.message}"
+        if not any(c.type == "Ready" and c.reason == agg.reason for c in draft.status.conditions):
+            message = f"{agg.message}; training continues"
+            draft.emit_event("Warning", reasons.CHECKPOINT_FAILED, message)
+    reason = agg.reason if agg.reason in _PERSISTENT_REASONS else phase
+    return draft.condition("Ready", "True", reason, summary)
+
+
+def _latest_node(history: RankHistory) -> str:
+    return f", most recently on node {history.crash_node}" if history.crash_node else ""
+
+
+def _describe_crashes(draft: PlanBuilder, who: str, history: RankHistory) -> str:
+    limit = draft.spec.run_policy.backoff_limit
+    return f"{who} crashed {history.crashes} times{_latest_node(history)} (backoffLimit is {limit})"
+
+
+def _describe_crash_loops(draft: PlanBuilder) -> str:
+    """Describe the shards and workers that crash repeatedly."""
+    ranks = {member.rank for member in draft.status.members}
+    shards = (("shard", draft.history(shard.index, "shard")) for shard in draft.current_shards)
+    workers = (("worker", history) for history in draft.status.ranks if history.rank in ranks)
+    loops = []
+    for role, history in (*shards, *workers):
+        who = f"{role} {history.rank}"
+        if history.crashes >= _CRASHES_IN_A_LOOP:
+            loops.append(_describe_crashes(draft, who, history))
+        elif history.start_failures >= _CRASHES_IN_A_LOOP:
+            loops.append(
+                f"{who} failed {history.start_failures} times before it could train{_latest_node(history)}"
+            )
+    return "; ".join(loops)
+
+
+def _set_crash_looping(draft: PlanBuilder) -> None:
+    """Set CrashLooping, which alerts can use: unlike Ready, it holds until the crash count is reset."""
+    status = draft.status
+    aggregator_history = status.aggregator.history
+    chief_history = draft.history(0, "chief")
+    if draft.finished:
+        draft.condition("CrashLooping", "False", reasons.FINISHED, "the job has ended")
+    elif status.phase == "Suspended":
+        message = "no workers run while the job is suspended"
+        draft.condition("CrashLooping", "False", reasons.SUSPENDED, message)
+    elif aggregator_history.crashes >= _CRASHES_IN_A_LOOP:
+        message = f"{_describe_crashes(draft, 'the aggregator', aggregator_history)}; {_BACKOFF_NOTE}"
+        draft.condition("CrashLooping", "True", reasons.AGGREGATOR_CRASHES, message)
+    elif chief_history.crashes >= _CRASHES_IN_A_LOOP:
+        message = f"{_describe_crashes(draft, 'the chief', chief_history)}; {_BACKOFF_NOTE}"
+        draft.condition("CrashLooping", "True", reasons.CHIEF_CRASHES, message)
+    elif looping := _describe_crash_loops(draft):
+        shards = any(
+            draft.history(shard.index, "shard").crashes >= _CRASHES_IN_A_LOOP
+            for shard in draft.current_shards
+        )
+        reason = reasons.SHARDS_CRASH if shards else reasons.WORKERS_CRASH
+        draft.condition("CrashLooping", "True", reason, f"{looping}; {_BACKOFF_NOTE}")
+    else:
+        draft.condition("CrashLooping", "False", reasons.NOT_LOOPING, "no replica is crashing repeatedly")
+
+
+def _set_straggler_conditions(draft: PlanBuilder) -> None:
+    """Set the straggler conditions where detection did not run."""
+    if draft.finished:
+        reason = reasons.FINISHED
+        message = "the job has ended"
+    elif draft.status.phase == "Suspended":
+        reason = reasons.SUSPENDED
+        message = "straggler detection is off while the job is suspended"
+    else:
+        reason = reasons.NOT_JUDGED
+        message = "straggler detection has not run yet"
+    if not draft.status.active or draft.find_condition("StragglersPresent") is None:
+        draft.condition("StragglersPresent", "False", reason, message)
+    if not draft.status.active or draft.find_condition("MetricsAvailable") is None:
+        draft.condition("MetricsAvailable", "Unknown", reason, message)
+
+
+def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
+    """Return the reason of the first pod that cannot start, which is the root cause."""
+    return next((pod.reason for pod in pending if pod.reason), otherwise)
+
+
+def _set_suspended(draft: PlanBuilder) -> None:
+    status = draft.status
+    has_pods = any(replica.phase != "Exited" or replica.lingers for replica in draft.observed.replicas)
+    if draft.finished:
+        draft.condition("Suspended", "False", reasons.FINISHED)
+    elif status.phase == "Suspended" and has_pods:
+        draft.condition("Suspended", "False", reasons.SUSPENDING, "waiting for the last pods to terminate")
+    elif status.phase == "Suspended" and queued(draft):
+        draft.condition("Suspended", "True", reasons.QUEUED, draft.observed.held)
+    elif status.phase == "Suspended" and status.halt == "Stopped":
+        message = "the user stopped the job; training can be resumed"
+        draft.condition("Suspended", "True", reasons.STOPPED, message)
+    elif status.phase == "Suspended":
+        cause = "spec.runPolicy.suspend is true" if status.halt == "Suspended" else "the job was suspended"
+        draft.condition("Suspended", "True", reasons.SUSPENDED, f"{cause}; training can be resumed")
+    elif status.halting_since is not None:
+        draft.condition("Suspended", "False", reasons.SUSPENDING, draft.kind.suspension.message)
+    elif status.suspend_refused:
+        draft.condition("Suspended", "False", reasons.SUSPEND_REFUSED, why_refused(draft))
+    else:
+        draft.condition("Suspended", "False", reasons.ACTIVE)
+
+
+def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
+    """Emit each of the aggregator's warnings and evaluation failures once, as an event."""
+    _report_evaluation(draft, agg.evaluation_problem)
+    if agg.choice is not None:
+        _set_well_split(draft, agg.choice)
+    if agg.phase in ("Succeeded", "Failed"):
+        return  # the final message already includes them
+    for remark in agg.remarks:
+        if remark.reason == reasons.CANNOT_RESUME and draft.status.phase == "Failed":
+            continue  # the chief cannot tell a failure from a suspension
+        if remark.reason not in draft.status.remarked:
+            draft.update(remarked=(*draft.status.remarked, remark.reason))
+            draft.emit_event(
+                "Normal" if remark.reason == SUMMED_UP else "Warning", remark.reason, remark.message
+            )
+
+
+def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
+    """Set the WellSplit condition, and emit one event when a better N/b split is found."""
+    value: ConditionStatus = "False"
+    if choice.reason == reasons.SPLIT_KEPT:
+        value = "True"
+    elif choice.reason == reasons.SPLIT_UNKNOWN:
+        value = "Unknown"
+    if value == "False" and all(c.message != choice.message for c in draft.status.conditions):
+        draft.emit_event("Normal", choice.reason, choice.message)
+    draft.condition("WellSplit", value, choice.reason, choice.message)
+
+
+def _report_evaluation(draft: PlanBuilder, problem: str) -> None:
+    """Emit one event per distinct evaluation failure."""
+    if problem == draft.status.evaluation_problem:
+        return
+    draft.update(evaluation_problem=problem)
+    if problem:
+        more = "; the traceback is in the log of the worker that ran it" if "\n" in problem.strip() else ""
+        last_line = problem.strip().splitlines()[-1]
+        draft.emit_event(
+            "Warning", reasons.EVALUATION_FAILED, f"the latest evaluation failed: {last_line}{more}"
+        )

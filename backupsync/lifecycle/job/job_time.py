@@ -1,0 +1,133 @@
+"""Divides a job's time into training, waiting for slow workers, and restarts.
+
+The count begins with the first gradients. The first start, a suspension, a wait in a queue and the start
+after either of them belong to none of the three parts.
+"""
+
+import math
+
+from backupsync.control_api import TERMINATED
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types.time_account import Activity, TimeAccount
+from backupsync.status_fields import JobTime
+
+
+def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
+    """Return the job's time until `now`, or until the last plan. It is None before the job has trained."""
+    account = status.time.with_reported(status.progress)
+    if now is not None:
+        account = account.advanced(now)
+    is_virtual = status.progress is not None and status.progress.virtual is not None
+    if is_virtual or not (account.running_seconds or account.restart_seconds):
+        return None
+    waited_seconds = min(account.slow_worker_seconds, account.running_seconds)
+    return JobTime(
+        training_seconds=round(account.running_seconds - waited_seconds, 1),
+        slow_worker_seconds=round(waited_seconds, 1),
+        restart_seconds=round(account.restart_seconds, 1),
+        hidden_seconds=round(account.hidden_seconds, 1),
+    )
+
+
+def record_time(draft: PlanBuilder) -> None:
+    """Count the time since the last plan, and note what the job does from now on."""
+    account = draft.status.time.with_reported(draft.status.progress)
+    activity = _activity(draft)
+    agg = draft.aggregator
+    was_unwatched = draft.observed.term != account.term
+    if was_unwatched and _runs_without_response(draft) and activity == account.activity:
+        return  # a new operator first needs the aggregator's answer
+    rate = agg.rate if agg is not None and math.isfinite(agg.rate) else 0.0
+    if was_unwatched and agg is not None:
+        account = _with_missed_change(account, activity, agg.iteration, rate, draft.now)
+    downtime = draft.status.group.downtime
+    if downtime is not None and (account.activity, activity) == ("Training", "Restarting"):
+        account = _with_standstill(account.advanced(draft.now), draft.now - downtime.since)
+    if activity == account.activity == "Uncounted":  # an idle job's status must not change
+        draft.update(time=account)
+        return
+    draft.update(
+        time=structs.replace(
+            account.advanced(draft.now),
+            activity=activity,
+            term=draft.observed.term,
+            iteration=draft.iteration,
+            rate=rate if activity == "Training" and rate > 0 else account.rate,
+        )
+    )
+
+
+def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
+    """Count the last `seconds` before a restart as part of it, because the ranks had hung or failed."""
+    seconds = min(max(0.0, seconds), account.running_seconds)
+    return structs.replace(
+        account,
+        running_seconds=account.running_seconds - seconds,
+        restart_seconds=account.restart_seconds + seconds,
+    )
+
+
+def _with_missed_change(
+    account: TimeAccount, activity: Activity, iteration: int, rate: float, now: float
+) -> TimeAccount:
+    """Estimate from the iterations when a restart began or ended while no operator was running."""
+    rate = max(rate, account.rate)
+    if rate <= 0 or {account.activity, activity} != {"Training", "Restarting"}:
+        return account
+    new_iterations = max(0, iteration - account.iteration)
+    unwatched_seconds = max(0.0, now - account.since)
+    trained_seconds = min(new_iterations / rate, unwatched_seconds)
+    changed_at = account.since + trained_seconds if account.activity == "Training" else now - trained_seconds
+    return structs.replace(account.advanced(changed_at), activity=activity)
+
+
+def _activity(draft: PlanBuilder) -> Activity:
+    before = draft.status.time.activity
+    if _is_uncounted(draft):
+        return "Uncounted"
+    if _stands_still(draft):
+        return "Uncounted" if before == "Uncounted" else "Restarting"
+    return "Training" if _has_gradients(draft) else before
+
+
+def _is_uncounted(draft: PlanBuilder) -> bool:
+    """Whether the job is suspended, waits for its turn, or is past its training."""
+    status = draft.status
+    if not status.active or status.halting_since is not None or status.quota_wait is not None:
+        return True
+    if status.desired is not None and status.desired.outcome is not None:
+        return True
+    progress = status.progress
+    if progress is None or not draft.has_responded or progress.reason == TERMINATED:
+        return False
+    return progress.phase in ("Succeeded", "Failed")
+
+
+def _stands_still(draft: PlanBuilder) -> bool:
+    """Whether training waits for a replica."""
+    if not draft.kind.needs_aggregator:
+        has_new_pods = not all(member.seen for member in draft.status.members)
+        return has_new_pods or draft.status.group.downtime is not None
+    if draft.aggregator is None:
+        return not _runs_without_response(draft) or draft.replicas[draft.aggregator_id].ready is False
+    trains = draft.aggregator.phase in ("Training", "Evaluating")
+    return not trains or draft.awaits_chief or draft.kind.cannot_train(draft)
+
+
+def _runs_without_response(draft: PlanBuilder) -> bool:
+    """Whether the aggregator runs and has responded before, but this backend has no answer from it."""
+    return draft.aggregator is None and draft.has_responded and draft.is_running(draft.aggregator_id)
+
+
+def _has_gradients(draft: PlanBuilder) -> bool:
+    """Whether enough of the current workers have sent a gradient. Their first step includes one-off setup."""
+    agg = draft.aggregator
+    if agg is None:
+        return False
+    current = {(member.rank, member.attempt) for member in draft.status.members}
+    delivering = sum(
+        member.commits > 0 and (member.rank, member.attempt) in current for member in agg.members
+    )
+    return delivering >= (agg.required or draft.spec.aggregation.workers)

@@ -1,0 +1,278 @@
+"""Completion of a script job: after training succeeds, the job waits for the code after the training loop.
+
+The job waits for every worker that has left its loop, and fails if the script fails there. Any other worker
+(frozen, in a dropped step, never joined) gets a short grace period and is reported. None is replaced.
+"""
+
+from typing import Final, Unpack
+
+from backupsync import reasons
+from backupsync.formatting import name_workers
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.job.completion import DRAIN_SECONDS, check_deadline
+from backupsync.lifecycle.job.suspension import requested_suspension
+from backupsync.lifecycle.roles.aggregator import can_restart
+from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation, send_desired
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.roles.recovery.failures import EXIT_GRACE_SECONDS
+from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ScriptWait
+from backupsync.lifecycle.types.changes import ScriptWaitChanges
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
+
+_EVENT_DELAY_SECONDS: Final = 3.0
+"""A shorter wait emits no event."""
+_LATE_ITERATIONS: Final = 2.0
+"""Extra grace period in iterations, so that a backup worker can finish a normal step."""
+_RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint are kept"
+
+
+def ends_with_scripts(draft: PlanBuilder) -> bool:
+    """Whether training succeeded and the scripts decide the outcome. Old aggregators lack `after_loop`."""
+    if draft.finished or draft.spec.program.target is None:
+        return False
+    agg = draft.last_aggregator_status
+    reported = agg is not None and agg.phase == "Succeeded" and agg.after_loop is not None
+    return reported or draft.status.scripts is not None
+
+
+def wait_for_scripts(draft: PlanBuilder) -> None:
+    """Wait for the code after the loop, and finish the job when that code exits or is stopped."""
+    if draft.status.phase == "Suspended":
+        return  # the scripts run again when the job resumes
+    if draft.status.scripts is None:
+        wait = ScriptWait(since=draft.now)
+        draft.update(phase="Running", scripts=wait, halt="", halting_since=None, restarts=(), moves=())
+    agg = draft.last_aggregator_status
+    reported = set() if agg is None else set(agg.after_loop or ())
+    for member in draft.status.members:
+        _track_script(draft, member, reported=(member.rank, member.attempt) in reported)
+    if awaited := [member for member in draft.status.members if _is_awaited(draft, member)]:
+        _wait(draft, awaited)
+    elif _has_final_status(draft):
+        _finish(draft)
+    if draft.finished:
+        draft.update(scripts=None)
+
+
+def _script_wait(draft: PlanBuilder) -> ScriptWait:
+    assert draft.status.scripts is not None
+    return draft.status.scripts
+
+
+def _update_script_wait(draft: PlanBuilder, **changes: Unpack[ScriptWaitChanges]) -> None:
+    draft.update(scripts=structs.replace(_script_wait(draft), **changes))
+
+
+def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -> None:
+    """Record that a worker has left its loop, and remove it from the members once its script has exited."""
+    replica = draft.replicas.get(id_of(member))
+    exited = replica is not None and replica.phase == "Exited"
+    if replica is not None and exited and replica.exit_code == Exit.SUCCESS:
+        draft.replace_member(member)
+        _update_script_wait(draft, one_succeeded=True)
+    elif not (reported or member.after_loop):
+        return
+    elif replica is None or exited or replica.node_lost:
+        draft.replace_member(member)
+        _record_failure(draft, member, replica)
+    elif not member.after_loop:
+        draft.replace_member(member, structs.replace(member, after_loop=True))
+
+
+def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica | None) -> None:
+    """Keep the first failure. The other scripts continue, since one of them may be saving the result."""
+    who = name_of(id_of(member))
+    state = _script_wait(draft)
+    if replica is None or replica.phase != "Exited" or replica.exit is ExitKind.DISRUPTED:
+        if replica is None or not replica.disruption:
+            how = "it was deleted, or its node was lost"
+        elif replica.disruption == NODE_RESTARTED:
+            how = replica.message
+        else:
+            how = replica.disruption
+        failure = (
+            reasons.SCRIPT_INTERRUPTED,
+            f"{who} was stopped while running the code after its training loop ({how})",
+        )
+    elif replica.exit_code == Exit.BROKEN:
+        if not state.empty_loop:
+            idle_worker = f"{who}, whose loop ran no step because other workers did all the training"
+            _update_script_wait(draft, empty_loop=f"{idle_worker}: {_cause(replica)}")
+        return
+    else:
+        failure = (
+            reasons.SCRIPT_FAILED,
+            f"the script failed after its training loop on {who}: {_cause(replica)}",
+        )
+    if state.failure is None:
+        _update_script_wait(draft, failure=failure)
+        if any(_is_awaited(draft, other) for other in draft.status.members):
+            reason, cause = failure
+            message = f"the job will fail once the script has exited on the other workers, because {cause}"
+            draft.emit_event("Warning", reason, message)
+
+
+def _cause(replica: Replica) -> str:
+    if replica.exit is ExitKind.OUT_OF_MEMORY:  # the usual advice is about the batch size
+        return f"it ran out of memory; {replica.message.strip()[-MESSAGE_LIMIT:]}".removesuffix("; ")
+    return describe_exit(replica)
+
+
+def _is_awaited(draft: PlanBuilder, member: MemberIntent) -> bool:
+    replica = draft.replicas.get(id_of(member))
+    if replica is None or replica.phase != "Running" or replica.node_lost or replica.frozen:
+        return False
+    if member.after_loop:
+        return True
+    progress = draft.status.progress
+    iteration_seconds = 1 / progress.rate if progress is not None and progress.rate > 0 else 0.0
+    until = _script_wait(draft).since + DRAIN_SECONDS + _LATE_ITERATIONS * iteration_seconds
+    return (member.rank, member.attempt) not in draft.lost and draft.waits_until(until)
+
+
+def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
+    state = _script_wait(draft)
+    limit = draft.spec.run_policy.after_loop_seconds
+    workers = name_workers([member.rank for member in awaited])
+    waiting = f"training is complete; the job is waiting for the script on {workers} to exit"
+    draft.condition("Ready", "True", reasons.SCRIPT_RUNNING, waiting)
+    draft.note(waiting)
+    _update_script_wait(draft, closing_since=None)
+    if not state.announced and not draft.waits_until(state.since + _EVENT_DELAY_SECONDS):
+        _update_script_wait(draft, announced=True)
+        draft.emit_event("Normal", reasons.SCRIPT_RUNNING, waiting)
+    if running := [member.rank for member in awaited if member.after_loop]:
+        if limit is not None and not draft.waits_until(state.since + limit):
+            cause = f"after {limit:g} s; raise or remove spec.runPolicy.afterLoopSeconds"
+            _fail(
+                draft,
+                reasons.SCRIPT_TIMED_OUT,
+                f"the script was stopped on {name_workers(running)} {cause}",
+            )
+        elif requested_suspension(draft) and not draft.waits_until(state.since + _EVENT_DELAY_SECONDS):
+            _suspend(draft, name_workers(running))
+    check_deadline(draft)
+    if draft.finished:
+        for member in awaited:
+            draft.stop(
+                draft.replicas[id_of(member)],
+                "the job no longer waits for this worker's code after the training loop",
+            )
+
+
+def _suspend(draft: PlanBuilder, workers: str) -> None:
+    """Suspend the job if resuming it would only rerun the scripts, without further training."""
+    progress = draft.status.progress
+    wanted = requested_suspension(draft)
+    completed = progress is not None and progress.reason == reasons.COMPLETED
+    if completed and can_restart(draft) and _script_wait(draft).failure is None:
+        # The workers were told to exit when training ended, so their grace period counts from then.
+        draft.update(phase="Suspended", halt=wanted, halted_at=_script_wait(draft).since, scripts=None)
+        draft.clear_members()
+        message = f"the script is stopped on {workers}, and runs again when the job resumes; {_RESULTS_KEPT}"
+        draft.emit_event("Warning", reasons.SUSPENDED, f"the job is suspended: {message}")
+    elif wanted == "Stopped" or draft.observed.evicted:
+        cause = "the user stopped the job" if wanted == "Stopped" else draft.observed.held
+        _fail(
+            draft,
+            reasons.SCRIPT_INTERRUPTED,
+            f"the script was stopped on {workers} after its training loop: {cause}",
+        )
+    elif not draft.status.suspend_refused:
+        draft.update(suspend_refused=True)
+        draft.emit_event(
+            "Warning",
+            reasons.SUSPEND_REFUSED,
+            "the job is not suspended, because it could not be resumed afterwards; the script continues on "
+            f"{workers}",
+        )
+
+
+def _has_final_status(draft: PlanBuilder) -> bool:
+    """Whether the aggregator has responded since the last script exited, which may have sent a warning."""
+    if draft.aggregator is None:
+        return True
+    since = _script_wait(draft).closing_since
+    if since is None:
+        since = draft.now
+        _update_script_wait(draft, closing_since=since)
+        bump_generation(draft)
+    send_desired(draft)
+    return draft.desired_applied or not draft.waits_until(since + EXIT_GRACE_SECONDS)
+
+
+def _finish(draft: PlanBuilder) -> None:
+    state = _script_wait(draft)
+    progress = draft.status.progress
+    remaining = draft.status.members
+    assert progress is not None
+    remarks = _report_not_awaited(draft, [member for member in remaining if not member.candidate])
+    failure = state.failure
+    if state.empty_loop and state.one_succeeded:
+        # A worker that joined too late for a step has no `loss` to print. That must not fail the job.
+        fact = f"the script failed after its training loop on {state.empty_loop.strip()}"
+        remarks.append(
+            Remark(
+                reasons.SCRIPT_FAILED_ON_IDLE_WORKER,
+                fact,
+                "make the script work even if its training loop runs no step",
+            )
+        )
+    elif state.empty_loop:
+        failure = failure or (
+            reasons.SCRIPT_FAILED,
+            f"the script failed after its training loop on {state.empty_loop}",
+        )
+    draft.update(remarks=(*draft.status.remarks, *remarks))
+    if failure is not None:
+        _fail(draft, *failure)
+    else:
+        summary = (
+            progress.message or f"trained for {progress.iteration} iterations on {progress.examples} examples"
+        )
+        draft.succeed(progress.reason or reasons.COMPLETED, "; ".join([summary, *(r.fact for r in remarks)]))
+    _kill_remaining(draft)
+
+
+def _kill_remaining(draft: PlanBuilder) -> None:
+    """Kill the remaining workers: on SIGTERM they would leave the loop and save non-final parameters.
+
+    A pod that the aggregator has reached has the final ones, and gets more time so that its log is kept.
+    """
+    deletes = draft.spec.run_policy.clean_pod_policy != "None"
+    for replica in draft.running_replicas("worker"):
+        if not draft.observed.pods or (deletes and (replica.id.rank, replica.id.attempt) in draft.lost):
+            draft.stop(
+                replica,
+                "the job does not wait for this worker's code after the training loop",
+                grace_seconds=0.0,
+            )
+
+
+def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list[Remark]:
+    """Report the workers that the job did not wait for."""
+    if not members:
+        return []
+    first = draft.replicas.get(id_of(members[0]))
+    how = "was still starting, computing a late gradient, or frozen"
+    if first is not None and first.phase == "Exited":
+        cause = killed_by(first.exit_code) or f"exit code {first.exit_code}"
+        how = f"had exited ({cause})"
+    fact = (
+        "the job did not wait for the code after the training loop on "
+        f"{name_workers([m.rank for m in members])} (worker {members[0].rank} {how})"
+    )
+    remedy = (
+        "do not rely on one particular worker to save a result; `backupsync get-model` fetches the final "
+        "model"
+    )
+    return [Remark(reasons.SCRIPT_NOT_AWAITED, fact, remedy)]
+
+
+def _fail(draft: PlanBuilder, reason: reasons.Reason, message: str) -> None:
+    """Fail the job with the first failure, if there was one. The cause comes last, as in a traceback."""
+    reason, message = _script_wait(draft).failure or (reason, message)
+    draft.fail(reason, f"{_RESULTS_KEPT}, but {message}")

@@ -1,0 +1,265 @@
+"""Suspending a job, by its spec, a queue or Ctrl-C, and resuming it from the checkpoint.
+
+A suspension that has started always completes, because the aggregator has already released its workers.
+"""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.control_api import AggregatorStatus
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.job.completion import drain, release_chief, remove_exited
+from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
+from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
+from backupsync.lifecycle.roles.chief import allocate_chief
+from backupsync.lifecycle.state.backoff import map_histories, reset_backoff
+from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
+from backupsync.lifecycle.types import JobStatus
+from backupsync.lifecycle.types.status import Halt
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.termination_message import SAVE_FAILED
+
+SUSPEND_REFUSED: Final = (
+    "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
+    "checkpoints with the aggregator's pod. To stop the job, delete it; to make the next one suspendable, "
+    "set spec.checkpoint.storage"
+)
+
+
+def requested_suspension(draft: PlanBuilder) -> Halt:
+    """Return why the job should not run: "Stopped", "Suspended", or "" if it should run."""
+    if draft.observed.stop_requested:
+        return "Stopped"
+    return "Suspended" if draft.spec.run_policy.suspend or queued(draft) else ""
+
+
+def queued(draft: PlanBuilder) -> bool:
+    """Whether only a queue holds the job back. One without durable checkpoints runs until evicted."""
+    held = bool(draft.observed.held) and not draft.spec.run_policy.suspend
+    suspending = draft.status.phase == "Suspended" or draft.status.halting_since is not None
+    return held and (draft.observed.evicted or suspending or can_restart(draft))
+
+
+def suspend_if_requested(draft: PlanBuilder) -> bool:
+    """Suspend the job or keep it suspended, if requested. Return whether the job must not run."""
+    wanted = _allowed_suspension(draft, requested_suspension(draft))
+    status = draft.status
+    if wanted and wanted != status.halt:
+        draft.update(halt=wanted)
+    if status.phase != "Suspended":
+        if status.halting_since is None and wanted:
+            _start_suspending(draft)
+        if draft.status.halting_since is not None:
+            draft.kind.suspension.wait(draft, draft.status.halting_since)
+    if draft.status.phase != "Suspended":
+        return draft.status.halting_since is not None
+    if wanted:
+        _stay_suspended(draft)
+    return bool(wanted)
+
+
+def _allowed_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
+    """Refuse a suspension from which the job could not resume. An explicit stop is always honoured."""
+    in_progress = draft.status.halting_since is not None or draft.status.phase == "Suspended"
+    allowed = draft.kind.suspension.allowed(draft) or draft.observed.evicted
+    refused = wanted == "Suspended" and not in_progress and not allowed
+    if refused and not draft.status.suspend_refused:
+        draft.emit_event("Warning", reasons.SUSPEND_REFUSED, why_refused(draft))
+    draft.update(suspend_refused=refused)
+    if refused:
+        draft.note(why_refused(draft))
+    return "" if refused else wanted
+
+
+def why_refused(draft: PlanBuilder) -> str:
+    """Return why the job is not suspended although its spec requests it."""
+    if losing := draft.observed.losing:
+        return f"spec.runPolicy.suspend is true, but training continues: {losing}"
+    return SUSPEND_REFUSED.replace("aggregator", draft.kind.checkpoint_owner)
+
+
+def resume(draft: PlanBuilder) -> None:
+    """Resume a suspended job with a new epoch, new worker attempts and reset crash counts."""
+    if draft.status.phase != "Suspended":
+        return
+    message = "training resumes from the latest checkpoint"
+    # A job that was restored without its volume must not start over: the backup may hold its checkpoints.
+    unrestored = draft.status.restored_as and draft.observed.losing
+    if draft.status.halt == "Suspended" and not can_restart(draft) and not unrestored:
+        message = _discard_progress(draft)
+    elif not check_resumable(draft):
+        return
+    if draft.status.chief is not None:
+        allocate_chief(draft)
+    end_suspension(draft)
+    if draft.status.start_time is not None:
+        draft.emit_event("Normal", reasons.RESUMED, message)
+
+
+def end_suspension(draft: PlanBuilder) -> None:
+    """Mark the job as Pending, with a new epoch and without any backoff."""
+    if draft.status.aggregator.attempt:
+        allocate_epoch(draft)
+    draft.status = map_histories(draft.status, reset_backoff)
+    draft.update(phase="Pending", halt="", halted_at=None)
+
+
+def reopen(status: JobStatus) -> JobStatus:
+    """Return a finished job's status as if it had been stopped, so that the next plan resumes it."""
+    return structs.replace(
+        status,
+        phase="Suspended",
+        halt="Stopped",
+        members=(),
+        conditions=tuple(c for c in status.conditions if c.type not in ("Succeeded", "Failed")),
+        completion_time=None,
+        scripts=None,
+        remarks=(),
+    )
+
+
+def _discard_progress(draft: PlanBuilder) -> str:
+    """Discard unsaved progress. Kueue suspends jobs at will, and users expect a restart as with a Job."""
+    lost_iterations = draft.iteration
+    chief = draft.status.chief
+    draft.update_aggregator(iteration=0)
+    draft.update(progress=None)
+    if chief is not None:
+        draft.update(chief=structs.replace(chief, iteration=0))
+    why = (
+        draft.observed.losing
+        or f"the {lost_iterations} iterations completed before the suspension were not kept"
+    )
+    return f"training restarts from the beginning: {why}"
+
+
+def _start_suspending(draft: PlanBuilder) -> None:
+    if draft.status.start_time is None:
+        draft.note("the job has not been started")
+        if queued(draft):
+            _set_suspended(draft)
+            draft.emit_event(
+                "Normal", reasons.QUEUED, f"the job is waiting in the queue: {draft.observed.held}"
+            )
+        else:
+            finish_suspending(draft, "it had not been started")
+        return
+    draft.update(halting_since=draft.now)
+    if queued(draft):
+        why = draft.observed.held
+    elif draft.status.halt == "Stopped":
+        why = "the user stopped the job"
+    else:
+        why = "spec.runPolicy.suspend is true"
+    draft.kind.suspension.announce(draft, why)
+
+
+def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
+    if can_restart(draft):
+        draft.emit_event(
+            "Normal", reasons.SUSPENDING, f"{why}; waiting for the {draft.kind.checkpoint_owner}'s checkpoint"
+        )
+    else:
+        message = "its checkpoints are not durable, so training will restart from the beginning"
+        draft.emit_event("Warning", reasons.SUSPENDING, f"{why}: {message}")
+
+
+def request_suspension(draft: PlanBuilder) -> None:
+    """Ask the aggregator to suspend, or to stop if the user has stopped the job."""
+    stopped = draft.status.halt == "Stopped"
+    request_shutdown(draft, suspend=not stopped, stop=stopped)
+
+
+def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
+    request_suspension(draft)
+    agg = draft.last_aggregator_status
+    until = since + draft.spec.run_policy.suspend_grace_seconds
+    runs = draft.aggregator_id in {replica.id for replica in draft.running_replicas("aggregator")}
+    if agg is not None and agg.phase == "Suspended":
+        lost_iterations = agg.iteration - (agg.checkpoint_iteration or 0)
+        finish_suspending(draft, _describe_checkpoint(agg, lost_iterations), lossless=not lost_iterations)
+    elif not draft.has_responded:
+        finish_suspending(draft, "the aggregator had not started")
+    elif not runs:
+        finish_suspending(draft, "the aggregator had already exited; its latest checkpoint remains valid")
+    elif not draft.waits_until(until):
+        message = (
+            "no checkpoint was written within spec.runPolicy.suspendGraceSeconds; the previous checkpoint "
+            "remains valid"
+        )
+        finish_suspending(draft, message)
+    else:
+        draft.note("waiting for the aggregator's checkpoint before stopping any replica")
+        send_desired(draft)
+
+
+def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
+    """Finish the suspension once the chief has exited and the aggregator has dismissed the workers."""
+    request_suspension(draft)
+    until = since + draft.spec.run_policy.suspend_grace_seconds
+    release_chief(draft, since, "the job is being suspended")
+    saving = draft.running_replicas("chief")
+    replica = draft.chief_replica
+    aggregator_trains = draft.aggregator is not None and draft.aggregator.phase in (
+        "Joining",
+        "Training",
+        "Evaluating",
+    )
+    if saving or (aggregator_trains and not draft.desired_applied and draft.waits_until(until)):
+        draft.note("waiting for the chief's checkpoint before stopping the other replicas")
+        send_desired(draft)
+    elif not draft.status.begun:
+        finish_suspending(draft, "training had not started")
+    elif replica is not None and SAVE_FAILED in replica.message:
+        failure = replica.message[replica.message.index(SAVE_FAILED) :].splitlines()[0]
+        message = f"it had reached iteration {draft.iteration}, but {failure}"
+        finish_suspending(draft, message, lossless=False)
+    elif draft.now >= until and (replica is None or replica.exit_code != Exit.RESTART):
+        message = (
+            "the chief did not save and exit within spec.runPolicy.suspendGraceSeconds; the script's "
+            "previous checkpoint remains valid"
+        )
+        finish_suspending(draft, message, lossless=False)
+    else:
+        message = (
+            f"it had reached iteration {draft.iteration}, and resumes from the script's latest checkpoint"
+        )
+        finish_suspending(draft, message)
+
+
+def _describe_checkpoint(agg: AggregatorStatus, lost_iterations: int) -> str:
+    at = agg.checkpoint_iteration
+    newest = "no checkpoint was written" if at is None else f"it has a checkpoint at iteration {at}"
+    return (
+        f"{newest}; the last {lost_iterations} iterations are lost: {agg.message}"
+        if lost_iterations
+        else newest
+    )
+
+
+def _set_suspended(draft: PlanBuilder) -> None:
+    draft.update(phase="Suspended", halting_since=None, halted_at=draft.now)
+    draft.clear_members()
+
+
+def finish_suspending(draft: PlanBuilder, how: str, *, lossless: bool = True) -> None:
+    """Mark the job as Suspended. `how` says what it resumes from."""
+    _set_suspended(draft)
+    draft.emit_event("Normal" if lossless else "Warning", reasons.SUSPENDED, f"the job is suspended: {how}")
+
+
+def _stay_suspended(draft: PlanBuilder) -> None:
+    draft.note("the job is suspended, so no replica is started")
+    since = draft.now if draft.status.halted_at is None else draft.status.halted_at
+    drain(draft, since=since, dismissed=draft.dismissed, reason="the job is suspended")
+    if draft.observed.pods:
+        remove_exited(draft, "a suspended job keeps no pods")
+
+
+_WAITING: Final = "waiting for the {}'s checkpoint before suspending the job"
+AGGREGATOR_SAVES: Final = SuspensionSteps(
+    _announce_checkpoint, _wait_for_aggregator, _WAITING.format("aggregator"), can_restart
+)
+CHIEF_SAVES: Final = SuspensionSteps(
+    _announce_checkpoint, _wait_for_chief, _WAITING.format("chief"), can_restart
+)

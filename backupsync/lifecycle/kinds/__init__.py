@@ -1,0 +1,1 @@
+"""The kinds of job, which put the steps of the other layers in order."""

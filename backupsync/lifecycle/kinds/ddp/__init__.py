@@ -1,0 +1,1 @@
+"""The steps that end, suspend or restart a DDP job."""

@@ -1,0 +1,113 @@
+"""Warns when the script of a DDP job was told to stop, and failed or was killed before it could exit."""
+
+from typing import Final, NamedTuple
+
+from backupsync import reasons
+from backupsync.lifecycle.job.suspension import requested_suspension
+from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.roles.ddp.supervisors import attempt_id, latest_attempts
+from backupsync.lifecycle.roles.ddp.workers import update_group
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import Exit, ExitKind
+from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, parse_rank_failure
+
+STEPS_MAY_BE_LOST: Final = "the steps since the script's latest checkpoint may be lost"
+_KILLED: Final = Exit.OUT_OF_MEMORY
+"""The exit code after any SIGKILL."""
+_UNKNOWN_EXIT: Final = "ContainerStatusUnknown"
+"""With this reason, the kubelet also reports SIGKILL for a container that has never run."""
+_CORRECT_THE_ERROR: Final = "correct that error before the job is stopped again"
+_MORE_TIME: Final = (
+    "if the save needs longer than spec.runPolicy.suspendGraceSeconds ({:g}), raise that field, or make the "
+    "save faster"
+)
+
+
+class _FailedSave(NamedTuple):
+    attempt: int
+    cause: str
+    remedy: str
+    is_consequence: bool = False
+    """A rank has only lost its connection, so another worker may yet report why."""
+
+
+def report_failed_saves(draft: PlanBuilder) -> None:
+    """Warn once for each attempt of the workers whose stop did not end well."""
+    if draft.status.phase == "Succeeded":
+        return
+    failed_saves = filter(None, (_find_failed_save(draft, worker) for worker in latest_attempts(draft)))
+    for failed in sorted(failed_saves, key=lambda failed: (failed.attempt, failed.is_consequence)):
+        _report(draft, failed)
+
+
+def report_overdue_save(draft: PlanBuilder, attempt: int) -> None:
+    """Warn that workers have outlasted their grace period, in case their exits were not observed."""
+    cause = "the workers had not exited at the end of their grace period, when they are killed"
+    _report(draft, _FailedSave(attempt, cause, _more_time(draft)))
+
+
+def expect_no_save(draft: PlanBuilder) -> None:
+    """Record that the current workers have crashed or hung, so that nothing is said about their save."""
+    update_group(draft, unsaved_attempt=draft.history(0).attempts, awaits_save_error=False)
+
+
+def forget_failed_save(draft: PlanBuilder) -> None:
+    """Remove the warning from the status."""
+    draft.update(remarks=tuple(r for r in draft.status.remarks if r.reason != reasons.SAVE_FAILED))
+
+
+def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None:
+    attempt = worker.id.attempt
+    who = name_of(worker.id)
+    _, has_failed, error = worker.message.partition(f"{SAVE_FAILED}: ")
+    if has_failed and worker.phase == "Exited":
+        cause = error.partition("\n")[0]
+        return _FailedSave(attempt, cause, _CORRECT_THE_ERROR, is_consequence=cause.endswith(LOST_PEER))
+    if not _should_have_saved(draft, worker):
+        return None
+    if worker.phase != "Exited":
+        if not worker.node_lost or worker.phase == "Pending":
+            return None
+        cause = f"node {worker.node} became unreachable before {who} had exited"
+        return _FailedSave(attempt, cause, "save more often, or make the save faster")
+    if (failure := parse_rank_failure(worker.message)) is not None:
+        cause = f"rank {failure.rank} {LOST_PEER if failure.lost_a_peer else failure.cause}"
+        return _FailedSave(attempt, cause, _CORRECT_THE_ERROR, is_consequence=failure.lost_a_peer)
+    if worker.exit is ExitKind.OUT_OF_MEMORY or worker.reason == "OOMKilled":
+        cause = f"{who} ran out of memory while it stopped"
+        return _FailedSave(attempt, cause, "give the workers enough memory for a save")
+    if worker.exit_code == _KILLED and worker.reason != _UNKNOWN_EXIT:
+        return _FailedSave(attempt, f"{who} was killed before its script had exited", _more_time(draft))
+    return None
+
+
+def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
+    """Whether a worker was told to stop, in a job that relies on a save then."""
+    if not draft.status.begun or not saves_on_sigterm(draft.spec, draft.status):
+        return False
+    is_current = worker.id in map(attempt_id, draft.status.members)
+    if is_current and worker.id.rank in draft.status.group.finished:
+        return False
+    is_suspending = draft.status.halting_since is not None or bool(requested_suspension(draft))
+    return worker.stopping or bool(worker.disruption) or (is_current and is_suspending)
+
+
+def _more_time(draft: PlanBuilder) -> str:
+    return _MORE_TIME.format(draft.spec.run_policy.suspend_grace_seconds)
+
+
+def _report(draft: PlanBuilder, failed: _FailedSave) -> None:
+    group = draft.status.group
+    is_known = failed.attempt <= group.unsaved_attempt
+    gives_cause = failed.attempt == group.unsaved_attempt and not failed.is_consequence
+    if is_known and not (gives_cause and group.awaits_save_error):
+        return
+    update_group(draft, unsaved_attempt=failed.attempt, awaits_save_error=failed.is_consequence)
+    fact = f"{SAVE_FAILED} when it was stopped at iteration {draft.iteration}: {failed.cause}"
+    remark = Remark(reasons.SAVE_FAILED, f"{fact.removesuffix('.')}; {STEPS_MAY_BE_LOST}", failed.remedy)
+    forget_failed_save(draft)
+    draft.update(remarks=(*draft.status.remarks, remark))
+    draft.emit_event("Warning", remark.reason, remark.message)

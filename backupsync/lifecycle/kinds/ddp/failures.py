@@ -1,0 +1,358 @@
+"""How a DDP job's workers end: success, a hang, or the failure that came first and caused the others."""
+
+import math
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from backupsync import reasons
+from backupsync.control_api import JobOutcome
+from backupsync.formatting import format_ranks
+from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
+from backupsync.lifecycle.kinds.ddp.in_place import unanswering_workers, waits_in_old_pod
+from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
+from backupsync.lifecycle.roles.ddp import hangs
+from backupsync.lifecycle.roles.ddp.pods import can_stay
+from backupsync.lifecycle.roles.ddp.supervisors import attempt_id, current_attempts, relaying_aggregator
+from backupsync.lifecycle.roles.ddp.workers import (
+    describe_restart_limit,
+    has_trained,
+    restart_workers,
+    update_group,
+    why_no_restart,
+)
+from backupsync.lifecycle.roles.gpus import has_unusable_gpu, record_unusable_gpu
+from backupsync.lifecycle.roles.recovery import failures
+from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
+from backupsync.lifecycle.roles.recovery.start_failures import describe_possible_edit
+from backupsync.lifecycle.state.backoff import FailureKind
+from backupsync.lifecycle.state.descriptions import (
+    SMALLER_SCRIPT_BATCH,
+    describe_exit,
+    name_of,
+    on_node,
+)
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.runtime.exit_codes import Exit, ExitKind
+from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, parse_rank_failure
+from backupsync.status_fields import Hang
+
+SETTLE_SECONDS: Final = 10.0
+"""How long to wait for the other workers after a rank fails. The first to fail may not exit first."""
+CAUSE_SECONDS: Final = 45.0
+"""How long to wait while every failure so far is a lost connection, so that the cause has yet to show. torch
+gives a worker's other ranks 30 s to exit."""
+_LOST_CONNECTION: Final = 2
+"""The value of `_Failure.consequence` that is least likely to be the cause, as in `RankFailure.order`."""
+_OVER_REQUEST: Final = ("has larger consumption of", "exceeds its request")
+"""How versions of the kubelet say that a pod that they evict for node pressure used more than its request."""
+
+
+class _Failure(NamedTuple):
+    worker: ReplicaId | None
+    """The worker at fault, if it is known."""
+    message: str
+    kind: FailureKind = "loss"
+    reason: reasons.Reason = reasons.DDP_WORKER_LOST
+    consequence: int = 0
+    """0 for a cause, 1 for a timeout, and 2 for a lost connection, which a timeout causes in turn."""
+    time: float = 0.0
+    """When a rank failed; 0 for a failure of the worker itself, which no other worker can have caused."""
+    rank: RankFailure | None = None
+    hung: bool = False
+    counts: bool = True
+    """False for an interruption, which neither the script nor its pod has caused."""
+    silent: tuple[int, ...] = ()
+    """The workers whose supervisors do not answer."""
+
+
+def check_success(draft: PlanBuilder) -> JobOutcome | None:
+    """Record which workers have exited with 0, and return the outcome once all of them have."""
+    members = draft.status.members
+    has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
+    replicas = current_attempts(draft).values() if has_started else ()
+    succeeded = set(draft.status.group.succeeded)
+    succeeded.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
+    succeeded.update(_lost_after_finishing(draft))
+    update_group(draft, succeeded=tuple(sorted(succeeded)))
+    if members and len(succeeded) == len(members):
+        return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
+    return None
+
+
+def _has_succeeded(replica: Replica) -> bool:
+    """A pod that is stopped also exits with 0, and the termination message that says so may be lost."""
+    was_stopped = bool(replica.pod) and (replica.stopping or replica.exit is ExitKind.DISRUPTED)
+    return replica.exit_code == Exit.SUCCESS and not was_stopped
+
+
+def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
+    """Record whose script has finished, and yield those of them that cannot report an exit code any more."""
+    running = {member.rank: member for _, member in hangs.running_workers(draft)}
+    finished = set(draft.status.group.finished)
+    finished.update(rank for rank, member in running.items() if member.finished)
+    update_group(draft, finished=tuple(sorted(finished)))
+    attempts = current_attempts(draft)
+    for member in draft.status.members:
+        if member.rank not in finished:
+            continue
+        replica = attempts.get(member.rank)
+        silent_seconds = running[member.rank].silent_seconds if member.rank in running else None
+        if replica is None:
+            lost = True
+        elif replica.phase == "Exited":
+            has_failed = (
+                replica.exit_code == Exit.RESTART
+                or parse_rank_failure(replica.message) is not None
+                or replica.exit is ExitKind.OUT_OF_MEMORY
+            )
+            lost = not has_failed
+        elif silent_seconds:
+            lost = hangs.has_lasted(draft, silent_seconds, hangs.silence_limit(draft))
+        else:
+            lost = replica.node_lost
+        if lost:
+            yield member.rank
+
+
+def check_failures(draft: PlanBuilder) -> JobOutcome | None:
+    """After a failure, restart all workers, or else return the outcome with which the job fails."""
+    first = min(_failures(draft), key=lambda failure: (failure.consequence, failure.time), default=None)
+    first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
+    # Only the failure of a rank has a time, and may have been caused by another worker.
+    if first is None or (first.time and _awaits_other_workers(draft, first)):
+        return None
+    first = _with_possible_edit(draft, first)
+    replica = None
+    if first.worker is not None:
+        failures.count(draft, first.worker, first.kind)
+        # Keep only the totals; the group has the backoff.
+        draft.update_history(first.worker.rank, crashes=0, crash_node="", losses=0)
+        replica = current_attempts(draft).get(first.worker.rank)
+    if replica is not None and has_unusable_gpu(replica):
+        record_unusable_gpu(draft, replica)
+    if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
+        expect_no_save(draft)
+    failing_node = ""
+    if first.kind == "crash" and replica is not None:
+        failing_node = replica.node if _follows_crash_in_other_pod(draft, replica) else ""
+        record_crash(draft, draft.status.members[replica.id.rank], replica)
+    outcome = _outcome(draft, first, replica)
+    if outcome is None:
+        _restart(draft, first, failing_node)
+    return outcome
+
+
+def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the job's previous crash was on the same node, but in another pod."""
+    previous = next(iter(draft.status.crash_nodes), None)
+    if previous is None or previous.node != replica.node or not previous.crashes:
+        return False
+    member = draft.status.members[replica.id.rank]
+    return previous.rank != member.rank or previous.attempt < member.id.attempt
+
+
+def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
+    """Restart in the pods that have survived, unless the last such restart has brought no iteration."""
+    group = draft.status.group
+    attempts = current_attempts(draft)
+    silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
+    silent.update(failure.silent)
+    all_pods_run = not silent and all(can_stay(draft, member) for member in draft.status.members)
+    was_useless = group.started_at is not None and all_pods_run and not has_trained(draft)
+    culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
+    standstill = hangs.standstill_of(draft)
+    stopped_at = group.exited_at or draft.now
+    if standstill is not None:
+        stopped_at = min(stopped_at, draft.now - standstill.seconds)
+    restart_workers(
+        draft,
+        failure.message,
+        counts=failure.counts,
+        leaving=silent,
+        keeps_pods=not was_useless,
+        # Kubernetes keeps scheduling pods on a dead node until it notices.
+        avoid=tuple(filter(None, (attempts[rank].node for rank in sorted(silent)))),
+        stopped_at=stopped_at,
+    )
+    update_group(draft, follows_hang=failure.hung, abandoned=tuple(sorted(silent)))
+    if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
+        update_group(draft, failed_first=culprit)
+    failed_twice = culprit if culprit == group.failed_first else None
+    move_during_restart(draft, failed_twice, failing_node)
+
+
+def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
+    """Return why ranks that were told to start inside their pods will not train, although none has failed."""
+    group = draft.status.group
+    if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
+        return None
+    if unanswering := unanswering_workers(draft):
+        worker = attempt_id(unanswering[0])
+        message = f"{_describe_worker(draft, worker)} does not answer"
+        return _Failure(worker, message, hung=True, counts=False, silent=tuple(m.rank for m in unanswering))
+    if not draft.status.begun or relaying_aggregator(draft) is None:
+        return None
+    limit = draft.spec.run_policy.pending_deadline_seconds
+    # The script may only be evaluating for a long time, so this must not fail the job.
+    if why_no_restart(draft, counts=False) or draft.waits_until(group.started_at + limit):
+        return None
+    message = (
+        f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "
+        "their restart inside the pods"
+    )
+    return _Failure(None, message, hung=True, counts=False)
+
+
+def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
+    pod = draft.replicas.get(draft.status.members[worker.rank].id)
+    return name_of(worker) + on_node("" if pod is None else pod.node)
+
+
+def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
+    """Add the likely cause if a script that has trained before fails to do so after a restart."""
+    has_not_trained_again = draft.status.begun and draft.iteration <= draft.status.group.iteration
+    if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
+        return failure
+    first_line, newline, rest = failure.message.partition("\n")
+    return failure._replace(message=f"{first_line} ({describe_possible_edit(draft)}){newline}{rest}")
+
+
+def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
+    """Return a hang that has lasted too long, although no rank has failed yet."""
+    if hangs.silence_needs_restart(draft):
+        return _Failure(
+            min(hangs.silent_workers(draft)), hangs.describe_silence(draft), hung=True, counts=False
+        )
+    hang = hangs.standstill_of(draft)
+    limit = draft.spec.run_policy.hang_timeout_seconds
+    if hang is None or limit is None or not hangs.has_lasted(draft, hang.seconds, limit):
+        return None
+    return _hang_failure(draft, hang, f"spec.runPolicy.hangTimeoutSeconds ({limit:g}) had passed")
+
+
+def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
+    worker = next((attempt_id(m) for m in draft.status.members if m.rank in hang.workers), None)
+    who = "" if worker is None else f" for {_describe_worker(draft, worker)}"
+    message = f"training waited{who} until {until}: {hang.message}"
+    if hang.cause == "Silent":
+        return _Failure(worker, message, hung=True, counts=False)
+    return _Failure(worker, message, "crash", reasons.RANK_HUNG, hung=True)
+
+
+def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
+    """Replace the failure of a rank that was only waiting with that of the rank that it waited for."""
+    rank_failure = first.rank
+    if rank_failure is None:
+        return first
+    hang = hangs.standstill_of(draft)
+    if hang is not None and hang.workers:
+        # A connection can also break while a healthy rank evaluates.
+        gone = rank_failure.lost_a_peer and hang.cause in ("Exited", "OutOfData", "Silent")
+        if rank_failure.timed_out or rank_failure.aborted_outside_python or gone:
+            until = "the process group timed out" if rank_failure.timed_out else "a waiting rank failed"
+            cause = _hang_failure(draft, hang, until)
+            return cause._replace(
+                message=f"{cause.message}\nAs a result, rank {rank_failure.rank} {rank_failure.cause}"
+            )
+    if not first.consequence:
+        return first
+    what = "timed out while it waited for" if rank_failure.timed_out else "lost its connection to"
+    running = [rank for rank, worker in current_attempts(draft).items() if worker.phase != "Exited"]
+    parts = [f"rank {rank_failure.rank} {what} another rank"]
+    if hang is not None:
+        parts.append(hang.message)
+    if running:
+        parts.append(f"workers that were still running: {format_ranks(running)}")
+    if draft.status.group.succeeded:
+        parts.append(f"workers that had already finished: {format_ranks(draft.status.group.succeeded)}")
+    parts.append(rank_failure.describe())
+    return first._replace(worker=None, message="; ".join(filter(None, parts)))
+
+
+def _awaits_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
+    since = draft.status.group.exited_at or draft.now
+    update_group(draft, exited_at=since)
+    until = since + (CAUSE_SECONDS if first.consequence == _LOST_CONNECTION else SETTLE_SECONDS)
+    running = [worker for worker in current_attempts(draft).values() if worker.phase != "Exited"]
+    # A node that is not ready either recovers, or is soon declared lost and is then the cause.
+    waits = any(not r.node_ready or draft.waits_until(until) for r in running)
+    if waits:
+        draft.note("a rank has failed; waiting for the other workers, to find out which failed first")
+    return waits
+
+
+def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> JobOutcome | None:
+    """Return how the job fails, or None if the workers can be restarted."""
+    resumes = draft.spec.program.resumes
+    begun = draft.status.begun
+    permanent = replica is not None and replica.exit is ExitKind.PERMANENT
+    in_script = failure.reason in (reasons.SCRIPT_FAILED, reasons.RANK_HUNG)
+    if permanent or (in_script and not (resumes and begun)):
+        return JobOutcome("Failed", failure.reason, failure.message)
+    limit_message = describe_restart_limit(draft, counts=failure.counts)
+    loses_nothing = not begun and replica is not None and _never_ran(replica)
+    why = limit_message if loses_nothing else why_no_restart(draft, counts=failure.counts)
+    if not why:
+        return None
+    reason = reasons.BACKOFF_LIMIT_EXCEEDED if why == limit_message else failure.reason
+    first_line, newline, rest = failure.message.partition("\n")
+    return JobOutcome(
+        "Failed", reason, f"{first_line}; the workers are not restarted, because {why}{newline}{rest}"
+    )
+
+
+def _never_ran(replica: Replica) -> bool:
+    """Whether the worker failed before its script started, so that a restart loses nothing."""
+    return has_unusable_gpu(replica) or (replica.phase != "Running" and replica.exit_code is None)
+
+
+def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
+    attempts = current_attempts(draft)
+    for member in draft.status.members:
+        if not member.seen or member.rank in draft.status.group.succeeded or waits_in_old_pod(draft, member):
+            continue
+        worker = attempt_id(member)
+        who = name_of(worker)
+        replica = attempts.get(member.rank)
+        if replica is None:
+            yield _Failure(worker, f"{who} disappeared: it was deleted, or its node was lost", counts=False)
+        elif replica.phase != "Exited" and replica.node_lost:
+            yield _Failure(worker, f"{who} is on node {replica.node}, which is unreachable", counts=False)
+        elif replica.phase != "Exited" and member.rank in draft.status.group.finished:
+            continue
+        elif replica.stopping or replica.exit is ExitKind.DISRUPTED:
+            cause, kind = failures.describe_disruption(replica)
+            message = f"{who}{on_node(replica.node)} was terminated externally ({cause})"
+            yield _Failure(worker, message, kind, counts=_was_evicted_for_its_usage(replica))
+        elif replica.phase == "Exited":
+            yield _exit_failure(replica)
+
+
+def _was_evicted_for_its_usage(replica: Replica) -> bool:
+    return replica.disruption == "Evicted" and any(words in replica.message for words in _OVER_REQUEST)
+
+
+def _exit_failure(replica: Replica) -> _Failure:
+    worker = replica.id
+    who = name_of(worker) + on_node(replica.node)
+    code = replica.exit_code
+    if (rank_failure := parse_rank_failure(replica.message)) is not None:
+        memory = ", which ran out of memory" if replica.reason == "OOMKilled" else ""
+        message = f"the first failure was on {who}{memory}: {rank_failure.describe()}"
+        consequence, time = rank_failure.order()
+        return _Failure(worker, message, "crash", reasons.SCRIPT_FAILED, consequence, time, rank_failure)
+    if code == Exit.UNAVAILABLE:
+        return _Failure(
+            worker, f"{who} failed: {describe_exit(replica)}", consequence=_LOST_CONNECTION, time=math.inf
+        )
+    if replica.exit is ExitKind.ASKED and STOPPED_WITH_OTHERS in replica.message:
+        return _Failure(
+            worker, f"{who} {STOPPED_WITH_OTHERS}", consequence=_LOST_CONNECTION, time=math.inf, counts=False
+        )
+    if replica.exit is ExitKind.ASKED:
+        return _Failure(worker, f"{who} was terminated externally (SIGTERM)", counts=False)
+    reason = (
+        failures.permanent_reason(replica) if replica.exit is ExitKind.PERMANENT else reasons.DDP_WORKER_LOST
+    )
+    return _Failure(worker, f"{who} failed: {describe_exit(replica, SMALLER_SCRIPT_BATCH)}", "crash", reason)

@@ -1,0 +1,149 @@
+"""Ending or suspending a DDP job. The planner stops the workers, and then has the trace completed."""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.control_api import JobOutcome
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.job.completion import DRAIN_SECONDS, POD_DRAIN_SECONDS, clean_up
+from backupsync.lifecycle.job.conditions import forward_warnings
+from backupsync.lifecycle.job.suspension import (
+    end_suspension,
+    finish_suspending,
+    request_suspension,
+)
+from backupsync.lifecycle.kinds.ddp.failed_saves import (
+    STEPS_MAY_BE_LOST,
+    forget_failed_save,
+    report_overdue_save,
+)
+from backupsync.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
+from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.lifecycle.roles.ddp.workers import update_group
+from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
+from backupsync.lifecycle.types import Stop
+
+
+def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
+    """Return the outcome of an earlier plan, if the job is only waiting for its aggregator."""
+    desired = draft.status.desired
+    return desired.outcome if desired is not None and draft.status.active else None
+
+
+def finish(draft: PlanBuilder, outcome: JobOutcome) -> None:
+    """Finish the job once the aggregator has reported its last iterations and warnings."""
+    report_outcome(draft, outcome)
+    if _awaits_aggregator(draft, outcome.phase):
+        return
+    agg = draft.last_aggregator_status
+    if draft.observed.pods and agg is not None:
+        forward_warnings(draft, structs.replace(agg, phase="Training"))  # no summary will show them
+    if outcome.phase == "Succeeded":
+        draft.succeed(outcome.reason, f"{outcome.message} after {draft.iteration} iterations")
+    else:
+        draft.fail(outcome.reason, outcome.message)
+
+
+def _awaits_aggregator(draft: PlanBuilder, phase: str) -> bool:
+    agg = draft.last_aggregator_status
+    if not draft.is_running(draft.aggregator_id) or (agg is not None and agg.phase == phase):
+        return False
+    since = draft.status.group.closing_since or draft.now
+    update_group(draft, closing_since=since)
+    if not draft.waits_until(since + DRAIN_SECONDS):
+        return False
+    draft.note("waiting for the aggregator to complete the trace")
+    send_desired(draft)
+    return True
+
+
+def stop_finished(draft: PlanBuilder) -> None:
+    """Stop the replicas of a finished job. The aggregator cannot tell a script to exit."""
+    desired = draft.status.desired
+    if desired is not None and desired.outcome is None:  # a deadline has passed
+        failed = next(c for c in draft.status.conditions if c.type == "Failed")
+        report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
+    if draft.observed.pods and draft.spec.run_policy.clean_pod_policy == "Running":
+        _end_pods(draft)
+    if not draft.observed.pods or draft.spec.run_policy.clean_pod_policy != "None":
+        _stop_workers(draft, "the job has ended")
+    clean_up(draft)
+
+
+def _end_pods(draft: PlanBuilder) -> None:
+    """End the running workers without deleting their logs. A pod that does not end in time is deleted."""
+    grace = draft.spec.run_policy.suspend_grace_seconds
+    until = (draft.status.completion_time or draft.now) + grace + POD_DRAIN_SECONDS
+    for replica in draft.running_replicas("worker"):
+        reachable = replica.phase == "Running" and replica.node_ready and not replica.stopping
+        if reachable and draft.waits_until(until):
+            draft.add_action(Stop(replica.id, "the job has ended", grace, keep_pod=True))
+
+
+def _stop_workers(draft: PlanBuilder, reason: str) -> None:
+    for replica in draft.running_replicas("worker"):
+        draft.stop(replica, reason, draft.spec.run_policy.suspend_grace_seconds)
+
+
+def _describe_loss(draft: PlanBuilder) -> tuple[bool, str]:
+    """Return whether a suspension keeps the job's progress, and what it loses."""
+    if saves_on_sigterm(draft.spec, draft.status) and not draft.observed.losing:
+        return True, "the script must save before it exits"
+    if draft.spec.program.resumes and not draft.observed.losing:
+        return True, "the iterations since the script's latest checkpoint are lost"
+    lost_iterations = draft.iteration - draft.status.group.iteration
+    if not lost_iterations:
+        return True, "no iteration has been counted yet"
+    why = draft.observed.losing or "spec.program.resumes is not set"
+    return False, f"{why}, so all {lost_iterations} iterations are lost unless the script has saved them"
+
+
+def _announce_suspension(draft: PlanBuilder, why: str) -> None:
+    keeps_progress, loss = _describe_loss(draft)
+    message = f"{why}; the workers have {draft.spec.run_policy.suspend_grace_seconds:g} s to exit; {loss}"
+    draft.emit_event("Normal" if keeps_progress else "Warning", reasons.SUSPENDING, message)
+
+
+def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
+    _stop_workers(draft, "the job is being suspended")
+    if draft.running_replicas("worker"):
+        return
+    request_suspension(draft)
+    if not _awaits_aggregator(draft, "Suspended"):
+        keeps_progress, loss = _conclude_loss(draft, since)
+        finish_suspending(draft, loss, lossless=keeps_progress)
+
+
+def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
+    """Return the same as `_describe_loss`, once the workers that were stopped at `since` have exited."""
+    attempt = draft.history(0).attempts
+    saves = saves_on_sigterm(draft.spec, draft.status)
+    exited_at = draft.status.group.closing_since or draft.now
+    if saves and exited_at >= since + draft.spec.run_policy.suspend_grace_seconds:
+        report_overdue_save(draft, attempt)
+    group = draft.status.group
+    # Until the current workers have trained, the latest steps are those of their predecessors.
+    trained_attempt = attempt if draft.iteration > group.iteration else max(1, attempt - 1)
+    keeps_progress, loss = _describe_loss(draft)
+    if keeps_progress and group.unsaved_attempt >= trained_attempt:
+        return False, f"the workers did not stop cleanly, so {STEPS_MAY_BE_LOST}"
+    if saves and not draft.observed.losing:
+        return True, "no step is lost, provided that the script has saved before it exited"
+    return keeps_progress, loss
+
+
+SUSPENSION: Final = SuspensionSteps(
+    _announce_suspension, _wait_for_workers, "waiting for the workers to exit", allowed=lambda _: True
+)
+"""It is never refused, because its event says what is lost."""
+
+
+def resume(draft: PlanBuilder) -> None:
+    """Resume a suspended job. Only one that the user starts again by hand gets its restarts back."""
+    if draft.status.phase != "Suspended":
+        return
+    if draft.status.halt == "Stopped":
+        update_group(draft, restarts=0, interruptions=0)
+        forget_failed_save(draft)
+    end_suspension(draft)
+    report_outcome(draft, None)

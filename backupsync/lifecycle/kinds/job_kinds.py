@@ -1,0 +1,296 @@
+"""The three kinds of job, with the order of their steps. `job_kind` chooses one at the start of each plan."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.job import completion
+from backupsync.lifecycle.job.conditions import is_editable, set_ready_with_aggregator, set_ready_with_ddp
+from backupsync.lifecycle.job.job_key import (
+    membership_is_frozen,
+    restarts_with_new_key,
+    start_assigned_replicas,
+)
+from backupsync.lifecycle.job.quota_wait import wait_for_quota
+from backupsync.lifecycle.job.script_completion import ends_with_scripts, wait_for_scripts
+from backupsync.lifecycle.job.suspension import AGGREGATOR_SAVES, CHIEF_SAVES, resume, suspend_if_requested
+from backupsync.lifecycle.kinds.ddp import failures as ddp_failures
+from backupsync.lifecycle.kinds.ddp import shutdown as ddp_shutdown
+from backupsync.lifecycle.kinds.ddp.failed_saves import report_failed_saves
+from backupsync.lifecycle.kinds.ddp.in_place import complete_restart
+from backupsync.lifecycle.moves import termination_notices
+from backupsync.lifecycle.moves.ddp import stragglers as ddp_stragglers
+from backupsync.lifecycle.moves.ddp.leaving_nodes import settle_move_during_restart
+from backupsync.lifecycle.moves.node_drain import drain_nodes
+from backupsync.lifecycle.moves.shard_following import follow_workers
+from backupsync.lifecycle.moves.shard_moves import move_shards
+from backupsync.lifecycle.moves.straggler_remediation import handle_stragglers
+from backupsync.lifecycle.roles import aggregator, membership, pending_pods
+from backupsync.lifecycle.roles.aggregator_desired_state import pass_on_progress, send_desired, update_desired
+from backupsync.lifecycle.roles.chief import check_chief, end_with_chief, start_chief, stop_old_chiefs
+from backupsync.lifecycle.roles.ddp import hangs as ddp_hangs
+from backupsync.lifecycle.roles.ddp import workers as ddp_workers
+from backupsync.lifecycle.roles.ddp.supervisors import record_supervisors
+from backupsync.lifecycle.roles.gpus import warn_of_idle_gpus, warn_of_shared_nodes
+from backupsync.lifecycle.roles.recovery import crash_accounting
+from backupsync.lifecycle.roles.recovery.crash_nodes import judge_crash_nodes
+from backupsync.lifecycle.roles.recovery.start_failures import forget_resolved_failures
+from backupsync.lifecycle.roles.recovery.worker_failures import check_workers, record_start_times
+from backupsync.lifecycle.roles.sharding.shard_failures import check_shards
+from backupsync.lifecycle.roles.sharding.shard_room import make_room_for_shards
+from backupsync.lifecycle.roles.sharding.shards import assign_shards, start_shards, stop_unwanted_shards
+from backupsync.lifecycle.state.descriptions import SMALLER_SCRIPT_BATCH, describe_size
+from backupsync.lifecycle.state.plan_builder import JobKind, PlanBuilder
+from backupsync.spec import JobSpec
+
+_Step = Callable[[PlanBuilder], None]
+
+
+def job_kind(spec: JobSpec) -> JobKind:
+    """Return the kind of the job with this spec."""
+    if spec.is_ddp:
+        return _DDP
+    return _CHIEF if spec.has_chief else _AGGREGATOR
+
+
+def _reconcile_with_aggregator(draft: PlanBuilder) -> None:
+    if ends_with_scripts(draft):
+        wait_for_scripts(draft)
+    else:
+        completion.check_completion(draft)
+    if _keeps_running(draft):
+        _run(draft, resume, completion.check_deadline, _set_start_time, *_STEPS)
+    _stop_if_finished(draft)
+
+
+def _reconcile_with_chief(draft: PlanBuilder) -> None:
+    completion.check_training_failed(draft)  # only the chief's exit makes the job succeed
+    # The chief is checked before the aggregator, which is replaced with it.
+    if _keeps_running(draft) and _run(draft, resume, completion.check_deadline, _set_start_time, check_chief):
+        if draft.script_finished:  # the other replicas are exiting, as they should
+            draft.note("the script has finished; the job is waiting for the chief to exit")
+        else:
+            _run(draft, *_STEPS)
+    _stop_if_finished(draft)
+
+
+def _reconcile_ddp(draft: PlanBuilder) -> None:
+    record_supervisors(draft)
+    report_failed_saves(draft)
+    ddp_workers.report_downtime(draft)
+    outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
+    if not draft.finished and outcome is None and not _is_stopping(draft):
+        ddp_shutdown.resume(draft)
+        ddp_stragglers.restart_after_step(draft)
+        outcome = ddp_failures.check_failures(draft)
+        if outcome is None:
+            _run(draft, *_DDP_STEPS)
+    if outcome is not None:
+        ddp_shutdown.finish(draft, outcome)
+    if draft.finished:
+        ddp_shutdown.stop_finished(draft)
+
+
+def _keeps_running(draft: PlanBuilder) -> bool:
+    """End or suspend the job if that is due, and return whether it should train instead."""
+    ending = end_with_chief(draft) or draft.status.scripts is not None
+    return not draft.finished and not ending and not _is_stopping(draft)
+
+
+def _is_stopping(draft: PlanBuilder) -> bool:
+    """Stop all replicas if a suspension or a new key requires it, and return whether none may start."""
+    return suspend_if_requested(draft) or restarts_with_new_key(draft)
+
+
+def _run(draft: PlanBuilder, *steps: _Step) -> bool:
+    """Run the steps in order. Return False as soon as one of them finishes the job."""
+    for step in steps:
+        if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
+            continue
+        if step in _START_STEPS and draft.status.awaits_turn:
+            continue
+        step(draft)
+        if draft.finished:
+            return False
+    return True
+
+
+def _stop_if_finished(draft: PlanBuilder) -> None:
+    if draft.finished:
+        crash_accounting.report_hung_workers(draft)
+        completion.clean_up(draft)
+
+
+def _set_start_time(draft: PlanBuilder) -> None:
+    if is_editable(draft):
+        draft.update(start_time=None)  # a job that has not started can be edited freely
+    elif draft.status.start_time is None:
+        draft.update(start_time=draft.now)
+
+
+def _report_phase(draft: PlanBuilder) -> None:
+    agg = draft.aggregator
+    if agg is not None and agg.phase in ("Training", "Evaluating") and draft.status.phase == "Pending":
+        draft.update(phase="Running")
+        draft.emit_event("Normal", reasons.RUNNING, f"training is running at iteration {agg.iteration}")
+    if draft.is_empty:
+        draft.note(
+            f"no process has to be started or stopped: the job is in phase {draft.status.phase} and should "
+            f"have {len(draft.status.members)} workers"
+        )
+
+
+def _report_scaling(draft: PlanBuilder) -> None:
+    current = draft.status.desired
+    wanted = draft.spec.aggregation
+    if current is None:
+        return
+    if current.workers == wanted.workers and current.backup_workers == wanted.backup_workers:
+        return
+    draft.emit_event(
+        "Normal",
+        reasons.SCALED,
+        f"scaled from {describe_size(current.workers, current.backup_workers)} to "
+        f"{describe_size(wanted.workers, wanted.backup_workers)}",
+    )
+
+
+_STEPS: Final = (
+    check_shards,  # while the aggregator that reports a loss is still the current one
+    aggregator.check_aggregator,
+    check_shards,  # again, because no shard holds state once the aggregator is replaced
+    assign_shards,
+    # Update membership and progress before handling failures.
+    membership.drop_surplus,
+    membership.promote_candidates,
+    crash_accounting.count_commits,
+    record_start_times,
+    crash_accounting.report_hung_workers,
+    check_workers,
+    crash_accounting.count_commits,  # again, for surge replicas that have just taken over
+    crash_accounting.reset_crashes_after_skipped_batch,  # including the crashes just counted
+    forget_resolved_failures,
+    judge_crash_nodes,
+    # Handle missing, slow and pending workers.
+    membership.clear_finished_restarts,
+    membership.fill_ranks,
+    move_shards,  # before workers, because a lost shard costs more
+    drain_nodes,  # first, so that a worker that must move anyway uses no remediation budget
+    handle_stragglers,
+    drain_nodes,  # again, for a straggler whose surge replica was just cancelled
+    follow_workers,  # after all moves that the job needs
+    make_room_for_shards,
+    wait_for_quota,
+    termination_notices.evacuate_aggregator,
+    termination_notices.report_chief_notice,
+    pending_pods.watch_pending,  # before the desired state, which says whether pods are awaited
+    pending_pods.free_quota_for_aggregator,
+    warn_of_idle_gpus,
+    # Derive the actions. The aggregator is updated first, because it rejects unknown workers.
+    _report_scaling,
+    update_desired,
+    aggregator.stop_old_aggregators,
+    stop_old_chiefs,
+    membership.stop_unwanted,
+    stop_unwanted_shards,
+    membership.prune_exited_pods,
+    send_desired,
+    aggregator.check_checkpoints_exist,
+    aggregator.start_aggregator,
+    start_chief,
+    start_shards,
+    membership.start_missing,
+    start_assigned_replicas,
+    _report_phase,
+)
+"""The steps that reconcile a running job with a parameter server."""
+_MEMBERSHIP_STEPS: Final = frozenset(
+    (
+        check_shards,
+        membership.drop_surplus,
+        check_workers,
+        membership.fill_ranks,
+        move_shards,
+        drain_nodes,
+        handle_stragglers,
+        follow_workers,
+        make_room_for_shards,
+        _report_scaling,
+        start_shards,
+        membership.start_missing,
+    )
+)
+"""The steps that a job omits while its aggregator refuses the desired state; see `job_key.py`."""
+_DDP_STEPS: Final = (
+    completion.check_deadline,
+    _set_start_time,
+    aggregator.check_aggregator,
+    ddp_workers.allocate_workers,
+    judge_crash_nodes,
+    ddp_stragglers.replace_straggler,
+    wait_for_quota,
+    termination_notices.evacuate_ddp_workers,  # first, because losing them costs more
+    settle_move_during_restart,
+    complete_restart,
+    termination_notices.evacuate_aggregator,
+    pending_pods.watch_pending,
+    warn_of_idle_gpus,
+    warn_of_shared_nodes,
+    _report_scaling,
+    update_desired,
+    pass_on_progress,
+    ddp_hangs.report_hang,
+    aggregator.stop_old_aggregators,
+    membership.prune_exited_pods,
+    send_desired,
+    aggregator.check_checkpoints_exist,
+    aggregator.start_aggregator,
+    ddp_workers.start_workers,
+    _report_phase,
+)
+"""The steps that reconcile a running DDP job."""
+_START_STEPS: Final = frozenset(
+    (
+        aggregator.start_aggregator,
+        start_chief,
+        start_shards,
+        membership.start_missing,
+        ddp_workers.start_workers,
+    )
+)
+"""The steps that a job omits while it waits for its turn to try a ResourceQuota."""
+
+_AGGREGATOR: Final = JobKind(
+    reconcile=_reconcile_with_aggregator,
+    keeps_checkpoints=aggregator.has_durable_storage,
+    cannot_train=pending_pods.lacks_replicas,
+    set_ready=set_ready_with_aggregator,
+    suspension=AGGREGATOR_SAVES,
+)
+_CHIEF: Final = replace(
+    _AGGREGATOR,
+    reconcile=_reconcile_with_chief,
+    checkpoint_owner="chief",
+    suspension=CHIEF_SAVES,
+    aggregator_origin="the chief's parameters",
+    why_aggregator_left="was terminated, or handed over because the chief had to reconnect",
+    shutdown_request="tell the chief to save, and all replicas to exit",
+    download_command="get-files",
+    keep_model="set spec.checkpoint.storage to a size such as 10Gi",
+    memory_advice=SMALLER_SCRIPT_BATCH,
+    early_exit_advice="the script must run its training loop on the workers too, not only on the chief",
+)
+_DDP: Final = JobKind(
+    reconcile=_reconcile_ddp,
+    checkpoint_owner="worker",
+    keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
+    cannot_train=ddp_workers.lacks_workers,
+    set_ready=set_ready_with_ddp,
+    suspension=ddp_shutdown.SUSPENSION,
+    needs_aggregator=False,
+    aggregator_origin="the workers' next iteration, and until then they skip no backward pass",
+    shutdown_request="complete the trace",
+    download_command="get-files",
+    keep_model=_CHIEF.keep_model,
+)

@@ -1,0 +1,1 @@
+"""Moves the workers of a DDP job, whose ranks must all restart for that."""

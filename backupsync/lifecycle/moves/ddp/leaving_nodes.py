@@ -1,0 +1,143 @@
+"""Moves the workers of a DDP job off their nodes, by restarting all ranks once there is room elsewhere.
+
+The new pods themselves find that room. Workers whose image is too old for that use placeholders instead.
+"""
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
+from backupsync.lifecycle.moves.ddp import stragglers
+from backupsync.lifecycle.moves.new_pods import (
+    BEYOND_QUOTA,
+    backs_off,
+    follow,
+    notice_text,
+)
+from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
+from backupsync.lifecycle.roles.ddp.pods import assign_pods
+from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
+from backupsync.lifecycle.roles.ddp.workers import restart_workers, update_group
+from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replacement
+from backupsync.moves import Cause, Move, TakeOver, Wait, Withdraw
+
+
+def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
+    """Return why the requested workers cannot be moved, or an empty string."""
+    if why := why_stop_loses(draft.spec, draft.status) or draft.observed.losing:
+        return why
+    if draft.observed.quota and len(request.replicas) > BEYOND_QUOTA:
+        return (
+            f"the move needs {len(request.replicas)} more pods, and a queued job may run only "
+            f"{BEYOND_QUOTA} beyond its quota"
+        )
+    return ""
+
+
+def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
+    """Move the requested workers if that is safe. Call this in every plan; without a request they stay."""
+    if request is not None and why_workers_stay(draft, request):
+        request = None
+    if request is not None:
+        stragglers.cancel_replacement(draft, request.cause)
+    if replacement_pods.is_supervised(draft):
+        reserve_room(draft, "worker", None, can_stop=False)
+        _move_with_new_pods(draft, request)
+    elif request is None and draft.status.group.replacement is not None:
+        stragglers.move_with_placeholders(draft, draft.status.group.replacement)
+    else:
+        can_stop = request is not None and replacement_pods.can_stop_together(draft)
+        if reserve_room(draft, "worker", request, can_stop=can_stop) and request is not None:
+            restart_workers(draft, request.cause, counts=False, keeps_pods=False)
+
+
+def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None:
+    current = draft.status.group.replacement
+    if current is not None and current.purpose != "Notice":
+        return
+    if request is None:
+        if current is not None and current.stage != "Backoff":
+            report_cancellation(draft, "worker", "it is no longer needed", needed=False)
+        update_group(draft, replacement=None)
+        return
+    if current is None or current.stage == "Backoff":
+        is_due = current is None or not backs_off(draft, Cause.NOTICE, current.tries, current.since)
+        if not is_due or not replacement_pods.can_stop_together(draft):
+            return
+        tries = 1 if current is None else current.tries + 1
+        current = Replacement(purpose="Notice", cause="", ranks=(), since=draft.now, tries=tries)
+    current = structs.replace(
+        current,
+        cause=request.cause,
+        ranks=tuple(replica.id.rank for replica in request.replicas),
+        nodes=tuple(sorted({replica.node for replica in request.replicas})),
+        avoid=with_crash_nodes((), draft.status),
+    )
+    _await_room(draft, replacement_pods.store(draft, replacement_pods.with_pods(draft, current)))
+
+
+def _await_room(draft: PlanBuilder, move: Replacement) -> None:
+    decision = follow(draft, replacement_pods.as_move(draft, move, Cause.NOTICE))
+    if isinstance(decision, TakeOver):
+        restart_workers(draft, move.cause, counts=False, leaving=move.ranks)
+    elif isinstance(decision, Withdraw):
+        report_cancellation(draft, "worker", decision.why, needed=True)
+        update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
+        backs_off(draft, Cause.NOTICE, move.tries, draft.now)
+    else:
+        draft.note("the workers move once their new pods have nodes and training can stop safely")
+
+
+def move_during_restart(draft: PlanBuilder, failed_twice: int | None, failing_node: str = "") -> None:
+    """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice.
+
+    All workers leave `failing_node`, because moving them one by one would cost a restart for each.
+    """
+    if not (draft.observed.pods and draft.status.group.awaits_start) or draft.observed.single_node:
+        return
+    causes = {}
+    for member in draft.status.members:
+        pod = draft.replicas.get(member.id)
+        if pod is not None and pod.notice:
+            causes[pod] = notice_text(pod)
+        elif pod is not None and member.rank == failed_twice:
+            causes[pod] = f"worker {member.rank} has failed first twice in a row on node {pod.node}"
+        elif pod is not None and failing_node and pod.node == failing_node:
+            causes[pod] = f"the last two crashes were in different pods on node {pod.node}"
+    pods = list(causes)[:BEYOND_QUOTA] if draft.observed.quota else list(causes)
+    if pods:
+        move = Replacement(
+            purpose="Restart",
+            cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
+            ranks=tuple(pod.id.rank for pod in pods),
+            nodes=tuple(sorted({pod.node for pod in pods})),
+            avoid=with_crash_nodes((), draft.status),
+            since=draft.now,
+        )
+        replacement_pods.store(draft, replacement_pods.with_pods(draft, move))
+
+
+def settle_move_during_restart(draft: PlanBuilder) -> None:
+    """Adopt the new pods that have found a node, and withdraw the others."""
+    move = draft.status.group.replacement
+    if move is None or move.purpose != "Restart":
+        return
+    move = replacement_pods.store(draft, move)
+    decisions = {
+        intent.rank: follow(draft, Move(Cause.RESTART, [pod], move.since))
+        for intent, pod in zip(move.pods, replacement_pods.observe_pods(draft, move), strict=True)
+    }
+    if any(isinstance(decision, Wait) for decision in decisions.values()):
+        return
+    scheduled = [rank for rank, decision in decisions.items() if isinstance(decision, TakeOver)]
+    for rank in move.ranks:
+        if rank in scheduled:
+            message = f"worker {rank} gets a new pod on another node, because {move.cause}"
+            draft.emit_event("Normal", reasons.PODS_REPLACED, message)
+        else:
+            message = f"worker {rank} keeps its pod, because no other node has room, although {move.cause}"
+            draft.emit_event("Normal", reasons.MOVE_CANCELLED, message)
+    assign_pods(draft, draft.history(0).attempts, leaving=scheduled)
+    if draft.status.group.failed_first in scheduled:
+        update_group(draft, failed_first=None)

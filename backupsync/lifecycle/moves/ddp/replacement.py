@@ -1,0 +1,96 @@
+"""The new pods of a DDP job's `Replacement`, which wait beside the old ones until a restart adopts them."""
+
+from collections.abc import Collection
+
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.moves.new_pods import (
+    observe_pod,
+)
+from backupsync.lifecycle.roles.ddp import hangs
+from backupsync.lifecycle.roles.ddp.supervisors import reports
+from backupsync.lifecycle.roles.ddp.workers import has_trained, update_group
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import MemberIntent, Replacement
+from backupsync.moves import (
+    Cause,
+    Move,
+    NewPod,
+    Stage,
+)
+
+
+def is_supervised(draft: PlanBuilder) -> bool:
+    """Whether all workers can restart in place. Only then can a new pod wait beside them."""
+    return all(member.supervised for member in draft.status.members)
+
+
+def can_stop_together(draft: PlanBuilder) -> bool:
+    """Whether the aggregator reports that all workers train, so that they can stop after the same step.
+
+    They must have completed an iteration, because only then is a missing handler reported.
+    """
+    group = draft.status.group
+    if not has_trained(draft) or group.finished or group.succeeded or group.exited_at is not None:
+        return False
+    if draft.aggregator_id not in draft.replicas or draft.replicas[draft.aggregator_id].stopping:
+        return False
+    live = [member for _, member in hangs.running_workers(draft) if member.state == "Live"]
+    return len(live) == len(draft.status.members) and hangs.standstill_of(draft) is None
+
+
+def store(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """Record a replacement, and which of its pods have been observed."""
+    pods = (structs.replace(pod, seen=pod.seen or pod.id in draft.replicas) for pod in replacement.pods)
+    replacement = structs.replace(replacement, pods=tuple(pods))
+    update_group(draft, replacement=replacement)
+    return replacement
+
+
+def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """Give each of its ranks a pod, which is named after the attempt that it will probably start with."""
+    existing = {pod.rank: pod for pod in replacement.pods}
+    next_attempt = draft.history(0).attempts + (0 if draft.status.group.awaits_start else 1)
+    taken = [*draft.replicas, *draft.intended()]
+    pods = []
+    for rank in replacement.ranks:
+        used = [id_.attempt for id_ in taken if (id_.role, id_.rank) == ("worker", rank)]
+        attempt = max(next_attempt, max(used, default=0) + 1)
+        new = MemberIntent(
+            rank=rank, attempt=attempt, candidate=True, avoid=replacement.avoid, supervised=True
+        )
+        pods.append(existing.get(rank, new))
+    return structs.replace(replacement, pods=tuple(pods))
+
+
+def without_pods(replacement: Replacement, ranks: Collection[int]) -> Replacement:
+    """Withdraw the pods of these ranks."""
+    return structs.replace(replacement, pods=tuple(pod for pod in replacement.pods if pod.rank not in ranks))
+
+
+def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
+    """Return the stages of its pods.
+
+    A slow worker trains on until its new pod answers. For any other purpose a node is enough, because the
+    start may outlast a notice, or the ranks have stopped anyway.
+    """
+    answering = reports(draft)
+    pods = []
+    for intent in replacement.pods:
+        pod = observe_pod(draft, intent.id, f"the new pod of worker {intent.rank}", was_seen=intent.seen)
+        if pod.stage in (Stage.STARTING, Stage.LOADING):
+            is_ready = replacement.purpose != "Straggler" or intent.id in answering
+            pod = NewPod(pod.name, Stage.READY if is_ready else Stage.LOADING)
+        pods.append(pod)
+    return pods
+
+
+def as_move(draft: PlanBuilder, replacement: Replacement, cause: Cause) -> Move:
+    """Return the move for which all ranks stop once all of its pods are ready."""
+    return Move(
+        cause,
+        observe_pods(draft, replacement),
+        replacement.since,
+        can_take_over=can_stop_together(draft),
+        is_paused=replacement.stage == "Stopping",
+        waits_if_refused=False,
+    )

@@ -1,0 +1,282 @@
+"""Replaces the slow workers of a DDP job. Training stops only once their new pods are ready.
+
+The stop is optional: it waits for the step to end, and is called off if that takes too long.
+"""
+
+from collections.abc import Collection
+
+from backupsync import reasons
+from backupsync.formatting import name_workers
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
+from backupsync.lifecycle.moves.new_pods import (
+    BEYOND_QUOTA,
+    follow,
+)
+from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
+from backupsync.lifecycle.moves.replacement_room import (
+    OVER_QUOTA,
+    ROOM_ON_ANOTHER_NODE,
+    describe_quota_wait,
+    retry_later,
+)
+from backupsync.lifecycle.moves.straggler_remediation import assess_stragglers, is_enforcing
+from backupsync.lifecycle.roles.ddp.pods import can_stay, has_room
+from backupsync.lifecycle.roles.ddp.supervisors import reports
+from backupsync.lifecycle.roles.ddp.workers import (
+    replacement_counts,
+    restart_workers,
+    update_group,
+    why_no_restart,
+)
+from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion
+from backupsync.lifecycle.types import Replacement
+from backupsync.moves import NewPod, Stage, TakeOver, Withdraw
+from backupsync.runtime.exit_codes import Exit
+from backupsync.spec import StragglerRule
+from backupsync.stragglers import Remediation
+from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
+from backupsync.stragglers.break_even_records import STANDS_OUT
+from backupsync.stragglers.remediation_history import useless_nodes
+from backupsync.stragglers.surges import UNTRIED_NODE, cause_of, follow_ups_in_progress, waiting_for
+
+
+def replace_straggler(draft: PlanBuilder) -> None:
+    """Run straggler detection, and begin or continue the replacement that it has decided on."""
+    blocked = _why_not_now(draft)
+    remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
+    if remedy is not None:
+        _begin(draft, remedy)
+    replacement = _current(draft)
+    if replacement is None or draft.status.group.exited_at is not None:  # the restart may adopt its pods
+        return
+    if blocked:
+        cancel_replacement(draft, f"all workers would have to restart, and {blocked}")
+    elif not is_enforcing(draft):
+        cancel_replacement(draft, "the job no longer replaces stragglers")
+    elif replacement_pods.is_supervised(draft):
+        _advance(draft, replacement_pods.store(draft, replacement))
+
+
+def _current(draft: PlanBuilder) -> Replacement | None:
+    replacement = draft.status.group.replacement
+    return replacement if replacement is not None and replacement.purpose == "Straggler" else None
+
+
+def _why_not_now(draft: PlanBuilder) -> str:
+    group = draft.status.group
+    if group.succeeded or group.exited_at is not None:
+        return "some workers have already exited"
+    if why := why_no_restart(draft, counts=replacement_counts(draft)):
+        return why
+    if reasons.PROGRAM_EDITED in draft.status.remarked:
+        return "they would then run the edited script, which may not work"
+    if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not replacement_pods.is_supervised(draft):
+        return "their image is too old to wait for a step that is longer than the grace period"
+    is_moving = group.replacement is not None or draft.status.relocation("worker") is not None
+    return "a worker has to leave its node first" if is_moving and _current(draft) is None else ""
+
+
+def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
+    cause = f"stragglers.mode is Enforce, so the job will {remedy.reason}"
+    if remedy.facts:
+        cause = f"{remedy.facts}, so mode Enforce replaces it"
+    ranks = tuple(sorted({remedy.rank, *remedy.others}))
+    pods = (draft.replicas.get(member.id) for member in draft.status.members if member.rank in ranks)
+    nodes = (
+        () if draft.observed.single_node else tuple(sorted({pod.node for pod in pods if pod and pod.node}))
+    )
+    avoid = with_crash_nodes(remedy.avoid, draft.status)
+    replacement = Replacement(
+        purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
+    )
+    if replacement_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
+        replacement = _slowest_first(draft, replacement_pods.with_pods(draft, replacement))
+        message = f"{cause}; training continues until the replacement is ready"
+        draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
+    update_group(draft, replacement=replacement)
+    draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
+
+
+def _slowest_first(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """Create the pods in this order, because there may not be room for all."""
+    slowdowns = _slowdowns(draft)
+    pods = sorted(replacement.pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0))
+    return structs.replace(replacement, pods=tuple(pods))
+
+
+def _exceeds_kueues_quota(draft: PlanBuilder, extra_pods: int) -> bool:
+    return draft.observed.quota and extra_pods > BEYOND_QUOTA
+
+
+def cancel_replacement(
+    draft: PlanBuilder, why: str, *, has_failed: bool = False, waits_for: str = ""
+) -> None:
+    """End the replacement of a straggler, if one is in progress, and keep the slow worker.
+
+    It uses up budget only if a new pod `has_failed`. `waits_for` says what the next try needs.
+    """
+    if (replacement := _current(draft)) is None:
+        return
+    if not has_failed:
+        retry_later(draft, replacement.ranks, waits_for)
+    _forget(draft)
+    message = (
+        f"the replacement of {name_workers(replacement.ranks)} is cancelled, and training continues "
+        f"with the slow worker, because {why}"
+    )
+    draft.emit_event("Warning", reasons.SURGE_CANCELLED, message)
+
+
+def _forget(draft: PlanBuilder) -> None:
+    update_group(draft, replacement=None)
+    draft.update(stragglers=structs.replace(draft.status.stragglers, under_way=None))
+
+
+def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
+    observed = zip(replacement.pods, replacement_pods.observe_pods(draft, replacement), strict=True)
+    needs_old_room = [intent.rank for intent, pod in observed if _needs_room_of_old_pod(draft, pod)]
+    if needs_old_room and (why := _why_pull_costs_too_much(draft, replacement)):
+        cancel_replacement(draft, why, waits_for="room and quota for one more worker")
+        return
+    replacement = replacement_pods.without_pods(replacement, needs_old_room)
+    obstacle = ""
+    if replacement.stage == "Starting":
+        if node := _useless_node(draft, replacement):
+            obstacle = f"its new pod was scheduled on {node}, which has already been slow"
+        replacement = _without_hopeless_ranks(draft, replacement)
+    replacement = replacement_pods.store(draft, replacement)
+    move = replacement_pods.as_move(draft, replacement, cause_of(draft.status.straggler_rule.rule))
+    decision = follow(draft, move._replace(obstacle=obstacle, pods=move.pods or [NewPod("", Stage.READY)]))
+    if isinstance(decision, Withdraw):
+        waits_for = _describe_wait(decision.pod)
+        cancel_replacement(draft, decision.why, has_failed=decision.uses_budget, waits_for=waits_for)
+    elif isinstance(decision, TakeOver):
+        stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
+        update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
+    elif replacement.stage == "Stopping":
+        _await_step(draft)
+    else:
+        draft.note("training continues until the new pod of each slow worker is ready")
+
+
+def _describe_wait(withdrawn: NewPod | None) -> str:
+    """Return what the next try needs. Without a pod that is at fault, the node was useless."""
+    if withdrawn is None:
+        return UNTRIED_NODE
+    if EXCEEDED_QUOTA in withdrawn.detail:
+        return describe_quota_wait(withdrawn.detail, OVER_QUOTA)
+    return ROOM_ON_ANOTHER_NODE
+
+
+def _why_pull_costs_too_much(draft: PlanBuilder, replacement: Replacement) -> str:
+    """If the slow pod must go first, training also stops for the image pull, which the price has left out."""
+    timer = draft.status.start_timer
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    if (
+        not is_break_even
+        or draft.spec.stragglers.replacement_seconds
+        or timer.pull_seconds < MIN_PRICE_SECONDS
+    ):
+        return ""
+    verdicts = () if draft.assessment is None else draft.assessment.verdicts
+    lost_seconds = sum(v.lost_seconds or 0.0 for v in verdicts if v.rank in replacement.ranks)
+    if lost_seconds >= PRICE_MULTIPLE * timer.seconds:
+        return ""
+    return (
+        f"the slow pod would have to go first, which stops training for about {timer.seconds:,.0f} s; that "
+        f"pays once it has cost {PRICE_MULTIPLE * timer.seconds:,.0f} s"
+    )
+
+
+def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
+    """Return the node of a new pod if moving there would gain nothing, or an empty string."""
+    useless = useless_nodes(draft.status.stragglers, _current_nodes(draft), draft.now)
+    pods = filter(None, (draft.replicas.get(pod.id) for pod in replacement.pods))
+    return next((pod.node for pod in pods if pod.node in useless), "")
+
+
+def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
+    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    return {pod.id.rank: pod.node for pod in pods}
+
+
+def _needs_room_of_old_pod(draft: PlanBuilder, pod: NewPod) -> bool:
+    """Whether a new pod can be created, or scheduled, only after the slow one has exited."""
+    is_over_quota = pod.stage is Stage.REFUSED and fits_after_deletion(pod.detail)
+    return is_over_quota or (draft.observed.single_node and pod.stage is Stage.UNSCHEDULED)
+
+
+def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """If only some slow workers have found room in time, leave the nodes whose slow workers all have.
+
+    A restart gains nothing while another worker stays on the same slow node.
+    """
+    if draft.now < replacement.since + draft.spec.stragglers.surge.pending_seconds:
+        return replacement
+    nodes = {rank: node for rank, node in _current_nodes(draft).items() if node in replacement.nodes}
+    staying = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
+    kept_nodes = {nodes.get(rank) for rank in staying}
+    staying |= {rank for rank, node in nodes.items() if node in kept_nodes}
+    if staying.issuperset(pod.rank for pod in replacement.pods) or _stays_as_slow(draft, staying):
+        return replacement
+    ranks = tuple(rank for rank in replacement.ranks if rank not in staying)
+    return replacement_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
+
+
+def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
+    """Whether the job would wait almost as long for the slow workers that stay, despite its backups."""
+    slowdowns = _slowdowns(draft)
+    remaining = sorted((slowdowns[rank] for rank in staying if rank in slowdowns), reverse=True)
+    awaited = remaining[draft.spec.aggregation.backup_workers :]
+    return bool(awaited) and max(slowdowns.values()) < STANDS_OUT * awaited[0]
+
+
+def _slowdowns(draft: PlanBuilder) -> dict[int, float]:
+    return {f.rank: f.slowdown for f in follow_ups_in_progress(draft.status.stragglers)}
+
+
+def _await_step(draft: PlanBuilder) -> None:
+    leader = reports(draft).get(draft.status.members[0].id)
+    if leader is not None and leader.called_off >= draft.status.group.stop_requests:
+        cancel_replacement(draft, "no step has ended in time, as during a long evaluation")
+    else:
+        draft.note("the ranks stop for the replacement once their step has ended")
+
+
+def restart_after_step(draft: PlanBuilder) -> None:
+    """Restart the workers once they have begun the optional stop. Call this before failures are judged."""
+    replacement = _current(draft)
+    members = draft.status.members
+    if replacement is None or replacement.stage != "Stopping":
+        return
+    reported = reports(draft)
+    own_reports = (reported[member.id] for member in members if member.id in reported)
+    has_begun = any(report.phase == "Stopping" or report.exit_code == Exit.RESTART for report in own_reports)
+    if has_begun and all(can_stay(draft, member) for member in members):
+        leaving = set(replacement.ranks) - {pod.rank for pod in replacement.pods}
+        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), leaving=leaving)
+
+
+def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None:
+    """Replace all pods of a job that cannot restart in place, once the slow nodes' workers have room."""
+    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    leaving = tuple(pod for pod in pods if pod.node in replacement.nodes)
+    is_over_quota = _exceeds_kueues_quota(draft, len(leaving)) or any(
+        fits_after_deletion(placeholder.problem) for placeholder in draft.observed.placeholders
+    )
+    if leaving and not is_over_quota:
+        request = MoveRequest(leaving, replacement.cause)
+        must_stop = reserve_room(draft, "worker", request, can_stop=replacement_pods.can_stop_together(draft))
+    else:
+        others = tuple(move for move in draft.status.relocations if move.role != "worker")
+        draft.update(relocations=others)
+        must_stop = True
+    relocation = draft.status.relocation("worker")
+    if must_stop:
+        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
+    elif relocation is not None and relocation.stage == "Backoff":  # its event has given the reason
+        retry_later(draft, replacement.ranks, ROOM_ON_ANOTHER_NODE)
+        _forget(draft)

@@ -1,0 +1,262 @@
+"""Reports an aggregator that has become slow, and decides whether it should leave its node.
+
+The aggregator judges itself against its own past, so this needs no Prometheus. `aggregator_move` carries out
+the move. The aggregator of a local run or of a DDP job reports no timing, and is therefore never slow.
+"""
+
+from typing import Final, NamedTuple, Unpack
+
+from backupsync import reasons
+from backupsync.control_api import AggregatorTiming, SlowdownCause
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.moves.aggregator_move import why_aggregator_stays
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
+from backupsync.lifecycle.state.descriptions import duration
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import AggregatorMove, Replica
+from backupsync.lifecycle.types.changes import SlowAggregatorStateChanges
+from backupsync.moves import BudgetRefusal, budget_refusal
+from backupsync.spec import suggestions
+from backupsync.spec.quantities import cpu_limit_of, parse_quantity
+from backupsync.spec.stragglers import StragglerMode, StragglerRule
+from backupsync.stragglers import break_even
+from backupsync.stragglers.break_even import PRICE_MULTIPLE
+from backupsync.stragglers.remediation_history import with_suspicion
+
+CONDITION: Final = "SlowAggregator"
+AGGREGATOR_LASTING_SECONDS: Final = 60.0
+"""The aggregator moves only after it has been slow for this long. A shorter slowdown may end by itself, as
+when another pod starts on the node. A slow worker is given longer, but no backup makes up for the
+aggregator meanwhile."""
+MIN_GAIN: Final = 0.5
+"""A move has helped if it has removed this share of the delay."""
+REPORTED_CHANGE: Final = 1.5
+"""The condition gets new figures when they differ by this factor, because each change is an API write."""
+_SUSPICION_WEIGHT: Final = 1.0
+"""What a move adds to the suspicion of the node that it leaves. A move that did not help takes it back."""
+_EVIDENCE: Final[dict[SlowdownCause, str]] = {
+    "throttling": "it is throttled by its CPU limit",
+    "contention": "it waits for a CPU",
+    "compute": "the same work takes it more CPU time",
+}
+
+
+class _Decision(NamedTuple):
+    """What happens to a slow aggregator."""
+
+    text: str
+    event: reasons.Reason | None = None
+    """The reason of the event that announces it, if it is more than a wait."""
+
+
+def handle_slow_aggregator(draft: PlanBuilder) -> str:
+    """Set the condition SlowAggregator, and return why the aggregator should move, or an empty string."""
+    _follow_replacement(draft)
+    progress = draft.status.progress
+    timing = progress.timing if progress is not None and draft.has_responded else None
+    replica = draft.replicas.get(draft.aggregator_id)
+    if replica is None or replica.phase != "Running" or not draft.observed.pods:
+        return ""
+    if timing is not None and timing.cause is not None:
+        return _handle_slowdown(draft, replica, timing)
+    move = draft.status.slow_aggregator.move
+    if timing is not None and move is not None and move.successor:
+        _judge_move(draft, replica, move, timing)
+    elif draft.status.slow_aggregator.reported is not None and draft.status.handover is None:
+        _report_recovery(draft, timing)
+    return ""
+
+
+def move_price(draft: PlanBuilder) -> float:
+    """Return the seconds that a move is taken to cost."""
+    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
+    configured_seconds = draft.spec.stragglers.replacement_seconds if is_break_even else None
+    useless_moves = draft.status.slow_aggregator.useless_moves
+    return break_even.move_price(configured_seconds, draft.status.start_timer.load_seconds, useless_moves)
+
+
+def _update(draft: PlanBuilder, **changes: Unpack[SlowAggregatorStateChanges]) -> None:
+    draft.update(slow_aggregator=structs.replace(draft.status.slow_aggregator, **changes))
+
+
+def _follow_replacement(draft: PlanBuilder) -> None:
+    """Forget the slowdown of an earlier aggregator, and count its move once it has a successor."""
+    oldest = draft.now - draft.spec.stragglers.budget.period_seconds
+    _update(draft, moved_at=tuple(at for at in draft.status.slow_aggregator.moved_at if at > oldest))
+    state = draft.status.slow_aggregator
+    attempt = draft.aggregator_id.attempt
+    if state.attempt in (0, attempt):
+        return
+    move = state.move
+    relocation = draft.status.relocation("aggregator")
+    if move is None or move.successor or relocation is None or relocation.stage == "Backoff":
+        _update(draft, attempt=0, reported=None, told=(), move=None)
+    else:
+        moved = structs.replace(move, successor=attempt)
+        _update(draft, attempt=attempt, reported=None, told=(), move=moved)
+        _update(draft, moved_at=(*state.moved_at, draft.now))
+        evidence = f"the aggregator was slow: {_describe_delay(move.timing)}"
+        history = with_suspicion(draft.status.stragglers, move.node, draft.now, _SUSPICION_WEIGHT, evidence)
+        draft.update(stragglers=history)
+    if draft.find_condition(CONDITION) is not None:
+        draft.condition(CONDITION, "False", reasons.AGGREGATOR_RECOVERED, "a new aggregator has taken over")
+
+
+def _handle_slowdown(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> str:
+    state = draft.status.slow_aggregator
+    reported = timing if state.reported is None or _differs(state.reported, timing) else state.reported
+    _update(draft, attempt=replica.id.attempt, reported=reported)
+    finding = f"the aggregator on node {replica.node} is slow: {_describe_delay(reported)}"
+    decision = _decide(draft, replica, timing)
+    message = f"{finding}; {decision.text}"
+    draft.condition(CONDITION, "True", reasons.AGGREGATOR_SLOW, message)
+    if _record_if_new(draft, reasons.AGGREGATOR_SLOW):
+        draft.emit_event("Warning", reasons.AGGREGATOR_SLOW, message)
+    if decision.event is not None and _record_if_new(draft, decision.event):
+        cost = f"it has cost the job {timing.lost_seconds:.0f} s, and a move costs {move_price(draft):.0f} s"
+        draft.emit_event("Normal", decision.event, f"{finding}; {cost}; {decision.text}")
+    if decision.event == reasons.AGGREGATOR_MOVING:
+        workers = draft.spec.aggregation.total
+        _update(draft, move=AggregatorMove(node=replica.node, timing=reported, workers=workers))
+        return f"it was slow on node {replica.node}"
+    if draft.status.handover is None:
+        _update(draft, move=None)
+    return ""
+
+
+def _record_if_new(draft: PlanBuilder, reason: reasons.Reason) -> bool:
+    """Return whether this slowdown has had no event with this reason, and note that it now has."""
+    emitted_reasons = draft.status.slow_aggregator.told
+    if reason in emitted_reasons:
+        return False
+    _update(draft, told=(*emitted_reasons, reason))
+    return True
+
+
+def _differs(reported: AggregatorTiming, latest: AggregatorTiming) -> bool:
+    shorter, longer = sorted((reported.exchange_seconds, latest.exchange_seconds))
+    return reported.cause != latest.cause or longer > REPORTED_CHANGE * shorter
+
+
+def _describe_delay(timing: AggregatorTiming) -> str:
+    usual = timing.iteration_seconds - timing.delay_seconds
+    delay = f"iterations take {duration(timing.iteration_seconds)} instead of {duration(usual)}"
+    return delay if timing.cause is None else f"{delay}, because {_EVIDENCE[timing.cause]}"
+
+
+def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _Decision:
+    """Decide what happens to a slow aggregator. The text has no figure that changes with each window."""
+    if timing.cause == "throttling":
+        return _Decision(f"it is not moved, as its node is not the cause; {_limit_remedy(draft, replica)}")
+    if draft.observed.single_node:
+        obstacle = "the cluster has only one node"
+    else:
+        obstacle = why_aggregator_stays(draft) or _exhausted_budget(draft)
+    if obstacle:
+        return _Decision(f"it is not moved, because {obstacle}; {_node_remedy(timing)}")
+    mode = draft.spec.stragglers.mode
+    if mode is StragglerMode.OBSERVE:
+        return _Decision(f"{_node_remedy(timing)}, or set spec.stragglers.mode to Enforce to move it")
+    if is_paused(draft):
+        return _Decision(f"it is not moved while the annotation {PAUSE_ANNOTATION} is set")
+    if why := _why_not_now(draft, timing):
+        return _Decision(why)
+    if mode is StragglerMode.DRY_RUN:
+        return _Decision("mode Enforce would now move it to another node", reasons.STRAGGLER_DRY_RUN)
+    return _Decision("it moves once a placeholder pod runs on another node", reasons.AGGREGATOR_MOVING)
+
+
+def _budget_refusal(draft: PlanBuilder) -> BudgetRefusal | None:
+    return budget_refusal(draft.spec.stragglers, draft.status.slow_aggregator.moved_at, 0, draft.now)
+
+
+def _exhausted_budget(draft: PlanBuilder) -> str:
+    budget = draft.spec.stragglers.budget
+    if (refusal := _budget_refusal(draft)) is None or refusal.field == "cooldown":
+        return ""
+    return (
+        f"it has used up spec.stragglers.budget.perRank ({budget.per_rank}) within "
+        f"{duration(budget.period_seconds)}"
+    )
+
+
+def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
+    """Return why a move does not pay, or is not allowed yet; else an empty string."""
+    price = move_price(draft)
+    seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
+    lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
+    if not break_even.repays_at_rate(lost_share, price, seconds_left):
+        return f"it is not moved, because training ends before a move has repaid its {duration(price)}"
+    if (cooldown := _budget_refusal(draft)) is not None:
+        draft.requeue_at(cooldown.until)
+        return "it was moved recently, and is not moved again before spec.stragglers.cooldown has passed"
+    if timing.slow_seconds < AGGREGATOR_LASTING_SECONDS or timing.lost_seconds < PRICE_MULTIPLE * price:
+        return (
+            f"a move is due once the slowdown has lasted {duration(AGGREGATOR_LASTING_SECONDS)} and cost "
+            f"the job {duration(PRICE_MULTIPLE * price)}"
+        )
+    return ""
+
+
+def _node_remedy(timing: AggregatorTiming) -> str:
+    if timing.cause == "contention":
+        return "raise resources.requests.cpu in spec.aggregator.template, or run fewer pods on that node"
+    return "check that node's clock speeds, temperature and other processes"
+
+
+def _limit_remedy(draft: PlanBuilder, replica: Replica) -> str:
+    """Say where to raise the CPU limit. A pod may have been resized on purpose, which a move would undo."""
+    in_template = cpu_limit_of(draft.spec.aggregator.template or {}, "aggregator")
+    field = "resources.limits.cpu in spec.aggregator.template"
+    if not replica.cpu_limit:
+        return f"raise or remove the CPU limit that applies to pod {replica.pod}"
+    if in_template and parse_quantity(in_template) <= parse_quantity(replica.cpu_limit):
+        return f"raise {field}, which is {in_template}"
+    return (
+        f"its pod's limit is {replica.cpu_limit}, although {field} is {in_template or 'not set'}; raise it "
+        f"with `kubectl edit pod {replica.pod} --subresource resize`"
+    )
+
+
+def _report_recovery(draft: PlanBuilder, timing: AggregatorTiming | None) -> None:
+    message = "the aggregator is no longer slow"
+    if timing is None:
+        message = "the aggregator's work has changed, so its earlier times no longer apply"
+    _end_slowdown(draft, message)
+
+
+def _end_slowdown(draft: PlanBuilder, message: str) -> None:
+    _update(draft, attempt=0, reported=None, told=(), move=None)
+    draft.condition(CONDITION, "False", reasons.AGGREGATOR_RECOVERED, message)
+    draft.emit_event("Normal", reasons.AGGREGATOR_RECOVERED, message)
+
+
+def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timing: AggregatorTiming) -> None:
+    """Report whether a move has helped, by comparing the new aggregator with its predecessor.
+
+    One that is slow from its start has no faster past, so it never reports a slowdown and is not moved again.
+    """
+    before = move.timing
+    if draft.spec.aggregation.total != move.workers:
+        _end_slowdown(draft, "the job was scaled, so the aggregator's earlier times no longer apply")
+    elif before.exchange_seconds - timing.usual_exchange_seconds >= MIN_GAIN * before.delay_seconds:
+        _update(draft, useless_moves=0)
+        _end_slowdown(
+            draft,
+            f"iterations take {duration(timing.iteration_seconds)} with the aggregator on node "
+            f"{replica.node}, and took {duration(before.iteration_seconds)} on node {move.node}",
+        )
+    elif _record_if_new(draft, reasons.AGGREGATOR_STILL_SLOW):
+        message = (
+            f"moving the aggregator from node {move.node} to node {replica.node} did not help: iterations "
+            f"take {duration(timing.iteration_seconds)}, and took {duration(before.iteration_seconds)}; it "
+            "stays there; raise resources.requests.cpu in spec.aggregator.template"
+        )
+        if not draft.status.shards and suggestions.allows_shards(draft.spec):
+            message += ", or set spec.aggregation.shards to Auto"
+        _update(draft, useless_moves=draft.status.slow_aggregator.useless_moves + 1)
+        draft.update(
+            stragglers=with_suspicion(draft.status.stragglers, move.node, draft.now, -_SUSPICION_WEIGHT)
+        )
+        draft.condition(CONDITION, "True", reasons.AGGREGATOR_STILL_SLOW, message)
+        draft.emit_event("Warning", reasons.AGGREGATOR_STILL_SLOW, message)

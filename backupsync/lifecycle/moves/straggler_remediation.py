@@ -1,0 +1,268 @@
+"""The planner's side of straggler handling: it runs detection and records remediations in the status.
+
+A remediation becomes a restart request or a surge replica, so a restarted backend continues it.
+"""
+
+import statistics
+from typing import Final
+
+from backupsync import reasons
+from backupsync.control_api import MemberStatus
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.moves.replacement_room import (
+    describe_more_important_pod,
+    describe_wait,
+    free_quota_for_replacements,
+)
+from backupsync.lifecycle.moves.straggler_rule import measured_start
+from backupsync.lifecycle.roles.aggregator import briefly_silent
+from backupsync.lifecycle.roles.membership import id_of, with_candidate, with_restart
+from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import MemberIntent
+from backupsync.moves import RUNNING_FACTOR
+from backupsync.spec import StragglerMode, StragglerRule
+from backupsync.stragglers import (
+    JobView,
+    MemberView,
+    Remediation,
+    Samples,
+    StragglerHistory,
+    assess,
+    unusable_samples,
+)
+from backupsync.stragglers.types import BreakEvenHistory
+
+PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"
+"""While this annotation on a job is "true", stragglers are not remediated."""
+OVERSUBSCRIBED_RATIO: Final = 0.2
+"""A machine is oversubscribed if its median worker waits for a CPU for more than this share of busy time."""
+FOLLOW_UP_SECONDS: Final = 10.0
+"""The time between two looks at a new pod's speed. Metrics without a slow worker cause no reconcile."""
+_NO_RESULT_REASONS: Final = (
+    reasons.NOT_JUDGED,
+    reasons.SUSPENDED,
+    reasons.FINISHED,
+    reasons.NOT_CONFIGURED,
+    reasons.AGGREGATOR_SILENT,
+)
+"""Condition reasons that carry no detection result."""
+
+
+def handle_stragglers(draft: PlanBuilder) -> None:
+    """Run straggler detection, emit its events and conditions, and apply its remediation."""
+    if is_enforcing(draft):
+        free_quota_for_replacements(draft)
+    if (remedy := assess_stragglers(draft)) is not None:
+        _apply(draft, remedy)
+    _requeue_for_timeout(draft)
+
+
+def assess_stragglers(
+    draft: PlanBuilder, *, restarts_all: bool = False, no_restart: str = ""
+) -> Remediation | None:
+    """Run detection, report its results, and return the remediation to apply.
+
+    The keyword arguments are passed on as the fields of `JobView` with the same names.
+    """
+    samples = _samples(draft)
+    job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
+    history = draft.status.stragglers
+    remediation = history.under_way
+    if remediation is not None:
+        scaled_away = remediation.attempts.keys() - {member.rank for member in draft.status.members}
+        history = structs.replace(history, under_way=remediation.without(scaled_away))
+    assessment = assess(draft.spec.stragglers, job, samples, history, draft.now)
+    draft.assessment = assessment
+    draft.update(stragglers=assessment.history)
+    if job.rule is StragglerRule.BREAK_EVEN and _awaits_lasting_recovery(assessment.history):
+        draft.requeue_at(draft.now + FOLLOW_UP_SECONDS)
+    for notice in assessment.notices:
+        draft.emit_event(notice.kind, notice.reason, notice.message)
+    for finding in assessment.conditions:
+        if not (_has_result(draft, finding.type) and _not_polled_yet(draft, samples)):
+            draft.condition(finding.type, finding.status, finding.reason, finding.message)
+    if assessment.remedy is None or assessment.remedy.dry:
+        return None
+    return assessment.remedy
+
+
+def _awaits_lasting_recovery(history: StragglerHistory) -> bool:
+    """Whether the break-even rule waits to see that a worker, or the job, stays fast."""
+    recovers = any(record.told and not record.straggler for record in history.ranks)
+    return recovers or bool(history.break_even.follow_ups or history.break_even.breaker_blocks)
+
+
+def is_paused(draft: PlanBuilder) -> bool:
+    """Whether the job's annotation pauses remediation."""
+    return draft.job.metadata.annotations.get(PAUSE_ANNOTATION) == "true"
+
+
+def is_enforcing(draft: PlanBuilder) -> bool:
+    """Whether the job's mode and annotations allow it to stop a slow worker."""
+    return draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
+
+
+def durable_history(history: StragglerHistory) -> StragglerHistory:
+    """Return the part of `history` to persist before acting. Lost window counters only delay detection."""
+    ranks = (
+        structs.replace(
+            record,
+            attempt=0,
+            start=0,
+            warm=0,
+            missed=0,
+            streak=0,
+            calm=0,
+            peers=0.0,
+            fast_blocks=0,
+            was_fast=False,
+        )
+        for record in history.ranks
+        if record.straggler or record.told
+    )
+    return StragglerHistory(
+        ranks=tuple(ranks),
+        steps=history.steps,
+        under_way=history.under_way,
+        breaker_open=history.breaker_open,
+        told=history.told,
+        break_even=BreakEvenHistory(
+            failures=history.break_even.failures,
+            room_wait=history.break_even.room_wait,
+            follow_ups=tuple(
+                structs.replace(follow_up, arrived=None, warm=None)
+                for follow_up in history.break_even.follow_ups
+            ),
+        ),
+    )
+
+
+def _not_polled_yet(draft: PlanBuilder, samples: Samples) -> bool:
+    """Whether samples are missing only because this backend has not received a response yet."""
+    if briefly_silent(draft):
+        return True
+    return draft.aggregator is not None and samples.reason == reasons.NOT_ASKED_YET
+
+
+def _has_result(draft: PlanBuilder, kind: str) -> bool:
+    """Whether a condition holds a detection result from while the job was running."""
+    return any(c.type == kind and c.reason not in _NO_RESULT_REASONS for c in draft.status.conditions)
+
+
+def _samples(draft: PlanBuilder) -> Samples:
+    samples = draft.observed.samples
+    if draft.aggregator is None:
+        return unusable_samples(reasons.AGGREGATOR_SILENT, "the aggregator is not responding")
+    if samples is None:
+        message = "this job's metrics are not read because the operator has no Prometheus configured"
+        return unusable_samples(reasons.NOT_CONFIGURED, message, epoch=draft.status.aggregator.attempt)
+    return samples
+
+
+def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
+    agg = draft.aggregator
+    aggregation = draft.spec.aggregation
+    reported = {} if agg is None else {(m.rank, m.attempt): m for m in agg.members}
+    iterations_left = None
+    if agg is not None and agg.iterations_total is not None:
+        iterations_left = max(0, agg.iterations_total - agg.iteration)
+    if agg is None:
+        workers = aggregation.workers
+        backups = aggregation.backup_workers
+    else:
+        workers, backups = aggregation.in_force(agg.required, agg.backups)
+    phase = "Joining" if agg is None else agg.phase
+    pulls_beforehand = all(member.supervised for member in draft.status.members)
+    return JobView(
+        workers=workers,
+        backups=backups,
+        members=tuple(
+            _worker_view(draft, m, reported.get((m.rank, m.attempt))) for m in draft.status.members
+        ),
+        paused=is_paused(draft),
+        progress_phase="Evaluating" if phase == "Training" and draft.paused_by_chief else phase,
+        silent=agg is None or draft.paused_by_chief,
+        iterations_left=iterations_left,
+        starving=not draft.observed.pods and is_oversubscribed(samples),
+        nodes_known=draft.observed.pods,
+        suspect_nodes=draft.observed.suspect_nodes,
+        single_node=draft.observed.single_node,
+        is_queued=draft.observed.quota,
+        starts_fail=has_start_failures(draft),
+        rule=draft.status.straggler_rule.rule,
+        start_seconds=measured_start(draft),
+        pull_seconds=draft.status.start_timer.pull_seconds if pulls_beforehand else 0.0,
+    )
+
+
+def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatus | None) -> MemberView:
+    replica = draft.replicas.get(id_of(member))
+    if member.candidate:
+        ready = replica is not None and replica.phase == "Running"
+    else:
+        ready = reported is not None and reported.state == "Live"
+    # Metrics carry the aggregator's count. The backend's count may have been reset.
+    starts = max(member.starts, replica.starts if replica is not None else 0)
+    is_drained = member.candidate and any(m.successor and m.rank == member.rank for m in draft.status.moves)
+    return MemberView(
+        rank=member.rank,
+        attempt=member.attempt,
+        start=starts if reported is None else reported.start,
+        node="" if replica is None else replica.node,
+        ready=ready,
+        candidate=member.candidate,
+        waits_for=describe_wait(draft, member) if member.candidate else "",
+        yields_to=describe_more_important_pod(draft) if member.candidate and not is_drained else "",
+    )
+
+
+def is_oversubscribed(samples: Samples) -> bool:
+    """Whether the median worker on this machine waits for a CPU, or this cannot be ruled out."""
+    if samples.problem or not samples.workers:
+        return False
+    ratios = [
+        worker.run_queue_ratio
+        for worker in samples.workers
+        if worker.samples and worker.run_queue_ratio is not None
+    ]
+    return not ratios or statistics.median(ratios) > OVERSUBSCRIBED_RATIO
+
+
+def _requeue_for_timeout(draft: PlanBuilder) -> None:
+    """Requeue for the timeout of the remediation in progress, in case no more metrics arrive."""
+    remediation = draft.status.stragglers.under_way
+    timeout = draft.spec.stragglers.surge.pending_seconds
+    if remediation is not None:
+        due = (remediation.at + timeout, remediation.at + RUNNING_FACTOR * timeout)
+        draft.requeue_at(next((at for at in due if at > draft.now), draft.now + timeout))
+
+
+def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
+    rank = remedy.rank
+    attempt = remedy.attempt
+    of_rank = {m.attempt: m for m in draft.status.members if m.rank == rank}
+    member = of_rank.get(attempt)
+    if member is None:
+        draft.note(
+            f"the planned restart or replacement is skipped: worker {rank} (attempt {attempt}) has left the "
+            "job"
+        )
+        return
+    ranks = (rank, *remedy.others)
+    match remedy.kind:
+        case "Restart":
+            replica = draft.replicas.get(id_of(member))
+            starts = member.starts if replica is None else replica.starts
+            draft.status = with_restart(draft.status, rank, starts)
+        case "Surge":
+            # The surge supersedes a requested restart that never happened.
+            draft.update(restarts=tuple(r for r in draft.status.restarts if r.rank not in ranks))
+            for slow_rank in ranks:
+                draft.status = with_candidate(draft.status, slow_rank, remedy.avoid)
+        case "CancelSurge" if member.candidate:
+            for other in draft.status.members:
+                if other.candidate and other.rank in ranks:
+                    draft.replace_member(other)
+    draft.note(f"straggler handling for {name_of(id_of(member))}: {remedy.reason}")

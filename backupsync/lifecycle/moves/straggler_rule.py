@@ -1,0 +1,113 @@
+"""Chooses a job's rule for stragglers, and times the start of its pods."""
+
+from typing import Final
+
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.roles.pending_pods import SLOW_REASONS
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
+from backupsync.spec import Mode, StragglerRule
+
+CHECK_SECONDS: Final = 2.0
+"""An iteration causes no reconcile, so the timer looks for the first one again after this time."""
+CHECK_SHARE: Final = 0.1
+"""During a long start it waits for this share of the time so far instead, which bounds the timer's error."""
+
+
+def choose_rule(draft: PlanBuilder) -> None:
+    """Record which rule applies to the job, and why."""
+    choice = draft.status.straggler_rule
+    if draft.status.aggregator.attempt == 0:
+        choice = structs.replace(choice, is_new_job=True)
+    samples = draft.observed.samples
+    if samples is not None and not samples.problem:
+        choice = structs.replace(choice, lacks_metrics=samples.blocks is None)
+    rule, reason = _rule_and_reason(draft, choice)
+    draft.update(straggler_rule=structs.replace(choice, rule=rule, reason=reason))
+
+
+def _rule_and_reason(draft: PlanBuilder, choice: RuleChoice) -> tuple[StragglerRule, str]:
+    settings = draft.spec.stragglers
+    if settings.rule is StragglerRule.THRESHOLD:
+        return settings.rule, "spec.stragglers.rule selects it"
+    if why := _why_no_losses(draft, choice):
+        return StragglerRule.THRESHOLD, why
+    if settings.rule is not None:
+        return settings.rule, "spec.stragglers.rule selects it"
+    if tuned := settings.tuned_thresholds:
+        return StragglerRule.THRESHOLD, f"spec.stragglers.{tuned[0]} differs from its default"
+    why = why_stop_loses(draft.spec, draft.status) if draft.spec.is_ddp else ""
+    if why:
+        return StragglerRule.THRESHOLD, f"a replacement would repeat steps, as {why}"
+    if not choice.is_new_job:
+        return StragglerRule.THRESHOLD, "the job was started by an earlier version of BackupSync"
+    return StragglerRule.BREAK_EVEN, "it is the default"
+
+
+def _why_no_losses(draft: PlanBuilder, choice: RuleChoice) -> str:
+    """Return why the job does not measure what slow workers cost, or an empty string."""
+    if draft.spec.aggregation.mode is Mode.ASYNC:
+        return "no worker waits for another in aggregation.mode Async"
+    if choice.lacks_metrics:
+        return "the aggregator's image is too old to export what slow workers cost"
+    return ""
+
+
+def time_pod_start(draft: PlanBuilder) -> None:
+    """Time new workers from the moment that all have a node until the job has trained with them.
+
+    Waiting for a queue, for capacity or for a fault to be fixed says nothing about the next start, and does
+    not count. Nor does the time for which the backend was down.
+    """
+    timer = _advanced(draft, draft.status.start_timer)
+    if timer.since is not None and timer.iteration is not None:
+        draft.requeue_at(draft.now + max(CHECK_SECONDS, CHECK_SHARE * (draft.now - timer.since)))
+    draft.update(start_timer=timer)
+
+
+def measured_start(draft: PlanBuilder) -> float:
+    """Return the seconds that a worker takes to start, also if a pending backup holds up the timer."""
+    seconds_to_join = (history.start_seconds for history in draft.status.ranks)
+    return draft.status.start_timer.seconds or max(seconds_to_join, default=0.0)
+
+
+def _advanced(draft: PlanBuilder, timer: StartTimer) -> StartTimer:
+    attempts = sum(member.attempt for member in draft.status.members)
+    since = None if draft.observed.untried else timer.since
+    stopped = structs.replace(timer, since=None, iteration=None, pulling_seconds=0.0, is_pulling=False)
+    if attempts == timer.timed_attempts or not _all_scheduled(draft):
+        return stopped
+    is_pulling = any(replica.reason in SLOW_REASONS for replica in draft.observed.replicas)
+    if since is None:
+        if _all_live(draft):  # the start was not seen, or a worker was only removed
+            return structs.replace(stopped, timed_attempts=attempts)
+        return structs.replace(stopped, since=draft.now, is_pulling=is_pulling)
+    elapsed_seconds = round(max(0.0, draft.now - since), 0)
+    if timer.is_pulling != is_pulling:
+        timer = structs.replace(timer, is_pulling=is_pulling, pulling_seconds=elapsed_seconds)
+    if not _all_live(draft):
+        return structs.replace(timer, iteration=None)
+    if timer.iteration in (None, draft.iteration):
+        return structs.replace(timer, iteration=draft.iteration)
+    return StartTimer(timed_attempts=attempts, seconds=elapsed_seconds, pull_seconds=timer.pulling_seconds)
+
+
+def _all_scheduled(draft: PlanBuilder) -> bool:
+    ids = [draft.aggregator_id, *map(id_of, draft.status.members)]
+    replicas = [draft.replicas.get(id_) for id_ in ids]
+    return all(replica is not None and _is_under_way(replica) for replica in replicas)
+
+
+def _is_under_way(replica: Replica) -> bool:
+    """Whether a replica runs, or starts on its node. Any other reason to be pending is a fault."""
+    if replica.phase == "Pending":
+        return bool(replica.node) and replica.reason in ("", *SLOW_REASONS)
+    return replica.phase == "Running"
+
+
+def _all_live(draft: PlanBuilder) -> bool:
+    reported = () if draft.aggregator is None else draft.aggregator.members
+    live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
+    return all((member.rank, member.attempt) in live for member in draft.status.members)

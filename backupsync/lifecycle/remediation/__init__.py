@@ -1,1 +1,0 @@
-"""Acts on slow workers and on a slow aggregator."""

@@ -1,0 +1,324 @@
+"""Starting the aggregator, and replacing it with a new epoch when it exits, hangs or loses a shard.
+
+Without durable checkpoints, a job that has made progress fails instead of silently restarting from zero. A
+job with a chief needs no checkpoint for this, because the chief fills the new aggregator. A DDP job
+trains without its aggregator, and therefore never fails because of it.
+"""
+
+from backupsync import reasons
+from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.membership import waits_for_backoff
+from backupsync.lifecycle.roles.recovery import failures
+from backupsync.lifecycle.roles.server_memory import describe_server_exit
+from backupsync.lifecycle.state.backoff import FailureKind
+from backupsync.lifecycle.state.descriptions import name_of, on_node
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId, Start
+from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit, ExitKind
+from backupsync.spec import WireSpec
+
+SILENCE_SECONDS = 30.0
+"""Minimum time without a response before a running aggregator is considered hung."""
+POLL_GRACE_SECONDS = 10.0
+"""A shorter silence may only mean that a newly started backend has not polled the aggregator yet."""
+_REPORT_SECONDS = 2.0
+"""The pause before the first unanswered poll, and the time to write the status."""
+_MIN_OVERDUE_SHARE = 0.5
+"""Polls may go unanswered for at least this share of `timeoutSeconds`, however short that is."""
+HANDOVER_SECONDS = 5.0
+"""How long a replaced aggregator that writes no checkpoint has to exit."""
+
+
+def allocate_epoch(draft: PlanBuilder) -> None:
+    """Allocate the next aggregator epoch and make it the current one."""
+    draft.update_aggregator(attempt=draft.next_attempt(0, "aggregator"), seen=False)
+    failures.track_silence(draft, draft.aggregator_id, silent=False)
+
+
+def briefly_silent(draft: PlanBuilder) -> bool:
+    """Whether the aggregator stopped responding too recently to be reported."""
+    since = draft.status.aggregator.history.lost_since
+    return draft.aggregator is None and since is not None and draft.waits_until(since + POLL_GRACE_SECONDS)
+
+
+def overdue_seconds(wire: WireSpec) -> float:
+    """Return how long polls may go unanswered, leaving time to report that within `timeoutSeconds`."""
+    return max(wire.timeout_seconds - _REPORT_SECONDS, _MIN_OVERDUE_SHARE * wire.timeout_seconds)
+
+
+def stopped_responding(draft: PlanBuilder) -> bool:
+    """Whether to report that the running aggregator, which has responded before, no longer does."""
+    replica = draft.replicas.get(draft.aggregator_id)
+    if replica is None or replica.phase != "Running" or replica.stopping or not draft.has_responded:
+        return False
+    if draft.observed.aggregator_overdue:
+        return True
+    is_silent = draft.aggregator is None and draft.status.aggregator.history.lost_since is not None
+    return is_silent and not briefly_silent(draft)
+
+
+def durable(draft: PlanBuilder) -> bool:
+    """Whether checkpoints outlive their owner as it was started, regardless of later spec edits."""
+    return not draft.observed.losing and draft.kind.keeps_checkpoints(draft)
+
+
+def has_durable_storage(draft: PlanBuilder) -> bool:
+    """Whether the owner of the checkpoints was started with storage that outlives it, or will be."""
+    started = draft.status.aggregator.durable
+    return _durable_next(draft) if started is None else started
+
+
+def _durable_next(draft: PlanBuilder) -> bool:
+    """Whether checkpoints would outlive an aggregator or a chief that is started now."""
+    if draft.observed.durable is not None:
+        return draft.observed.durable
+    checkpoint = draft.spec.checkpoint
+    return checkpoint.path is not None or checkpoint.volume_claim_template is not None
+
+
+def start_replica(draft: PlanBuilder, id_: ReplicaId, reason: str) -> None:
+    """Start an aggregator or a chief. If it owns the checkpoints, record whether they will outlive it."""
+    if id_.role == draft.kind.checkpoint_owner:
+        draft.update_aggregator(durable=_durable_next(draft))
+    draft.add_action(Start(id_, reason))
+
+
+def can_restart(draft: PlanBuilder) -> bool:
+    """Whether all replicas can stop without losing the training progress."""
+    return durable(draft) or not draft.status.begun
+
+
+def _can_replace(draft: PlanBuilder) -> bool:
+    """Whether the current aggregator alone can stop without losing the training progress."""
+    return draft.kind.checkpoint_owner != "aggregator" or can_restart(draft)
+
+
+def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
+    """Return whether a new aggregator can resume; otherwise fail the job. `why` is how the last one ended."""
+    if _can_replace(draft):
+        return True
+    remedy = draft.observed.losing or (
+        "set spec.checkpoint.path (or spec.checkpoint.storage on a cluster), then delete this job and run "
+        "it again"
+    )
+    message = (
+        f"the aggregator stopped at iteration {draft.iteration} and there is no checkpoint to resume from; "
+        f"{remedy}"
+    )
+    if why:
+        message += f". The aggregator {why}"
+    draft.fail(reasons.NO_CHECKPOINT, message)
+    return False
+
+
+def check_checkpoints_exist(draft: PlanBuilder) -> None:
+    """Fail a job whose checkpoints are lost, unless their owner has started. Its pod could never start."""
+    if not draft.observed.losing or not draft.status.begun:
+        return
+    owners = (draft.replicas.get(id_) for id_ in draft.intended() if id_.role == draft.kind.checkpoint_owner)
+    if all(owner is None or owner.phase == "Pending" for owner in owners):
+        draft.fail(
+            reasons.NO_CHECKPOINT,
+            f"training stopped at iteration {draft.iteration} and there is no checkpoint to resume from; "
+            f"{draft.observed.losing}",
+        )
+
+
+def check_aggregator(draft: PlanBuilder) -> None:
+    """Handle an exit, loss or hang of the current aggregator. This may fail the job."""
+    if draft.status.aggregator.attempt == 0:
+        allocate_epoch(draft)
+        return
+    failures.record_progress(draft, draft.aggregator_id, draft.status.aggregator.iteration)
+    mark_dismissed(draft)
+    replica = draft.replicas.get(draft.aggregator_id)
+    handover = draft.status.handover
+    if replica is None:
+        if draft.status.aggregator.seen:
+            _replace(draft, *failures.DISAPPEARED)
+    elif handover is not None and _has_handed_over(draft, replica):
+        _complete_move(draft, handover.cause)
+    elif replica.phase == "Exited":
+        _handle_exit(draft, replica)
+    elif replica.node_lost:
+        _handle_lost_node(draft, replica)
+    elif replica.stopping:
+        # Wait: it is writing a checkpoint, and a new aggregator would fence it off.
+        draft.note(f"{name_of(replica.id)} is being terminated externally; it is replaced once it has exited")
+    elif draft.aggregator is not None and draft.aggregator.reason == SHARD_LOST:
+        # Wait until the lost shard has a new attempt, or the next aggregator would wait for the old one.
+        if all(draft.shard_states.get(shard.id) != "Lost" for shard in draft.status.shards):
+            _replace(draft, "had to stop because a shard was lost", draft.aggregator.message, "loss")
+    else:
+        _handle_unresponsive(draft, replica)
+
+
+def mark_dismissed(draft: PlanBuilder) -> None:
+    """Record which workers were told to exit and have not joined the current aggregator after all."""
+    if draft.dismissed:
+        draft.update(members=tuple(structs.replace(m, dismissed=True) for m in draft.status.members))
+        return
+    members = () if draft.aggregator is None else draft.aggregator.members
+    live = {(m.rank, m.attempt) for m in members if m.state in ("Live", "Candidate")}
+    for member in draft.status.members:
+        if member.dismissed and (member.rank, member.attempt) in live:
+            draft.replace_member(member, structs.replace(member, dismissed=False))
+
+
+def start_aggregator(draft: PlanBuilder) -> None:
+    """Start the current aggregator once its backoff has passed and its predecessors have exited."""
+    if draft.aggregator_id in draft.replicas:
+        return
+    if waits_for_backoff(draft, draft.aggregator_id):
+        return
+    if not draft.observed.pods and draft.running_replicas("aggregator"):
+        name = name_of(draft.aggregator_id)
+        draft.note(f"{name} is waiting for the previous aggregator to release its address")
+    else:
+        first = draft.status.aggregator.attempt == 1
+        origin = draft.kind.aggregator_origin or "a checkpoint"
+        replaces = f"it replaces the previous aggregator and resumes from {origin}"
+        start_replica(draft, draft.aggregator_id, "the job has no aggregator yet" if first else replaces)
+
+
+def stop_old_aggregators(draft: PlanBuilder) -> None:
+    """Stop the aggregators of earlier epochs, which the workers and the checkpoint directory reject."""
+    # One that is replaced together with the chief is healthy, and gets time to complete the trace.
+    chief = draft.status.chief
+    grace = HANDOVER_SECONDS if chief is not None and not chief.seen else 0.0
+    for replica in draft.running_replicas("aggregator"):
+        if replica.id != draft.aggregator_id:
+            draft.stop(replica, f"{name_of(draft.aggregator_id)} replaced it", grace)
+
+
+def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the aggregator has exited as it was asked to, and left nothing unsaved."""
+    if replica.exit is not ExitKind.ASKED or replica.exit_code != Exit.RESTART:
+        return False
+    if draft.kind.checkpoint_owner != "aggregator":
+        return True
+    final = draft.last_aggregator_status
+    saved = final is not None and final.reason == TERMINATED and final.checkpoint_iteration == final.iteration
+    return saved and durable(draft)
+
+
+def _complete_move(draft: PlanBuilder, cause: str) -> None:
+    """Allocate the next epoch. A move is no failure, so it is not counted and has no backoff."""
+    old = draft.aggregator_id
+    allocate_epoch(draft)
+    message = (
+        f"{name_of(old)} has handed over at iteration {draft.iteration}, and attempt "
+        f"{draft.status.aggregator.attempt} continues on another node, because {cause}"
+    )
+    draft.emit_event("Normal", reasons.AGGREGATOR_MOVED, message)
+
+
+def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
+    detail = describe_server_exit(draft, replica)
+    if replica.exit is ExitKind.PERMANENT and draft.kind.needs_aggregator:
+        failures.fail_permanently(draft, replica, reasons.NO_CHECKPOINT if NO_CHECKPOINT in detail else None)
+    elif replica.disruption == NODE_RESTARTED:
+        _replace(draft, "was terminated externally", *failures.describe_disruption(replica))
+    elif replica.exit is ExitKind.DISRUPTED:
+        _replace(draft, f"was terminated externally ({replica.disruption})", detail, "eviction")
+    elif replica.exit is ExitKind.SUCCEEDED:
+        _replace(draft, "exited unexpectedly with code 0", detail, "loss")
+    elif replica.exit is ExitKind.ASKED and replica.exit_code == Exit.RESTART:
+        _replace(draft, _why_handed_over(draft), detail, "loss")
+    elif replica.exit_code == Exit.FENCED:
+        # Before its first response this is not a crash: its pod was created twice, or its epoch comes from an
+        # old status. Later epochs are higher, so this does not repeat forever.
+        kind: FailureKind = "crash" if draft.has_responded else "loss"
+        _replace(
+            draft,
+            "exited because it found checkpoints written by the same or a newer aggregator attempt",
+            detail,
+            kind,
+        )
+    else:
+        _replace(draft, "crashed", detail, "crash")
+
+
+def _why_handed_over(draft: PlanBuilder) -> str:
+    progress = draft.status.progress
+    shards = progress.shards if progress is not None and draft.has_responded else ()
+    if leaving := [shard.index for shard in shards if shard.state == "Leaving"]:
+        return f"exited because shard {leaving[0]} was terminated before a replacement shard could take over"
+    return draft.kind.why_aggregator_left
+
+
+def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
+    """Replace an aggregator on an unreachable node. The checkpoint directory fences it off if it returns."""
+    failure = failures.on_lost_node(replica)
+    if _can_replace(draft) or replica.stopping:
+        _replace(draft, *failure)
+    else:
+        draft.note(
+            f"{name_of(replica.id)} is not replaced although its {failure.detail}, because there is no "
+            "durable checkpoint to resume from"
+        )
+
+
+def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
+    """Replace a running aggregator that has stopped responding, if that is safe."""
+    since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
+    if since is None:
+        if stopped_responding(draft):
+            draft.note(f"{name_of(replica.id)} is not responding, so its last status may be out of date")
+        return
+    timeout = max(SILENCE_SECONDS, failures.LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
+    if draft.waits_until(since + timeout):
+        draft.note(f"{name_of(replica.id)} is not responding; it is replaced unless it recovers")
+    elif not replica.node_ready:
+        draft.note(
+            f"{name_of(replica.id)} is not replaced yet, because its unreachable node {replica.node} may "
+            "recover"
+        )
+    elif replica.ready:
+        draft.note(f"{name_of(replica.id)} passes its readiness probe, but the operator cannot reach it")
+    elif not _can_replace(draft):
+        draft.note(
+            f"{name_of(replica.id)} is not responding, but is not replaced, because there is no durable "
+            "checkpoint to resume from"
+        )
+    else:
+        _replace(draft, "hung", f"it gave no response for more than {timeout:g} s", "crash")
+
+
+def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
+    """Count the aggregator's failure and allocate the next epoch, or fail the job at the backoff limit."""
+    old = draft.aggregator_id
+    draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
+    if not draft.kind.needs_aggregator:
+        failures.count(draft, old, kind)
+    elif not failures.record(draft, old, what, detail, kind):
+        return
+    where = on_node(failures.node_of(draft, old)) if kind == "crash" else ""
+    if check_resumable(draft, f"{what}{where}: {detail}"):
+        allocate_epoch(draft)
+        if draft.kind.aggregator_origin:
+            origin = draft.kind.aggregator_origin
+        elif durable(draft):
+            origin = _describe_latest_checkpoint(draft)
+        else:
+            origin = "the beginning, as no iteration had completed"
+        message = (
+            f"{failures.describe(draft, old, what, kind)}; attempt {draft.status.aggregator.attempt} "
+            f"resumes from {origin}; cause: {detail}"
+        )
+        draft.emit_event("Warning", reasons.AGGREGATOR_REPLACED, message)
+
+
+def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
+    """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
+    last = draft.last_aggregator_status or draft.status.progress
+    if last is None or last.checkpoint_iteration is None:
+        return "the latest checkpoint"
+    was_not_saved_at_exit = last.phase == "Suspended" and last.checkpoint_iteration < last.iteration
+    if last.reason != reasons.CHECKPOINT_FAILED and not was_not_saved_at_exit:
+        return "the latest checkpoint"
+    return (
+        f"the checkpoint at iteration {last.checkpoint_iteration} and loses the iterations up to "
+        f"{last.iteration}, because no later checkpoint could be written"
+    )

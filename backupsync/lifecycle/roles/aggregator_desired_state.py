@@ -1,0 +1,195 @@
+"""The desired state for the aggregator, which is versioned by generation and resent until acknowledged."""
+
+from typing import Final
+
+from backupsync.control_api import Desired, DesiredMember, DesiredShard, JobOutcome, LiveSettings
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.ddp.supervisors import desired_group
+from backupsync.lifecycle.roles.pending_pods import list_pending
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import SendDesired
+
+RESEND_SECONDS = 2.0
+"""The pause before the desired state is sent again, because a request that is lost causes no new plan."""
+WAITING_SECONDS = 60.0
+"""How long pods may be pending before the aggregator is told that the job is waiting for them."""
+_WAITING_DEADLINE_SHARE: Final = 0.25
+"""It is told after this share of `belowQuorum.deadlineSeconds` at the latest, well before it would fail the
+job for the missing workers."""
+_WAITING_VERSION: Final = 2
+"""The control version that added `Desired.waiting`."""
+_NOTICE_VERSION: Final = 3
+"""The control version that added `Desired.notice`."""
+_FIELD_NAMES = {
+    "term": "the operator's leader",
+    "members": "the set of workers",
+    "workers": "aggregation.workers",
+    "backup_workers": "aggregation.backupWorkers",
+    "suspend": "the request to suspend",
+    "stop": "the request to stop",
+    "restart": "the set of workers to restart",
+    "waiting": "the job's wait for pending pods",
+    "notice": "the shutdown notice for its node",
+    "hand_over": "the request to hand over",
+    "shards": "the set of shards",
+    "chief": "the chief",
+    "outcome": "the job's outcome",
+    "group": "the request to start or stop the ranks",
+    "continues_from": "the iteration from which it counts",
+    "settings": "stragglers.window or runPolicy.suspendGraceSeconds",
+}
+"""How messages refer to the fields of the desired state."""
+
+
+def update_desired(draft: PlanBuilder) -> None:
+    """Derive the desired state from the spec and the current workers and shards."""
+    aggregation = draft.spec.aggregation
+    members = tuple(DesiredMember(m.rank, m.attempt, m.candidate) for m in draft.status.members)
+    current = draft.status.desired or Desired(
+        term=draft.observed.term, generation=1, members=(), workers=0, backup_workers=0
+    )
+    wanted = structs.replace(
+        current,
+        members=members,
+        shards=tuple(DesiredShard(shard.index, shard.attempt) for shard in draft.status.shards),
+        chief=0 if draft.status.chief is None else draft.status.chief.attempt,
+        workers=aggregation.workers,
+        backup_workers=aggregation.backup_workers,
+        suspend=False,
+        stop=False,
+        restart=tuple((r.rank, r.attempt) for r in draft.status.restarts),
+        waiting=_is_waiting_for_pods(draft),
+        notice=_termination_notice(draft),
+        hand_over=draft.status.handover is not None,
+        settings=_edited_settings(draft),
+        group=desired_group(draft),
+    )
+    _set_desired(draft, wanted)
+
+
+def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
+    """Return the spec's settings if they were edited while an aggregator that can apply them was running."""
+    agg = draft.aggregator
+    current = draft.status.desired
+    sent = current.settings if draft.has_responded and current is not None else None
+    if agg is None:
+        return sent
+    wanted = LiveSettings.of(draft.spec)
+    if agg.settings is None:  # this aggregator's version cannot apply them
+        return None
+    was_edited = sent is not None or agg.settings != wanted
+    return wanted if was_edited else None
+
+
+def _termination_notice(draft: PlanBuilder) -> str:
+    """Return the termination notice of the aggregator's node, if this aggregator's version supports it.
+
+    SIGTERM may never follow: Karpenter does not evict a `do-not-disrupt` pod, even from a spot node.
+    """
+    agg = draft.aggregator
+    replica = draft.replicas.get(draft.aggregator_id)
+    current = draft.status.desired
+    if agg is None:
+        return current.notice if draft.has_responded and current is not None else ""
+    return replica.notice if replica is not None and agg.speaks >= _NOTICE_VERSION else ""
+
+
+def _is_waiting_for_pods(draft: PlanBuilder) -> bool:
+    """Whether training waits for pending pods, so that pendingDeadlineSeconds replaces belowQuorum's.
+
+    This is delayed because every pod is pending briefly, and each change costs an API write.
+    """
+    agg = draft.aggregator
+    since = draft.status.pending_since
+    current = draft.status.desired
+    if agg is None:  # not responding, or a new epoch whose protocol version is still unknown
+        return draft.has_responded and current is not None and current.waiting
+    if (
+        agg.speaks < _WAITING_VERSION
+        or since is None
+        or not draft.kind.cannot_train(draft)
+        or not list_pending(draft)
+    ):
+        return False
+    delay = min(
+        WAITING_SECONDS, _WAITING_DEADLINE_SHARE * draft.spec.aggregation.below_quorum.deadline_seconds
+    )
+    return not draft.waits_until(since + delay)
+
+
+def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = False) -> None:
+    """Ask the aggregator to suspend or stop, without changing its workers."""
+    old = draft.status.desired
+    if old is not None:
+        wanted = structs.replace(
+            old, suspend=suspend or old.suspend, stop=stop or old.stop, settings=_edited_settings(draft)
+        )
+        _set_desired(draft, wanted)
+
+
+def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:
+    """Tell the aggregator of a DDP job how the job has ended."""
+    if draft.status.desired is not None:
+        _set_desired(draft, structs.replace(draft.status.desired, outcome=outcome))
+
+
+def pass_on_progress(draft: PlanBuilder) -> None:
+    """Tell a DDP job's new aggregator, which has no checkpoint, how far its predecessor had counted."""
+    progress = draft.status.progress
+    desired = draft.status.desired
+    if progress is not None and desired is not None and not draft.has_responded:
+        _set_desired(draft, structs.replace(desired, continues_from=(progress.iteration, progress.examples)))
+
+
+def bump_generation(draft: PlanBuilder) -> None:
+    """Increment only the generation, so that a status that acknowledges it is newer than this plan."""
+    if (old := draft.status.desired) is not None:
+        draft.update(desired=structs.replace(old, generation=old.generation + 1))
+
+
+def send_desired(draft: PlanBuilder) -> None:
+    """Send the desired state until the current aggregator acknowledges it."""
+    desired = draft.status.desired
+    agg = draft.aggregator
+    if desired is None or agg is None or draft.desired_applied:
+        return
+    if draft.aggregator_id not in {replica.id for replica in draft.running_replicas("aggregator")}:
+        return
+    draft.requeue_at(draft.now + RESEND_SECONDS)
+    draft.add_action(
+        SendDesired(
+            desired,
+            "the aggregator has not yet applied the latest worker list and settings (it has version "
+            f"{agg.applied}, and the latest is {desired.order})",
+        )
+    )
+
+
+def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:
+    """Store the desired state, with a new generation if its content or the lease term has changed."""
+    old = draft.status.desired
+    term = draft.observed.term
+    if old is None:
+        draft.update(desired=wanted)
+        return
+    agg = draft.aggregator
+    # A status restored from a backup must exceed the applied generation, or it would be rejected forever.
+    applied_term, applied_generation = (term, 0) if agg is None else agg.applied
+    is_overtaken = applied_term == term and applied_generation > old.generation
+    wanted = structs.replace(wanted, term=term)
+    if wanted == old and not is_overtaken:
+        return
+    generation = (applied_generation if is_overtaken else old.generation) + 1
+    draft.update(desired=structs.replace(wanted, generation=generation))
+    draft.note(
+        f"the aggregator needs an updated worker list and settings (version {generation}), because "
+        f"{_changes(old, wanted)}"
+    )
+
+
+def _changes(old: Desired, new: Desired) -> str:
+    fields = (name for name in Desired.__struct_fields__ if name != "generation")
+    changed = [_FIELD_NAMES.get(name, name) for name in fields if getattr(old, name) != getattr(new, name)]
+    if not changed:
+        return "it reports a later version than the job's status has"
+    return f"{' and '.join(changed)} changed"

@@ -1,0 +1,264 @@
+"""Starting the chief, ending the job with its script, and replacing it when it is lost.
+
+Only the chief holds training state. Its replacement resumes from the script's own checkpoint, and starts only
+after its predecessor has exited, so that two chiefs never write at once.
+"""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.aggregator import allocate_epoch, mark_dismissed, start_replica
+from backupsync.lifecycle.roles.aggregator_desired_state import send_desired
+from backupsync.lifecycle.roles.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
+from backupsync.lifecycle.roles.membership import aggregator_comes_first, replace_worker, waits_for_backoff
+from backupsync.lifecycle.roles.recovery import failures
+from backupsync.lifecycle.roles.recovery.start_failures import describe_possible_edit
+from backupsync.lifecycle.state.backoff import FailureKind
+from backupsync.lifecycle.state.descriptions import describe_exit, name_of, on_node
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import ChiefIntent, Replica, ReplicaId, RestartIntent
+from backupsync.lifecycle.types.actions import DRAIN_SECONDS
+from backupsync.runtime.exit_codes import CHIEF_STARTS_OVER, Exit, ExitKind, killed_by
+
+_LEAVING_CODES: Final[dict[int | None, str]] = {
+    Exit.RESTART: "was terminated",
+    Exit.FENCED: "was rejected by the aggregator",
+    Exit.UNAVAILABLE: "could not reach the aggregator",
+}
+"""The exit codes with which a chief leaves although its script has neither finished nor failed."""
+
+
+def _chief(draft: PlanBuilder) -> ChiefIntent:
+    assert draft.status.chief is not None
+    return draft.status.chief
+
+
+def allocate_chief(draft: PlanBuilder) -> None:
+    """Allocate the chief's next attempt and make it the current one."""
+    old = draft.status.chief
+    history = draft.history(0, "chief")
+    attempt = draft.next_attempt(0, "chief")
+    chief = ChiefIntent(
+        attempt=attempt,
+        workers=draft.spec.aggregation.workers,
+        history=structs.replace(history, attempts=attempt, lost_since=None, left_since=None),
+        iteration=0 if old is None else old.iteration,
+    )
+    draft.update(chief=chief)
+
+
+def end_with_chief(draft: PlanBuilder) -> bool:
+    """Finish the job if the chief's script has ended. Return whether the decision must wait."""
+    replica = draft.chief_replica
+    if replica is None or replica.phase != "Exited" or not draft.status.active:
+        return False
+    if _script_failed(replica):
+        _fail(draft, replica)
+    elif _awaits_final_status(draft, replica):
+        draft.note(f"{name_of(replica.id)} has exited; the job is waiting for the aggregator's last status")
+        send_desired(draft)
+        return True
+    # A script may exit with 0 in its own SIGTERM handler, so then the aggregator must confirm the end.
+    elif replica.exit_code == Exit.SUCCESS and (not _interrupted(replica) or draft.script_finished):
+        _succeed(draft)
+    return False
+
+
+def _interrupted(replica: Replica) -> bool:
+    return replica.stopping or replica.exit is ExitKind.DISRUPTED
+
+
+def _script_failed(replica: Replica) -> bool:
+    """Whether the chief exited with an error of its own, which a restart would repeat."""
+    if _interrupted(replica) or replica.exit is ExitKind.OUT_OF_MEMORY or has_unusable_gpu(replica):
+        return False
+    if replica.exit is ExitKind.PERMANENT:
+        return True
+    code = replica.exit_code
+    if code in (None, Exit.SUCCESS, Exit.HUNG, *_LEAVING_CODES):
+        return False
+    return not killed_by(code) and not replica.container  # neither a signal nor an init container
+
+
+def _fail(draft: PlanBuilder, replica: Replica) -> None:
+    who = name_of(replica.id) + on_node(replica.node)
+    detail = describe_exit(replica)
+    is_new = replica.id.attempt > 1 and draft.status.begun and not _has_connected(draft, replica)
+    hint = f" ({describe_possible_edit(draft)})" if is_new else ""
+    if replica.exit is not ExitKind.PERMANENT:
+        message = f"the script failed on {who} with exit code {replica.exit_code}{hint}: {detail}"
+        draft.fail(reasons.SCRIPT_FAILED, message)
+    elif CHIEF_STARTS_OVER in replica.message:
+        message = f"the job had reached iteration {draft.iteration}, but {who} did not resume: {detail}"
+        draft.fail(reasons.NO_CHECKPOINT, message)
+    else:
+        failures.fail_permanently(draft, replica, hint=hint)
+
+
+def _has_connected(draft: PlanBuilder, replica: Replica) -> bool:
+    progress = draft.status.progress
+    return (
+        progress is not None and progress.chief is not None and progress.chief.attempt == replica.id.attempt
+    )
+
+
+def _succeed(draft: PlanBuilder) -> None:
+    progress = draft.status.progress
+    if progress is not None and draft.script_finished and progress.message:
+        draft.succeed(progress.reason or reasons.COMPLETED, progress.message)
+    else:
+        draft.succeed(reasons.COMPLETED, f"the script finished after {draft.iteration} iterations")
+
+
+def _awaits_final_status(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether the aggregator has yet to report how far the chief got, or that the job has ended."""
+    agg = draft.last_aggregator_status
+    if not draft.is_running(draft.aggregator_id) or (agg and agg.phase in ("Suspended", "Succeeded")):
+        return False
+    since = failures.exited_since(draft, replica.id, refresh=True)
+    if replica.exit_code == Exit.SUCCESS and (agg is None or agg.chief is not None):
+        return draft.waits_until(since + DRAIN_SECONDS)
+    return not draft.desired_applied and draft.waits_until(since + failures.EXIT_GRACE_SECONDS)
+
+
+def check_chief(draft: PlanBuilder) -> None:
+    """Handle a loss or hang of the chief. This may fail the job."""
+    if draft.status.chief is None:
+        allocate_chief(draft)
+        return
+    _record_progress(draft)
+    replica = draft.chief_replica
+    if _chief(draft).workers != draft.spec.aggregation.workers and not draft.script_finished:
+        _restart_scripts(draft)
+    elif replica is None:
+        if _chief(draft).seen:
+            _replace(draft, *failures.DISAPPEARED)
+    elif replica.phase == "Exited":
+        _handle_exit(draft, replica)
+    elif replica.node_lost and not draft.chief_is_live:
+        _replace(draft, *failures.on_lost_node(replica))
+    elif replica.stopping:
+        draft.note(f"{name_of(replica.id)} is being terminated; it is replaced once it has saved and exited")
+    else:
+        _handle_unresponsive(draft, replica)
+
+
+def _record_progress(draft: PlanBuilder) -> None:
+    """Reset the backoff once the job has got further than before, and forget workers that have followed."""
+    chief = _chief(draft)
+    agg = draft.aggregator
+    if agg is None or not draft.chief_is_live:
+        return
+    draft.update_history(0, "chief", gpu_failures=0)
+    failures.record_progress(draft, chief.id, chief.iteration)
+    trained = {RestartIntent(rank=m.rank, attempt=m.attempt, start=m.start) for m in agg.members if m.commits}
+    followers = tuple(worker for worker in chief.followers if worker not in trained)
+    draft.update(chief=structs.replace(_chief(draft), followers=followers))
+
+
+def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
+    if _interrupted(replica):
+        _replace(draft, "was terminated externally", *failures.describe_disruption(replica))
+    elif has_unusable_gpu(replica):
+        _handle_unusable_gpu(draft, replica)
+    elif replica.exit_code in _LEAVING_CODES:
+        # The script may use these codes itself, so an exit that repeats without progress counts as a crash.
+        repeated = _chief(draft).history.losses > 0
+        _replace(
+            draft, _LEAVING_CODES[replica.exit_code], describe_exit(replica), "crash" if repeated else "loss"
+        )
+    else:
+        _replace(draft, "crashed", describe_exit(replica), "crash")
+
+
+def _handle_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
+    record_unusable_gpu(draft, replica)
+    draft.update_history(0, "chief", gpu_failures=_chief(draft).history.gpu_failures + 1)
+    if _chief(draft).history.gpu_failures > draft.spec.run_policy.backoff_limit:
+        fail_without_gpu(draft, "the chief")
+    else:
+        _replace(draft, f"had no usable GPU on node {replica.node}", describe_exit(replica), "loss")
+
+
+def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
+    """Replace a running chief that is frozen or that the aggregator has lost. A busy one has no deadline."""
+    reported = draft.chief_status
+    lost = reported is not None and reported.state == "Lost" and not draft.script_finished
+    since = failures.track_silence(draft, replica.id, silent=lost or replica.frozen)
+    if since is None:
+        return
+    timeout = failures.lost_timeout(draft)
+    if draft.waits_until(since + timeout):
+        draft.note(f"{name_of(replica.id)} is running but not responding; it is replaced unless it recovers")
+    else:
+        _replace(draft, *failures.hung(replica, timeout))
+
+
+def _restart_scripts(draft: PlanBuilder) -> None:
+    """Restart every script with the new N. The backends refuse that, but may miss a short suspension."""
+    old = _chief(draft)
+    workers = draft.spec.aggregation.workers
+    _restart(draft)
+    for member in [m for m in draft.status.members if m.candidate]:
+        draft.replace_member(member)
+    for member in draft.status.members:
+        replace_worker(draft, member)
+    if old.seen:
+        message = (
+            f"{name_of(old.id)} and the workers are restarted, because spec.aggregation.workers changed from "
+            f"{old.workers} to {workers}, which changes the length of the script's epochs"
+        )
+        draft.emit_event("Normal", reasons.CHIEF_REPLACED, message)
+
+
+def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
+    """Count the chief's failure and allocate its next attempt, or fail the job at the backoff limit."""
+    old = _chief(draft)
+    draft.update(chief=structs.replace(old, iteration=max(old.iteration, draft.iteration)))
+    if not failures.record(draft, old.id, what, detail, kind):
+        return
+    _restart(draft)
+    how = "resumes from the script's latest checkpoint" if draft.status.begun else "starts the script again"
+    message = (
+        f"{failures.describe(draft, old.id, what, kind)} at iteration {draft.iteration}; attempt "
+        f"{_chief(draft).attempt} {how}; cause: {detail}"
+    )
+    draft.emit_event("Warning", reasons.CHIEF_REPLACED, message)
+
+
+def _restart(draft: PlanBuilder) -> None:
+    """Allocate the next chief, and a new aggregator unless the current one has had no chief."""
+    allocate_chief(draft)
+    followers = (RestartIntent(rank=m.rank, attempt=m.attempt, start=m.starts) for m in draft.status.members)
+    draft.update(chief=structs.replace(_chief(draft), followers=tuple(followers)))
+    unused = draft.aggregator is not None and draft.aggregator.chief is None
+    if draft.dismissed or (draft.is_running(draft.aggregator_id) and not unused):
+        mark_dismissed(draft)
+        allocate_epoch(draft)
+
+
+def stop_old_chiefs(draft: PlanBuilder) -> None:
+    """Stop the chiefs that were replaced. One that can still run gets the time to save."""
+    for replica in draft.running_replicas("chief"):
+        if replica.id != _chief(draft).id:
+            grace = draft.spec.run_policy.suspend_grace_seconds
+            draft.stop(replica, f"{name_of(_chief(draft).id)} replaces it", grace)
+
+
+def start_chief(draft: PlanBuilder) -> None:
+    """Start the chief once its backoff has passed and the replicas that it replaces have exited."""
+    chief = draft.status.chief
+    if chief is None or chief.id in draft.replicas or aggregator_comes_first(draft):
+        return
+    if predecessors := _predecessors(draft):
+        draft.note(f"{name_of(chief.id)} is waiting for {name_of(predecessors[0])} to exit")
+    elif not waits_for_backoff(draft, chief.id):
+        reason = "the job has no chief yet" if chief.attempt == 1 else "it replaces the previous chief"
+        start_replica(draft, chief.id, reason)
+
+
+def _predecessors(draft: PlanBuilder) -> list[ReplicaId]:
+    """Return the earlier chiefs that may still write, and the earlier aggregators that may still listen."""
+    aggregators = (r for r in draft.running_replicas("aggregator") if r.node_ready)
+    return [r.id for r in (*draft.running_replicas("chief"), *aggregators) if r.id != draft.aggregator_id]

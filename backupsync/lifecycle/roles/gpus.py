@@ -1,0 +1,118 @@
+"""Pods that cannot use their GPU, that use only one of several, or that split the GPUs of a node.
+
+An unusable GPU is usually the fault of one node. It counts as a disruption, and the job's later pods avoid
+that node. The job fails only when the chief, or too many ranks, have found no usable GPU in `backoffLimit`
+retries.
+"""
+
+from collections import Counter
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.roles.membership import id_of
+from backupsync.lifecycle.state.descriptions import describe_exit, name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import MemberIntent, Replica
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.spec import BelowQuorum, suggestions
+from backupsync.spec.pods import gpus_in
+
+_MAX_NODES: Final = 32
+"""At most this many nodes are remembered, to bound the size of the status and of each pod."""
+
+
+def has_unusable_gpu(replica: Replica) -> bool:
+    """Whether a replica exited because it cannot use its GPU. A script may use the exit code itself."""
+    return replica.exit_code == Exit.NO_GPU and UNUSABLE_GPU in replica.message
+
+
+def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
+    """Remember the replica's node and error, and report them unless the node is already known."""
+    where = f"pod {replica.pod} on node {replica.node}"
+    problem = f"{name_of(replica.id)} exited in {where}: {describe_exit(replica)}"
+    draft.update(gpu_problem=problem)
+    nodes = draft.status.nodes_without_gpu
+    if replica.node not in nodes:
+        if replica.node:
+            draft.update(nodes_without_gpu=(*nodes, replica.node)[-_MAX_NODES:])
+        draft.emit_event("Warning", reasons.GPU_UNUSABLE, problem)
+
+
+def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
+    """Fail the job if the ranks that may still get a usable GPU cannot form a quorum."""
+    aggregation = draft.spec.aggregation
+    shrinks = aggregation.below_quorum.policy is BelowQuorum.SHRINK
+    needed = aggregation.below_quorum.minimum if shrinks else aggregation.workers
+    lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
+    if aggregation.total - lacking < needed:
+        who = f"the job needs {needed} workers, but {lacking} of its {aggregation.total}"
+        fail_without_gpu(draft, who)
+
+
+def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
+    """Whether a rank has used up its retries. An attempt that is running may have found a usable GPU."""
+    failures = draft.history(member.rank).gpu_failures
+    return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(id_of(member))
+
+
+def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
+    """Fail the job because `who` has used up its retries."""
+    limit = draft.spec.run_policy.backoff_limit
+    message = (
+        f"{who} found no usable GPU in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most "
+        f"recently, {draft.status.gpu_problem}"
+    )
+    draft.fail(reasons.GPU_UNUSABLE, message)
+
+
+def describe_missing_gpus(draft: PlanBuilder) -> str:
+    """Return the latest GPU error if a rank or the chief has not trained since it had one; else empty."""
+    histories = [draft.history(member.rank) for member in draft.status.members]
+    if draft.status.chief is not None:
+        histories.append(draft.status.chief.history)
+    return draft.status.gpu_problem if any(history.gpu_failures for history in histories) else ""
+
+
+def warn_of_idle_gpus(draft: PlanBuilder) -> None:
+    """Warn once if a running worker has several GPUs, and the manifest does not say how to use them."""
+    gpus = gpus_in(draft.spec.worker.template)
+    others = tuple(remark for remark in draft.status.remarks if remark.reason != reasons.GPUS_IDLE)
+    warned = others != draft.status.remarks
+    if draft.spec.worker.processes is not None or gpus < 2:
+        if warned:  # the job was edited while it was suspended
+            draft.update(remarks=others)
+        return
+    pod = next((replica.pod for replica in draft.running_replicas("worker") if replica.pod), None)
+    if pod is not None and not warned:
+        remark = Remark(
+            reasons.GPUS_IDLE,
+            f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker",
+            suggestions.idle_gpus_remedy(draft.spec),
+        )
+        draft.update(remarks=(*others, remark))
+        draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)
+
+
+def warn_of_shared_nodes(draft: PlanBuilder) -> None:
+    """Warn while GPU workers of a DDP job share a node. Judge only when all of them are scheduled."""
+    workers = [draft.replicas.get(id_of(member)) for member in draft.status.members]
+    nodes = Counter(worker.node if worker else "" for worker in workers)
+    if not nodes or "" in nodes:
+        return
+    [(node, count)] = nodes.most_common(1)
+    others = tuple(
+        remark for remark in draft.status.remarks if remark.reason != reasons.GPU_WORKERS_SHARE_NODE
+    )
+    if count == 1 or not gpus_in(draft.spec.worker.template):
+        draft.update(remarks=others)
+    elif others == draft.status.remarks:
+        remark = Remark(
+            reasons.GPU_WORKERS_SHARE_NODE,
+            f"{count} workers with GPUs share node {node}, and NCCL connects separate pods through the "
+            "network instead of NVLink or shared memory, which can cost more time than a straggler",
+            "run one worker per machine: give it all of the machine's GPUs, and set spec.worker.processes "
+            "to Auto",
+        )
+        draft.update(remarks=(*others, remark))
+        draft.emit_event("Warning", remark.reason, remark.message)

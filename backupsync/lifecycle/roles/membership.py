@@ -1,0 +1,253 @@
+"""The set of workers that should exist: allocating attempts, scaling to N + b, surge replicas and restarts.
+
+An attempt is recorded in the status before its replica starts, and is never reused.
+"""
+
+import re
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.lifecycle.state.backoff import delay_after, history_of, with_history
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, Start
+from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
+from backupsync.runtime.exit_codes import Exit
+from backupsync.stragglers.remediation_history import suspect_nodes
+
+_FULL_NODE: Final = re.compile(r"Insufficient |Too many pods")
+"""The scheduler's messages for a node on which a pod would fit if another one left."""
+
+
+def id_of(intent: MemberIntent) -> ReplicaId:
+    """Return a worker's replica ID."""
+    return intent.id
+
+
+def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) -> JobStatus:
+    """Return `status` with a surge replica for `rank`. Raises ValueError if the rank has no worker."""
+    intents = [m for m in status.members if m.rank == rank]
+    if not any(not m.candidate for m in intents):
+        ranks = sorted({m.rank for m in status.members})
+        raise ValueError(f"rank {rank} has no worker to replace; the ranks are {ranks}")
+    if any(m.candidate for m in intents):
+        return status
+    attempt = max(history_of(status, rank).attempts, *(m.attempt for m in intents)) + 1
+    if avoid:  # the first node may be forbidden, which the node of a crash never is
+        avoid = with_crash_nodes(avoid, status, first=avoid[0])
+    candidate = MemberIntent(rank=rank, attempt=attempt, candidate=True, avoid=avoid)
+    members = sorted((*status.members, candidate), key=lambda m: (m.rank, m.attempt))
+    return structs.replace(with_history(status, rank, attempts=attempt), members=tuple(members))
+
+
+def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
+    """Return `status` with an in-place restart requested. Raises ValueError if the rank has no worker."""
+    member = next((m for m in status.members if m.rank == rank and not m.candidate), None)
+    if member is None:
+        raise ValueError(f"rank {rank} has no worker to restart")
+    request = RestartIntent(rank=rank, attempt=member.attempt, start=start)
+    if any((r.rank, r.attempt) == (rank, member.attempt) for r in status.restarts):
+        return status
+    return structs.replace(status, restarts=(*status.restarts, request))
+
+
+def allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
+    """Allocate the next attempt of `rank`. The caller adds it to the members."""
+    attempt = draft.next_attempt(rank, "worker")
+    draft.update_history(rank, attempts=attempt, commits_seen=0, lost_since=None, left_since=None)
+    return MemberIntent(rank=rank, attempt=attempt)
+
+
+def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
+    """Replace `member` with its surge replica if it has one, otherwise with a new attempt."""
+    candidate = next((m for m in draft.status.members if m.rank == member.rank and m.candidate), None)
+    if candidate is None:
+        successor = structs.replace(allocate_attempt(draft, member.rank), avoid=nodes_to_avoid(draft, member))
+    else:
+        draft.replace_member(candidate)
+        successor = structs.replace(candidate, candidate=False)
+        draft.update_history(member.rank, commits_seen=0, lost_since=None, left_since=None)
+    draft.replace_member(member, successor)
+    return successor
+
+
+def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
+    """Return the nodes that the replacement of `member` should avoid."""
+    if not draft.observed.pods:
+        return ()
+    history = draft.status.stragglers
+    replica = draft.replicas.get(id_of(member))
+    slow = any(record.straggler for record in history.ranks if record.rank == member.rank)
+    node = replica.node if replica is not None and slow else ""
+    suspected = suspect_nodes(history, draft.observed.suspect_nodes, draft.now)
+    return with_crash_nodes(suspected, draft.status, first=node)
+
+
+def drop_surplus(draft: PlanBuilder) -> None:
+    """Remove the highest ranks after N + b has shrunk."""
+    total = draft.spec.aggregation.total
+    surplus = [m for m in draft.status.members if m.rank >= total]
+    for member in surplus:
+        draft.replace_member(member)
+        draft.note(f"{name_of(id_of(member))} is no longer needed: workers + backupWorkers is {total}")
+
+
+def fill_ranks(draft: PlanBuilder) -> None:
+    """Allocate a worker for every rank below N + b that has none."""
+    taken = {m.rank for m in draft.status.members if not m.candidate}
+    for rank in range(draft.spec.aggregation.total):
+        if rank not in taken:
+            member = structs.replace(allocate_attempt(draft, rank), avoid=with_crash_nodes((), draft.status))
+            draft.update(members=(*draft.status.members, member))
+    ordered = sorted(draft.status.members, key=lambda m: (m.rank, m.attempt))
+    draft.update(members=tuple(ordered))
+
+
+def promote_candidates(draft: PlanBuilder) -> None:
+    """Promote each surge replica that the aggregator has promoted after its first complete gradient."""
+    agg = draft.aggregator
+    if agg is None:
+        return
+    state = {(m.rank, m.attempt): m.state for m in agg.members}
+    for candidate in [m for m in draft.status.members if m.candidate]:
+        old = next(m for m in draft.status.members if m.rank == candidate.rank and not m.candidate)
+        promoted = state.get((candidate.rank, candidate.attempt)) == "Live"
+        if promoted or state.get((old.rank, old.attempt)) == "Fenced":
+            promote(draft, old)
+        else:
+            draft.note(
+                f"{name_of(id_of(candidate))} replaces the old worker once it has delivered its first "
+                "gradient"
+            )
+
+
+def promote(draft: PlanBuilder, old: MemberIntent) -> None:
+    """Replace a worker whose surge replica has taken over."""
+    successor = id_of(replace_worker(draft, old))
+    message = f"{name_of(successor)} has replaced attempt {old.attempt}"
+    draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
+
+
+def clear_finished_restarts(draft: PlanBuilder) -> None:
+    """Remove restart requests that are complete, or whose worker is gone."""
+    agg = draft.aggregator
+    starts = {} if agg is None else {(m.rank, m.attempt): m.start for m in agg.members}
+    members = {(m.rank, m.attempt) for m in draft.status.members}
+
+    def is_pending(request: RestartIntent) -> bool:
+        pair = (request.rank, request.attempt)
+        replica = draft.replicas.get(ReplicaId("worker", *pair))
+        # Prefer the backend's count, which is also the one that crash detection uses.
+        starts_so_far = replica.starts if replica else starts.get(pair, 0)
+        return pair in members and starts_so_far <= request.start
+
+    draft.update(restarts=tuple(filter(is_pending, draft.status.restarts)))
+
+
+def start_missing(draft: PlanBuilder) -> None:
+    """Start every worker that has no replica or must restart in place, once its backoff has passed."""
+    if aggregator_comes_first(draft):
+        return
+    members = draft.status.members
+    if shards_without_room(draft):  # a spare worker would take the room that is being made for them
+        existing_first = sorted(members, key=lambda m: (m.candidate, m.id not in draft.replicas))
+        members = tuple(existing_first[: draft.required_workers])
+    for member in members:
+        replica = draft.replicas.get(id_of(member))
+        if replica is not None:
+            has_exited_locally = replica.phase == "Exited" and not draft.observed.pods
+            restarts_in_place = has_exited_locally and replica.starts < member.starts
+            if not restarts_in_place:
+                continue
+        if member.candidate or not waits_for_backoff(draft, id_of(member)):
+            draft.add_action(Start(id_of(member), _start_reason(member)))
+
+
+def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
+    """Return the shards that training needs, and whose quota or node a backup worker may have taken."""
+    if not draft.observed.shards_follow_workers or (draft.aggregator is None and draft.has_responded):
+        return []  # a silent aggregator may be training with the mirrors
+    refused = {r.replica for r in draft.observed.rejections if EXCEEDED_QUOTA in r.message}
+    for pod in draft.running_replicas("shard"):
+        finds_nodes_full = pod.reason == reasons.UNSCHEDULABLE and _FULL_NODE.search(pod.message)
+        if finds_nodes_full or (pod.reason == reasons.SCHEDULING_GATED and _all_workers_have_nodes(draft)):
+            refused.add(pod.id)
+    return [id_ for id_ in draft.needed() if id_.role == "shard" and id_ in refused]
+
+
+def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
+    """Whether a gate holds no worker back, so that it belongs to a queue of single pods and not to a gang."""
+    return all(pod.node for pod in draft.running_replicas("worker"))
+
+
+def waits_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
+    """Whether a replica must not start yet. If so, explain it and requeue."""
+    history = draft.history(replica.rank, replica.role)
+    if not draft.waits_until(history.retry_at):
+        return False
+    delay = delay_after(history, pods=draft.observed.pods)
+    draft.note(f"{name_of(replica)} is waiting for its restart backoff of {delay:g} s")
+    return True
+
+
+def aggregator_comes_first(draft: PlanBuilder) -> bool:
+    """Whether the aggregator's pod is being replaced. A pod that is started now could take its quota."""
+    if not draft.observed.pods:
+        return False
+    replica = draft.replicas.get(draft.aggregator_id)
+    if replica is None:
+        return draft.now < draft.status.aggregator.history.retry_at
+    return replica.stopping
+
+
+def stop_unwanted(draft: PlanBuilder) -> None:
+    """Stop replicas that are no longer members. A removed rank waits until the aggregator has released it."""
+    wanted = {id_of(member) for member in draft.status.members}
+    for replica in draft.running_replicas("worker"):
+        if replica.id in wanted:
+            continue
+        scaled_away = replica.id.rank >= draft.spec.aggregation.total
+        if scaled_away and draft.aggregator is not None and not draft.desired_applied:
+            draft.note(
+                f"{name_of(replica.id)} keeps running until the aggregator has removed it from its worker "
+                "list"
+            )
+        else:
+            reason = "the job was scaled down" if scaled_away else "a newer worker replaces it"
+            # A frozen or disconnected worker would not react to SIGTERM.
+            is_lost = (replica.id.rank, replica.id.attempt) in draft.lost
+            draft.stop(replica, reason, 0.0 if is_lost else STOP_GRACE_SECONDS)
+
+
+def prune_exited_pods(draft: PlanBuilder) -> None:
+    """Delete exited pods, except the latest of each rank, which is kept for its log."""
+    if not draft.observed.pods:
+        return
+    wanted = set(draft.intended())
+    ranks_by_role = {"shard": len(draft.current_shards), "worker": draft.spec.aggregation.total}
+    kept: set[tuple[str, int]] = set()
+    for replica in sorted(draft.replicas.values(), key=lambda r: r.id, reverse=True):
+        if replica.phase != "Exited" or replica.id in wanted:
+            continue
+        role_and_rank = (replica.id.role, replica.id.rank)
+        if replica.exit_code == Exit.FENCED:
+            draft.stop(replica, "a newer worker has replaced it")  # it exited before it was stopped
+            continue
+        if replica.lingers:
+            draft.stop(replica, "it has been replaced and only sidecars are still running in the pod")
+        elif role_and_rank in kept or replica.id.rank >= ranks_by_role.get(replica.id.role, 1):
+            draft.stop(replica, "only the latest exited pod of each rank is kept")
+        kept.add(role_and_rank)
+
+
+def _start_reason(member: MemberIntent) -> str:
+    if member.starts:
+        return "it was asked to restart in place"
+    if member.candidate:
+        return "it will take over from the current worker of this rank"
+    if member.attempt == 1:
+        return "the rank has no worker yet"
+    return "it replaces the previous worker of this rank"

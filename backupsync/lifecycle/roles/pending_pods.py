@@ -1,0 +1,327 @@
+"""Pods that cannot start: reporting why, enforcing the pending deadline, and freeing quota."""
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from backupsync import reasons
+from backupsync.lifecycle.roles.gpus import describe_missing_gpus
+from backupsync.lifecycle.roles.membership import id_of, replace_worker
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
+from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.lifecycle.types.quota_order import describe_wait
+from backupsync.stragglers.surges import follow_ups_in_progress
+
+VOLUME_SECONDS = 60.0
+"""After this time, a scheduled aggregator that has not started is assumed to be waiting for its volume."""
+_MAX_LISTED = 3
+"""Maximum number of pods or reasons that a message lists."""
+_USUAL_MESSAGES: Final = re.compile(
+    r"unbound immediate PersistentVolumeClaims|persistentvolumeclaim \".*\" not found|VolumeBinding"
+    r"|failed to sync \w+ cache|object \".*\" not registered"
+)
+"""The scheduler's messages for a PVC that is not bound yet, and the kubelet's while its caches fill."""
+_RETRIED_REASONS: Final = ("FailedAttachVolume", "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
+"""Warnings that are common on a new or busy node, and that a retry usually resolves."""
+TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
+"""The operator's reasons for conflicts with objects that are about to be deleted."""
+SETTLING_SECONDS: Final = 30.0
+"""Problems that are usually transient are not reported for this long."""
+SLOW_REASONS: Final = (reasons.INITIALIZING, reasons.PULLING)
+"""Reasons of a pod that may only be slow: an init container is running, or an image is being pulled."""
+_SIDECAR: Final = reasons.SIDECAR_NOT_RUNNING
+_NO_CLASS: Final = (
+    "if `kubectl get storageclass` shows no default class, delete the job and its PVC, and set "
+    "spec.checkpoint.volumeClaimTemplate.spec.storageClassName (a template replaces checkpoint.storage)"
+)
+_HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
+_ROLES_WITH_CLAIM: Final = ("aggregator", "chief")
+OVER_QUOTA_SECONDS = 20.0
+"""How long the aggregator, the chief or a shard must be over quota before each spare worker is stopped."""
+
+
+class PendingPod(NamedTuple):
+    """A replica that should run but has not started."""
+
+    name: str
+    reason: reasons.Reason
+    """CamelCase; empty during a normal start."""
+    message: str
+    pod: str = ""
+    created: float | None = None
+
+    @property
+    def cause(self) -> str:
+        """Its reason, with the message if there is one."""
+        return f"{self.reason}: {self.message}" if self.message else self.reason
+
+    def __str__(self) -> str:
+        return f"{self.name} is pending: {self.cause}{_pod_names([self])}"
+
+
+def list_pending(draft: PlanBuilder) -> list[PendingPod]:
+    """Return the replicas that have not started and the rejected objects, those with a reason first."""
+    return _by_severity(_hide_transient_reason(draft, pod) for pod in _not_started(draft))
+
+
+def _by_severity(pending: Iterable[PendingPod]) -> list[PendingPod]:
+    return sorted(pending, key=lambda pod: (not pod.reason, pod.reason in SLOW_REASONS))
+
+
+def _not_started(draft: PlanBuilder) -> list[PendingPod]:
+    rejected = {r.replica: r for r in draft.observed.rejections}
+    pending = []
+    if (wait := draft.status.quota_wait) is not None:  # one entry, both during and between its tries
+        message = describe_wait(draft.job.metadata.name, wait, draft.observed.namespace)
+        pending.append(PendingPod("the job", reasons.FORBIDDEN, message))
+        rejected = {id_: r for id_, r in rejected.items() if id_ is None or EXCEEDED_QUOTA not in r.message}
+    if not draft.kind.cannot_train(draft):  # the replacement has its own events about a quota
+        new_pods = _straggler_replacements(draft)
+        rejected = {
+            id_: r for id_, r in rejected.items() if id_ not in new_pods or EXCEEDED_QUOTA not in r.message
+        }
+    # A shard that cannot follow its worker stays where it is, which needs no warning.
+    optional = {shard.id for shard in draft.status.shards if shard.candidate and shard.requires_target}
+    for id_ in draft.intended():
+        if id_ in optional:
+            continue
+        replica = draft.replicas.get(id_)
+        if replica is not None and replica.phase == "Pending":
+            pending.append(_volume_stuck(draft, replica) or _pending_pod(draft, replica))
+        elif replica is None and id_ in rejected:
+            pending.append(PendingPod(name_of(id_), rejected[id_].reason, rejected[id_].message))
+    if None in rejected:
+        pending.append(PendingPod("one of the job's objects", rejected[None].reason, rejected[None].message))
+    return pending
+
+
+def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
+    """Return the new pods of the slow workers that the break-even rule is replacing."""
+    slow_attempts = {f.rank: f.attempt for f in follow_ups_in_progress(draft.status.stragglers)}
+    return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
+
+
+def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
+    """Whether all that training lacks is the room that slow pods have given up. That must not fail a job."""
+    if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
+        return False
+    not_running = {id_ for id_ in draft.needed() if not draft.is_running(id_)}
+    scheduled = {replica.id for replica in draft.observed.replicas if replica.node}
+    return bool(not_running - scheduled) and not_running <= _straggler_replacements(draft)
+
+
+def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
+    message = ": ".join(filter(None, (replica.container, replica.message)))
+    role_spec = getattr(draft.spec, replica.id.role)
+    template = getattr(role_spec, "template", None) or {}
+    if "free ports" in message and (template.get("spec") or {}).get("hostNetwork"):
+        fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
+        message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
+    claim = draft.spec.checkpoint.volume_claim_template
+    mounts_claim = replica.id.role in (*_ROLES_WITH_CLAIM, draft.kind.checkpoint_owner)
+    if mounts_claim and claim is not None and "unbound immediate" in message:
+        storage_class = (claim.get("spec") or {}).get("storageClassName")
+        if not storage_class:
+            message = f"{message.rstrip('.')}; {_NO_CLASS}"
+    return PendingPod(
+        name_of(replica.id), reasons.Reason(replica.reason), message, replica.pod, replica.created
+    )
+
+
+def _hide_transient_reason(draft: PlanBuilder, pod: PendingPod) -> PendingPod:
+    """Hide a reason that a healthy start can also have at first, such as a PVC that is not bound yet."""
+    since = draft.now if draft.status.pending_since is None else draft.status.pending_since
+    since = min(since, pod.created or since)  # a backup worker can be pending while training runs
+    if not _is_usual(pod) or not draft.waits_until(since + SETTLING_SECONDS):
+        return pod
+    return pod._replace(reason=reasons.NONE, message="")
+
+
+def _is_usual(pod: PendingPod) -> bool:
+    if pod.reason in (reasons.UNSCHEDULABLE, reasons.FAILED_MOUNT):
+        return _USUAL_MESSAGES.search(pod.message) is not None
+    if not pod.reason:
+        return bool(pod.message)
+    return pod.reason in (*TRANSIENT_REASONS, *SLOW_REASONS, *_RETRIED_REASONS)
+
+
+def _volume_stuck(draft: PlanBuilder, replica: Replica) -> PendingPod | None:
+    """Detect a replacement that is scheduled but blocked, as the old node may hold the checkpoint volume."""
+    since = draft.status.pending_since
+    claim = draft.spec.checkpoint.volume_claim_template
+    is_replacement = replica.id.role in _ROLES_WITH_CLAIM and replica.id.attempt > 1
+    if not is_replacement or replica.reason or not replica.node or claim is None or since is None:
+        return None
+    if draft.waits_until(max(since, replica.created or since) + VOLUME_SECONDS):
+        return None
+    message = (
+        f"it has not started on node {replica.node}, probably because its ReadWriteOnce volume is still "
+        "attached to a lost node, which can last minutes or indefinitely; see `kubectl describe pod`, and "
+        "use ReadWriteMany if it is available"
+    )
+    return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, message, replica.pod)
+
+
+def describe_pending(pending: list[PendingPod]) -> str:
+    """Describe the pending replicas in one line, grouping those with the same reason and message."""
+    reported = [pod for pod in pending if pod.reason]
+    if not reported:
+        return _describe_starting(pending)
+    causes = list(dict.fromkeys(pod.cause for pod in reported))
+    if len(reported) == 1:
+        return str(reported[0])
+    text = f"{len(reported)} replicas are pending: {'; '.join(causes[:_MAX_LISTED])}{_pod_names(reported)}"
+    if len(causes) > _MAX_LISTED:
+        text += f"; and {len(causes) - _MAX_LISTED} more reasons"
+    return text
+
+
+def _describe_starting(starting: list[PendingPod]) -> str:
+    """Describe pods that have no reason to be pending other than their normal start."""
+    if not starting:
+        return ""
+    text = "1 pod is starting" if len(starting) == 1 else f"{len(starting)} pods are starting"
+    details = [f"{pod.pod or pod.name} {pod.message}" for pod in starting if pod.message]
+    return f"{text}: {'; '.join(details[:_MAX_LISTED])}" if details else text
+
+
+def _pod_names(pending: list[PendingPod]) -> str:
+    names = [pod.pod for pod in pending if pod.pod]
+    if not names:
+        return ""
+    noun = "pods" if len(names) > 1 else "pod"
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return f" ({noun} {', '.join(names[:_MAX_LISTED])}{more})"
+
+
+def describe_sidecars(draft: PlanBuilder) -> str:
+    """Describe the sidecars that are not running in pods whose main container is; empty if there are none."""
+    broken = [r for r in draft.observed.replicas if r.broken_sidecars and not (r.stopping or r.disruption)]
+    if not broken:
+        return ""
+    more = f" (sidecars are also down in {len(broken) - 1} more pods)" if len(broken) > 1 else ""
+    return f"pod {broken[0].pod} runs without {'; '.join(broken[0].broken_sidecars)}{more}"
+
+
+def watch_pending(draft: PlanBuilder) -> None:
+    """Report why pods are pending, and fail the job at the deadline, which runs only while training waits."""
+    if not draft.observed.pods:
+        return
+    pending = list_pending(draft)
+    _emit_pending_events(draft, pending)
+    if (
+        not draft.kind.cannot_train(draft)
+        or _aggregator_unreachable(draft)
+        or _waits_only_for_replacements(draft)
+        or (not pending and not may_be_rejected(draft))
+    ):
+        draft.update(pending_since=None)
+        return
+    if not pending:
+        return
+    since = draft.status.pending_since
+    if since is None:
+        since = draft.now
+        draft.update(pending_since=since)
+    limit = draft.spec.run_policy.pending_deadline_seconds
+    if not draft.waits_until(since + limit):
+        message = (
+            f"training has waited {draft.now - since:.0f} s for pods to start "
+            f"(spec.runPolicy.pendingDeadlineSeconds is {limit:g}): "
+            f"{describe_pending(_by_severity(_not_started(draft)))}"
+        )
+        draft.fail(
+            reasons.PENDING_DEADLINE_EXCEEDED,
+            "; ".join(filter(None, (message, describe_missing_gpus(draft)))),
+        )
+    else:
+        draft.note(describe_pending(pending))
+
+
+def may_be_rejected(draft: PlanBuilder) -> bool:
+    """Whether a missing replica may have been rejected before this backend started."""
+    return draft.observed.untried and any(id_ not in draft.replicas for id_ in draft.intended())
+
+
+def below_quorum(draft: PlanBuilder) -> bool:
+    """Whether fewer workers are live than an iteration needs."""
+    agg = draft.aggregator
+    if agg is None:
+        return True
+    live = sum(member.state == "Live" for member in agg.members)
+    if draft.awaits_chief:  # the aggregator lists no workers yet
+        live = sum(draft.is_running(id_of(m)) for m in draft.status.members if not m.candidate)
+    return live < (agg.required or draft.spec.aggregation.workers)
+
+
+def lacks_replicas(draft: PlanBuilder) -> bool:
+    """Whether training lacks the aggregator, a running chief, a shard or workers."""
+    no_chief = draft.status.chief is not None and not draft.is_running(draft.status.chief.id)
+    return below_quorum(draft) or no_chief or bool(draft.missing_shards)
+
+
+def _aggregator_unreachable(draft: PlanBuilder) -> bool:
+    """Whether the aggregator is ready but unreachable from the operator, so that it may be training."""
+    replica = draft.replicas.get(draft.aggregator_id)
+    return draft.aggregator is None and draft.has_responded and replica is not None and replica.ready is True
+
+
+def _emit_pending_events(draft: PlanBuilder, pending: list[PendingPod]) -> None:
+    """Emit one event per reason while pods are pending or a sidecar is not running."""
+    sidecars = describe_sidecars(draft)
+    reported: list[str] = []
+    for earlier in draft.status.pending_told:
+        still_applies = bool(sidecars) if earlier == _SIDECAR else bool(pending)
+        if still_applies:
+            reported.append(earlier)
+    distinct = dict.fromkeys(pod.reason for pod in pending if pod.reason)
+    messages = {
+        reason: describe_pending([pod for pod in pending if pod.reason == reason]) for reason in distinct
+    }
+    for reason, message in (messages | {_SIDECAR: sidecars}).items():
+        if message and reason not in reported:
+            reported.append(reason)
+            draft.emit_event("Normal" if reason in SLOW_REASONS else "Warning", reason, message)
+    draft.update(pending_told=tuple(reported))
+
+
+def aggregator_over_quota(rejection: Rejection) -> bool:
+    """Whether a ResourceQuota rejected the pod of the aggregator, the chief or a shard."""
+    if rejection.replica is None or rejection.replica.role == "worker":
+        return False
+    return EXCEEDED_QUOTA in rejection.message
+
+
+def free_quota_for_aggregator(draft: PlanBuilder) -> None:
+    """Stop one spare worker at a time while a quota rejects a replica of another role."""
+    since = draft.status.pending_since
+    refused = {rejection.replica for rejection in filter(aggregator_over_quota, draft.observed.rejections)}
+    needed = [id_ for id_ in draft.needed() if id_ in refused and id_ not in draft.replicas]
+    if not needed or since is None:
+        return
+    if any(r.stopping and not r.node_lost for r in draft.replicas.values()):
+        return  # quota is about to become free
+    replicas = {replica.id: replica for replica in draft.running_replicas("worker")}
+    holding = [member for member in draft.status.members if id_of(member) in replicas]
+    came_after_workers = needed[0].role == "shard" and draft.observed.shards_follow_workers
+    kept = draft.required_workers if came_after_workers else draft.spec.aggregation.workers
+    if len(holding) <= kept:
+        return
+    due = max(since, *(history.retry_at for history in draft.status.ranks)) + OVER_QUOTA_SECONDS
+    if draft.waits_until(due):
+        return
+    # Prefer a surge replica, then a worker that has not started, then the highest rank.
+    spare = max(holding, key=lambda m: (m.candidate, replicas[id_of(m)].phase == "Pending", m.rank))
+    if spare.candidate:
+        draft.replace_member(spare)
+    else:
+        replace_worker(draft, spare)
+    draft.update_history(spare.rank, retry_at=draft.now)
+    whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else f"the {needed[0].role}"
+    message = (
+        f"{name_of(id_of(spare))} is stopped so that {whom} fits into the resource quota; the worker starts "
+        "again when more quota is available"
+    )
+    draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)

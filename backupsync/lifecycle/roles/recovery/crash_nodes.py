@@ -1,0 +1,161 @@
+"""The nodes on which a job's workers have crashed: which ones new pods avoid, and which become suspected.
+
+A preference for other nodes costs little, so one crash is enough for it. A suspicion affects all jobs, so the
+program must be ruled out first: the crashes repeat on one node only, and the same rank then trains elsewhere
+for much longer than it did there.
+"""
+
+import re
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import CrashNode, JobStatus, MemberIntent, Replica
+from backupsync.runtime.exit_codes import Exit, ExitKind
+from backupsync.stragglers.remediation_history import MAX_NODES, with_suspicion
+
+_REPEATED_CRASHES: Final = 2
+"""A single crash may be a transient error, which would not have recurred on the same node either."""
+_RECENT_SECONDS: Final = 7200.0
+"""How long a crash affects new pods and the verdict on other nodes: as long as a job avoids a slow node."""
+_STEPS_FACTOR: Final = 10
+"""A rank has recovered after this many times the steps that led to its crash. A program that crashes at
+random gets that far in only one of eleven tries."""
+_RECOVERY_SECONDS: Final = 60.0
+"""It must also train for this long, because the steps between the last poll and a crash are not counted."""
+_OUT_OF_MEMORY: Final = re.compile(r"MemoryError|out of memory|can't allocate memory")
+"""How Python and torch report it. A DDP worker has no exit code for these exceptions."""
+
+
+def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
+    """Remember the node of a worker that has crashed or hung. Call this before it is replaced."""
+    if not replica.node or draft.observed.single_node:
+        return
+    _withdraw_suspicions(draft, member.rank, replica.node)
+    earlier = next((record for record in draft.status.crash_nodes if record.node == replica.node), None)
+    if earlier is None or not earlier.crashes:
+        earlier = CrashNode(node=replica.node, rank=member.rank, at=draft.now, previous_at=draft.now)
+    # A later worker may run an edited program, which those on other nodes have never loaded.
+    may_be_edit = replica.exit_code == Exit.BROKEN and member.attempt > 1 and not earlier.unexplained
+    if may_be_edit or not _may_be_node_fault(draft, replica):
+        unexplained = 0
+    elif earlier.rank == member.rank or _has_workers_elsewhere(draft, replica.node):
+        unexplained = earlier.unexplained + 1
+    else:  # one error may have hit all of the job's workers
+        unexplained = 1
+    latest = CrashNode(
+        node=replica.node,
+        rank=member.rank,
+        attempt=member.attempt,
+        steps=_steps_of(draft, member),
+        at=draft.now,
+        previous_at=earlier.at,
+        crashes=earlier.crashes + 1,
+        unexplained=unexplained,
+    )
+    others = (record for record in draft.status.crash_nodes if record.node != replica.node)
+    draft.update(crash_nodes=(latest, *others)[:MAX_NODES])
+
+
+def _may_be_node_fault(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether neither the program, its memory nor a skipped mini-batch explains a crash or hang."""
+    if replica.phase == "Exited" and replica.exit is not ExitKind.RETRYABLE:
+        return False
+    if replica.reason == "OOMKilled" or _OUT_OF_MEMORY.search(replica.message):
+        return False
+    return not draft.history(replica.id.rank).pardoned
+
+
+def _has_workers_elsewhere(draft: PlanBuilder, node: str) -> bool:
+    return any(worker.node not in ("", node) for worker in draft.running_replicas("worker"))
+
+
+def _steps_of(draft: PlanBuilder, member: MemberIntent) -> int:
+    """Return the steps that a worker's current attempt is known to have completed."""
+    group = draft.status.group
+    if member.candidate or group.awaits_start:
+        return 0
+    if draft.spec.is_ddp:
+        return max(0, draft.iteration - group.iteration)
+    return draft.history(member.rank).commits_seen
+
+
+def _withdraw_suspicions(draft: PlanBuilder, rank: int, node: str) -> None:
+    """Withdraw the suspicions that rest on the recovery of `rank`, which has now crashed on `node` too."""
+    for record in draft.status.crash_nodes:
+        if record.suspected and record.rank == rank and record.node != node:
+            draft.update(stragglers=with_suspicion(draft.status.stragglers, record.node, draft.now, -1.0))
+            _store(draft, structs.replace(record, suspected=False))
+
+
+def discard_evidence(draft: PlanBuilder, node: str | None = None) -> None:
+    """Stop holding the crashes so far against `node`, or against any, because they had another cause."""
+    for record in draft.status.crash_nodes:
+        if node in (None, record.node):
+            _store(draft, structs.replace(record, unexplained=0))
+
+
+def with_crash_nodes(avoid: tuple[str, ...], status: JobStatus, *, first: str = "") -> tuple[str, ...]:
+    """Return the nodes that a new worker avoids: `first`, those of recent crashes, and those in `avoid`.
+
+    A pod avoids all of its nodes equally. So once crashes repeat on a node, those with a single crash are
+    left out, except for the latest: otherwise they would be no better a choice than the faulty one.
+    """
+    now = status.observed_at or 0.0
+    recent = [r for r in status.crash_nodes if r.crashes and now - r.at < _RECENT_SECONDS]
+    if repeated := [record for record in recent if record.crashes >= _REPEATED_CRASHES]:
+        recent = [recent[0], *repeated]
+    nodes = (first, *(record.node for record in recent), *avoid)
+    return tuple(dict.fromkeys(filter(None, nodes)))[:MAX_NODES]
+
+
+def judge_crash_nodes(draft: PlanBuilder) -> None:
+    """Once a rank has recovered, forget its crashes if it is on the same node, or else suspect that node."""
+    members = {member.rank: member for member in draft.status.members if not member.candidate}
+    for record in draft.status.crash_nodes:
+        member = members.get(record.rank)
+        if member is None:
+            _store(draft, structs.replace(record, trained_since=None))
+            continue
+        if not record.crashes or not _track_recovery(draft, record, member):
+            continue
+        node = draft.replicas[member.id].node
+        if node == record.node:
+            _store(draft, structs.replace(record, crashes=0, unexplained=0))
+        elif record.unexplained >= _REPEATED_CRASHES and not _has_crashes_elsewhere(draft, record):
+            _suspect(draft, record, node)
+
+
+def _track_recovery(draft: PlanBuilder, record: CrashNode, member: MemberIntent) -> bool:
+    """Time the training of a rank since its crash, and return whether it has recovered."""
+    steps = _steps_of(draft, member)
+    # A worker that is older than its crashed replacement may run an earlier version of the program.
+    if not (steps and member.attempt > record.attempt and draft.is_running(member.id)):
+        _store(draft, structs.replace(record, trained_since=None))
+        return False
+    if record.trained_since is None:
+        _store(draft, structs.replace(record, trained_since=draft.now))
+        return False
+    crashing_step = record.steps + 1
+    return steps >= _STEPS_FACTOR * crashing_step and draft.now >= record.trained_since + _RECOVERY_SECONDS
+
+
+def _has_crashes_elsewhere(draft: PlanBuilder, record: CrashNode) -> bool:
+    others = (r for r in draft.status.crash_nodes if r.node != record.node and not r.suspected)
+    return any(other.at > record.previous_at - _RECENT_SECONDS for other in others)
+
+
+def _suspect(draft: PlanBuilder, record: CrashNode, healthy_node: str) -> None:
+    # The error stays out of the evidence, which users of other namespaces may read.
+    evidence = f"{record.unexplained} crashes; worker {record.rank} then trained on node {healthy_node}"
+    history = with_suspicion(draft.status.stragglers, record.node, draft.now, evidence=evidence)
+    draft.update(stragglers=history)
+    # From now on the node is avoided only through its suspicion, which the user can clear.
+    _store(draft, structs.replace(record, crashes=0, unexplained=0, suspected=True))
+    draft.emit_event("Normal", reasons.NODE_SUSPECTED, f"node {record.node} is suspected after {evidence}")
+
+
+def _store(draft: PlanBuilder, changed: CrashNode) -> None:
+    records = (changed if record.node == changed.node else record for record in draft.status.crash_nodes)
+    draft.update(crash_nodes=tuple(records))

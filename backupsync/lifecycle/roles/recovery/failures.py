@@ -1,0 +1,159 @@
+"""Failure handling that all roles share: counting failures, resetting the count, and timers.
+
+Crashes count against `backoffLimit`. Disruptions, such as a deleted pod, only delay the next start. Each
+role's own module decides which of the two an exit or a silence is.
+"""
+
+from typing import Final, NamedTuple
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation
+from backupsync.lifecycle.state.backoff import FailureKind, count_failure, count_progress, with_rank
+from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of, on_node
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
+from backupsync.runtime.exit_codes import Exit
+
+LOST_TIMEOUTS: Final = 3.0
+"""Number of wire timeouts that a lost replica that is still running has to reconnect."""
+LOST_POD_SECONDS: Final = 60.0
+"""Minimum timeout for a pod. By then the cluster knows whether its node is unreachable."""
+EXIT_GRACE_SECONDS = 2.0
+"""How long to wait for the aggregator to report the end of the job after a replica exits."""
+_OVER_LIMIT: Final = {
+    "aggregator": (reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED, "the aggregator"),
+    "chief": (reasons.CHIEF_BACKOFF_LIMIT_EXCEEDED, "the chief"),
+    "shard": (reasons.SHARD_BACKOFF_LIMIT_EXCEEDED, "shard {}"),
+    "worker": (reasons.BACKOFF_LIMIT_EXCEEDED, "worker {}"),
+}
+
+
+class Failure(NamedTuple):
+    """What happened to a replica, why, and how it counts."""
+
+    what: str
+    detail: str
+    kind: FailureKind
+
+
+DISAPPEARED: Final = Failure("disappeared", "it was deleted, or its node was lost", "loss")
+
+
+def on_lost_node(replica: Replica) -> Failure:
+    """Describe the loss of a replica's node."""
+    return Failure("is on a lost node", f"node {replica.node} is unreachable", "loss")
+
+
+def hung(replica: Replica, timeout: float) -> Failure:
+    """Describe a silence of `timeout` seconds, which is a crash unless the node is unreachable too."""
+    detail = f"it was frozen or disconnected for more than {timeout:g} s"
+    return Failure("hung", detail, "crash" if replica.node_ready else "loss")
+
+
+def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
+    """Return the cause and the kind of an external termination."""
+    if replica.disruption == NODE_RESTARTED:
+        return replica.message, "loss"
+    detail = "" if replica.phase == "Pending" else replica.message  # that says why it had not started yet
+    message = "; ".join(filter(None, (replica.disruption or "deleted", detail.strip()[-MESSAGE_LIMIT:])))
+    return message, "eviction" if replica.disruption else "loss"
+
+
+def node_of(draft: PlanBuilder, id_: ReplicaId) -> str:
+    """Return a replica's node; empty for a process, and for a pod that is gone."""
+    replica = draft.replicas.get(id_)
+    return "" if replica is None else replica.node
+
+
+def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -> str:
+    """Say what happened to a replica, and on which node if it was a crash."""
+    where = on_node(node_of(draft, id_)) if kind == "crash" else ""
+    return f"{name_of(id_)}{where} {what}"
+
+
+def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
+    """Count a failure, and set the backoff before the next attempt."""
+    history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.pods)
+    if kind == "crash":
+        history = structs.replace(history, crash_node=node_of(draft, id_))
+    draft.status = with_rank(draft.status, history, id_.role)
+
+
+def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
+    """Count a failure. Fail the job and return False if it exceeds `backoffLimit`."""
+    count(draft, id_, kind)
+    crashes = draft.history(id_.rank, id_.role).crashes
+    limit = draft.spec.run_policy.backoff_limit
+    if crashes > limit:
+        reason, who = _OVER_LIMIT[id_.role]
+        how_often = "once" if crashes == 1 else f"{crashes} times"
+        message = (
+            f"{who.format(id_.rank)} failed {how_often} (spec.runPolicy.backoffLimit is {limit}); "
+            f"attempt {id_.attempt}{on_node(node_of(draft, id_))} {what}: {detail}"
+        )
+        draft.fail(reason, message)
+    return crashes <= limit
+
+
+def record_progress(draft: PlanBuilder, id_: ReplicaId, failed_at: int) -> None:
+    """Let the iterations beyond `failed_at` reset the failure counts of a replica that is training."""
+    agg = draft.aggregator
+    history = draft.history(id_.rank, id_.role)
+    if agg is not None and agg.iteration > failed_at and (history.crashes or history.losses):
+        history = count_progress(history, draft.now, agg.iteration - failed_at)
+        draft.status = with_rank(draft.status, history, id_.role)
+
+
+def permanent_reason(replica: Replica) -> reasons.Reason:
+    """Return the job's failure reason for a non-retryable exit."""
+    match replica.exit_code:
+        case Exit.BAD_INPUT:
+            return reasons.PROGRAM_REFUSED
+        case Exit.CANNOT_WRITE:
+            return reasons.CANNOT_WRITE
+        case Exit.CONFIGURATION:
+            return reasons.BAD_CONFIGURATION
+        case _:
+            return reasons.BAD_INPUT
+
+
+def fail_permanently(
+    draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None, hint: str = ""
+) -> None:
+    """Fail the job because of a non-retryable exit. By default, the exit code gives the reason."""
+    who = name_of(replica.id) + on_node(replica.node)
+    message = f"{who} failed with a non-retryable error{hint}: {describe_exit(replica)}"
+    draft.fail(reason or permanent_reason(replica), message)
+
+
+def lost_timeout(draft: PlanBuilder) -> float:
+    """Return the seconds that a running replica has to reconnect."""
+    timeout = LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds
+    return max(timeout, LOST_POD_SECONDS) if draft.observed.pods else timeout
+
+
+def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float | None:
+    """Start, keep or clear a replica's silence timer, and return since when it has been silent."""
+    # Two attempts of a shard run during a move, so each has its own timer.
+    shard = next(s for s in draft.status.shards if s.id == id_) if id_.role == "shard" else None
+    before = shard.silent_since if shard else draft.history(id_.rank, id_.role).lost_since
+    was_silent = before is not None
+    if silent == was_silent:
+        return before
+    since = draft.now if silent else None
+    if shard:
+        draft.set_shard(structs.replace(shard, silent_since=since))
+    else:
+        draft.update_history(id_.rank, id_.role, lost_since=since)
+    return since
+
+
+def exited_since(draft: PlanBuilder, id_: ReplicaId, *, refresh: bool = False) -> float:
+    """Return when a replica's exit was first seen. With `refresh`, ask the aggregator for a newer status."""
+    if (since := draft.history(id_.rank, id_.role).left_since) is not None:
+        return since
+    draft.update_history(id_.rank, id_.role, left_since=draft.now)
+    if refresh:
+        bump_generation(draft)
+    return draft.now

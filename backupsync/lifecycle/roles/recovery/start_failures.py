@@ -1,0 +1,114 @@
+"""Workers that fail before they can train, in a job whose earlier workers could.
+
+A new process reads the program's files again, and someone may have edited them since. Failing the job would
+stop the workers that still run the good version, so the new one is tried again until the files are corrected.
+"""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.roles.membership import id_of, replace_worker
+from backupsync.lifecycle.roles.recovery import failures
+from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
+from backupsync.lifecycle.state.backoff import delay_after
+from backupsync.lifecycle.state.descriptions import describe_exit, location_first, truncate_middle
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import MemberIntent, Replica
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import NO_DEBUGGER, Exit, ExitKind
+
+_WHAT: Final = "failed before it could train"
+_CAUSE_LENGTH: Final = 400
+"""The status keeps this much of an error. The event has all of it."""
+
+
+def is_start_failure(
+    draft: PlanBuilder, member: MemberIntent, replica: Replica, *, is_restarting: bool
+) -> bool:
+    """Whether a worker's process has failed before its first gradient, since the job last began to train."""
+    if not draft.status.begun or draft.status.phase != "Running":
+        return False
+    history = draft.history(member.rank)
+    if replica.exit is ExitKind.PERMANENT:
+        return NO_DEBUGGER not in replica.message and (is_restarting or not history.commits_seen)
+    if replica.exit in (ExitKind.ASKED, ExitKind.DISRUPTED) or replica.exit_code == Exit.UNAVAILABLE:
+        return False
+    # After a crash in training, its successors usually fail on the same mini-batch.
+    continues_crash_loop = history.crashes > history.start_failures and not _others_can_train(draft, member)
+    return (replica.exit_code == Exit.BROKEN or not member.joined) and not continues_crash_loop
+
+
+def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
+    """Replace such a worker. The failure counts against `backoffLimit` only if training depends on it."""
+    record_crash(draft, member, replica)
+    rank = member.rank
+    detail = location_first(describe_exit(replica, draft.kind.memory_advice))
+    hint = describe_possible_edit(draft)
+    failure = failures.describe(draft, replica.id, _WHAT, "crash")
+    _remember(draft, f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}")
+    draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
+    if _others_can_train(draft, member):
+        history = draft.history(rank)
+        retry_at = draft.now + delay_after(history, pods=draft.observed.pods)
+        draft.update_history(
+            rank, crashes_total=history.crashes_total + 1, crash_node=replica.node, retry_at=retry_at
+        )
+        consequence = "training continues, so this does not count against backoffLimit"
+    elif failures.record(draft, replica.id, f"{_WHAT} ({hint})", detail, "crash"):
+        consequence = "too few other workers train, so this counts against backoffLimit"
+    else:
+        return
+    successor = replace_worker(draft, member)
+    pause_seconds = max(0.0, draft.history(rank).retry_at - draft.now)
+    message = (
+        f"{failure}; {hint}; attempt {successor.attempt} starts in {pause_seconds:g} s; "
+        f"{consequence}; cause: {detail}"
+    )
+    draft.emit_event("Warning", reasons.WORKER_CANNOT_START, message)
+
+
+def forget_resolved_failures(draft: PlanBuilder) -> None:
+    """Remove the warning from the status once every rank has trained again, or was scaled away."""
+    if describe_start_failure(draft) and not has_start_failures(draft):
+        draft.update(remarks=_other_remarks(draft))
+
+
+def has_start_failures(draft: PlanBuilder) -> bool:
+    """Whether the latest worker of some rank could not start, so that any new process may fail too."""
+    total = draft.spec.aggregation.total
+    return any(history.start_failures for history in draft.status.ranks if history.rank < total)
+
+
+def describe_start_failure(draft: PlanBuilder) -> str:
+    """Return the warning about the latest such failure, or an empty string."""
+    return next((r.message for r in draft.status.remarks if r.reason == reasons.WORKER_CANNOT_START), "")
+
+
+def describe_possible_edit(draft: PlanBuilder) -> str:
+    """Say where the program of a new process may differ from the one that the job has trained with."""
+    name = draft.spec.program_config_map if draft.observed.pods else None
+    source = f"ConfigMap {name}" if name else "the program or its environment"
+    return f"{source} may have changed since the job started"
+
+
+def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
+    """Whether as many other workers as an iteration needs have loaded the program, and still run.
+
+    They need not be live, because they outlast an aggregator that is being replaced.
+    """
+    others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
+    replicas = filter(None, (draft.replicas.get(id_of(other)) for other in others))
+    ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}
+    progress = draft.status.progress
+    required = 0 if progress is None else progress.required
+    return len(ranks) >= (required or draft.spec.aggregation.workers)
+
+
+def _remember(draft: PlanBuilder, fact: str) -> None:
+    remedy = f"{describe_possible_edit(draft)}; if so, restore or correct it"
+    remark = Remark(reasons.WORKER_CANNOT_START, fact, remedy)
+    draft.update(remarks=(*_other_remarks(draft), remark))
+
+
+def _other_remarks(draft: PlanBuilder) -> tuple[Remark, ...]:
+    return tuple(remark for remark in draft.status.remarks if remark.reason != reasons.WORKER_CANNOT_START)

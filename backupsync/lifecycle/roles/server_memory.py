@@ -1,0 +1,93 @@
+"""Compares the memory that the aggregator and the shards need with what their pods have."""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.state.descriptions import describe_exit
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica
+from backupsync.memory_needs import MemoryNeeds
+from backupsync.reasons import Remark
+from backupsync.runtime.exit_codes import ExitKind
+
+_MEMORY_PRESSURE: Final = "low on resource: memory"
+"""Part of the kubelet's message when it evicts a pod to free memory."""
+_POD_NAMES: Final = {"aggregator": "the aggregator", "shard": "a shard"}
+
+
+def check_server_memory(draft: PlanBuilder) -> None:
+    """Record what the current aggregator says is needed, and warn while a pod has less."""
+    needs = _reported_needs(draft)
+    if needs is None:
+        return
+    draft.update(memory_needs=needs)
+    if not draft.observed.pods or not draft.status.active:
+        return
+    pods = [draft.replicas[id_] for id_ in draft.intended() if id_ in draft.replicas]
+    if needs.by_role.keys() <= {pod.id.role for pod in pods}:  # a role may be between two attempts
+        _set_warning(draft, _shortage_warning(needs, pods))
+
+
+def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
+    """Describe the exit of an aggregator or a shard, with the values to set if it lacked memory."""
+    needs = draft.status.memory_needs
+    if needs is None or not draft.observed.pods or not was_killed_for_memory(replica):
+        return describe_exit(replica)
+    what = "it ran out of memory"
+    if replica.exit is ExitKind.DISRUPTED:
+        what = "its node ran out of memory and evicted it"
+    fact = f"{what}, with {replica.memory.describe()}"
+    if _lacks_memory(needs, replica):
+        return f"{fact}; {needs.describe()}; {_remedy(needs)}"
+    return (
+        f"{fact}, although by the job's estimate {needs.describe()}; give it more memory in "
+        f"spec.{replica.id.role}.template, or raise spec.aggregation.shards"
+    )
+
+
+def was_killed_for_memory(replica: Replica) -> bool:
+    """Whether the kernel or the kubelet has ended the replica's own container for lack of memory."""
+    if replica.exit is ExitKind.DISRUPTED:
+        return _MEMORY_PRESSURE in replica.message
+    return replica.exit is ExitKind.OUT_OF_MEMORY and not replica.container
+
+
+def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:
+    """An aggregator that is killed before it is polled leaves the values in its termination message."""
+    status = draft.last_aggregator_status
+    if status is not None and status.memory_needs is not None:
+        return status.memory_needs
+    replica = draft.replicas.get(draft.aggregator_id)
+    return None if replica is None else MemoryNeeds.parse(replica.message)
+
+
+def _lacks_memory(needs: MemoryNeeds, pod: Replica) -> bool:
+    return any(pod.id.role == role and not pod.memory.covers(size) for role, size in needs.by_role.items())
+
+
+def _shortage_warning(needs: MemoryNeeds, pods: list[Replica]) -> Remark | None:
+    too_small = {pod.id.role: pod.memory for pod in pods if _lacks_memory(needs, pod)}
+    if needs.is_tiny or not too_small:
+        return None
+    present = ", and ".join(
+        f"{_POD_NAMES[role]} has {memory.describe()}" for role, memory in too_small.items()
+    )
+    fact = f"{needs.describe()}, but {present}, so pods may be killed or evicted"
+    return Remark(reasons.MEMORY_TOO_LOW, fact, _remedy(needs))
+
+
+def _remedy(needs: MemoryNeeds) -> str:
+    lines = " and ".join(f"`{line}`" for line in needs.manifest_lines())
+    return f"suspend the job, add {lines} to its spec, and resume it; or create it again with these values"
+
+
+def _set_warning(draft: PlanBuilder, warning: Remark | None) -> None:
+    """Keep the warning in the status, and emit an event only if its values are new."""
+    remarks = draft.status.remarks
+    others = tuple(remark for remark in remarks if remark.reason != reasons.MEMORY_TOO_LOW)
+    if warning is None:
+        draft.update(remarks=others)
+    elif warning not in remarks:
+        draft.update(remarks=(*others, warning))
+        if all(remark.remedy != warning.remedy for remark in remarks):
+            draft.emit_event("Warning", warning.reason, warning.message)

@@ -1,0 +1,1 @@
+"""Starts, places and replaces the shards."""

@@ -1,0 +1,154 @@
+"""Handling of shards that exit, disappear, become unresponsive or never connect.
+
+If the shard held the last copy of a part, the aggregator reports that, and `check_aggregator` replaces it.
+"""
+
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.recovery import failures
+from backupsync.lifecycle.roles.server_memory import describe_server_exit, was_killed_for_memory
+from backupsync.lifecycle.roles.sharding.shards import candidate_for, replace_shard
+from backupsync.lifecycle.state.backoff import FailureKind
+from backupsync.lifecycle.state.descriptions import name_of, on_node
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import Replica, ShardIntent
+from backupsync.runtime.exit_codes import Exit, ExitKind
+
+POD_EXIT_SECONDS: Final = 5.0
+"""How long the kubelet has to report the exit of a lost shard, which tells a crash from a disruption."""
+
+
+def check_shards(draft: PlanBuilder) -> None:
+    """Complete moves, and handle an exit, loss or hang of each shard. This may fail the job."""
+    for shard in draft.current_shards:
+        if draft.shard_states.get(shard.id) == "Live":
+            failures.record_progress(draft, shard.id, draft.status.aggregator.iteration)
+        candidate = candidate_for(draft, shard)
+        if candidate is not None and _took_over(draft, candidate, shard):
+            replace_shard(draft, shard)
+            message = f"{name_of(candidate.id)} has taken over from attempt {shard.attempt}"
+            draft.emit_event("Normal", reasons.SHARD_MOVED, message)
+    # Candidates come first, so that a failed one does not replace a failed shard.
+    for shard in sorted(draft.status.shards, key=lambda s: not s.candidate):
+        if not draft.finished:
+            _check_shard(draft, shard)
+
+
+def _took_over(draft: PlanBuilder, candidate: ShardIntent, shard: ShardIntent) -> bool:
+    replica = draft.replicas.get(shard.id)
+    fenced = replica is not None and replica.phase == "Exited" and replica.exit_code == Exit.FENCED
+    old_state = draft.shard_states.get(shard.id)
+    new_state = draft.shard_states.get(candidate.id, "Waiting")
+    # Copies move one by one, so the old shard may still hold one that a lost candidate never received.
+    return (
+        fenced or (new_state != "Waiting" and old_state is None) or (new_state, old_state) == ("Live", "Lost")
+    )
+
+
+def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
+    replica = draft.replicas.get(shard.id)
+    if replica is None:
+        if shard.seen:
+            _replace(draft, shard, *failures.DISAPPEARED)
+    elif replica.phase == "Exited":
+        _handle_exit(draft, shard, replica)
+    elif not (replica.stopping or replica.node_lost):
+        _handle_silence(draft, shard, replica)
+    elif draft.may_hold_state(shard.id):
+        draft.note(f"{name_of(shard.id)} keeps running until its replacement has taken over")
+    elif replica.node_lost:
+        _replace(draft, shard, *failures.on_lost_node(replica))
+    elif shard.candidate and draft.is_running(shard.id) and draft.is_running(draft.aggregator_id):
+        draft.note(
+            f"the replacement {name_of(shard.id)} is being terminated; the job is waiting to see whether it "
+            "had already taken over from the old shard"
+        )
+    else:
+        _replace(draft, shard, "is being terminated externally", *failures.describe_disruption(replica))
+
+
+def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
+    detail = describe_server_exit(draft, replica)
+    if replica.exit is ExitKind.PERMANENT and not shard.candidate:
+        failures.fail_permanently(draft, replica)
+    elif replica.exit is ExitKind.DISRUPTED and was_killed_for_memory(replica):
+        _replace(draft, shard, "was terminated externally", detail, "eviction")
+    elif replica.exit is ExitKind.DISRUPTED:
+        _replace(draft, shard, "was terminated externally", *failures.describe_disruption(replica))
+    elif replica.exit_code == Exit.FENCED:
+        # One that had connected was replaced by a candidate that is now gone.
+        refused = draft.desired_applied and not shard.joined
+        _replace(draft, shard, "was rejected by the aggregator", detail, "crash" if refused else "loss")
+    elif replica.exit in (ExitKind.ASKED, ExitKind.SUCCEEDED):
+        _replace(draft, shard, "was terminated", detail, "loss")
+    else:
+        # After one crash it may return, because the other nodes usually have a shard already.
+        history = draft.history(shard.index, "shard")
+        repeats = history.crashes > 0 and history.crash_node == replica.node
+        _replace(draft, shard, "crashed", detail, "crash", replica.node if repeats else "")
+
+
+def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
+    """Replace a running shard that the aggregator has lost or that does not connect, after a timeout."""
+    agg = draft.aggregator
+    state = draft.shard_states.get(shard.id)
+    unconnected = state == "Lost" or (state is None and replica.phase == "Running")
+    since = failures.track_silence(draft, shard.id, silent=agg is not None and unconnected)
+    if agg is None or since is None:
+        return
+    timeout = _timeout(draft, shard, lost=state == "Lost")
+    if draft.waits_until(since + timeout):
+        draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
+    elif state == "Lost":
+        # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
+        # stops training, and repeats before the job has got further, counts as a crash.
+        repeats = draft.history(shard.index, "shard").losses > 0
+        is_crash = repeats and replica.node_ready and not draft.fails_over
+        detail = next(
+            (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt)), ""
+        )
+        what = "was lost" if is_crash else f"was lost{on_node(replica.node)}"  # a crash names it anyway
+        _replace(draft, shard, what, detail or agg.message, "crash" if is_crash else "loss", replica.node)
+    else:
+        detail = (
+            f"it has not connected to the aggregator within {timeout:g} s; check its log and the network, or "
+            "raise spec.stragglers.surge.pendingSeconds if shards need longer to start"
+        )
+        _replace(draft, shard, "timed out", detail, "crash" if replica.node_ready else "loss", replica.node)
+
+
+def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
+    """Return the seconds for which a running shard may be without a connection."""
+    if lost:
+        return POD_EXIT_SECONDS if draft.observed.pods else failures.EXIT_GRACE_SECONDS
+    timeout = failures.lost_timeout(draft)
+    return timeout if shard.joined else max(timeout, draft.spec.stragglers.surge.pending_seconds)
+
+
+def _replace(
+    draft: PlanBuilder, shard: ShardIntent, what: str, detail: str, kind: FailureKind, suspect: str = ""
+) -> None:
+    """Replace a failed shard after its backoff, or fail the job at the backoff limit."""
+    if shard.candidate:
+        where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
+        cancel_move(draft, shard, f"it {what}{where}: {detail}")
+    elif failures.record(draft, shard.id, what, detail, kind):
+        successor = replace_shard(draft, shard, suspect=suspect)
+        pause_seconds = max(0.0, draft.history(shard.index, "shard").retry_at - draft.now)
+        when = "replaces it" if successor.seen else f"starts in {pause_seconds:g} s"
+        failure = failures.describe(draft, shard.id, what, kind)
+        message = f"{failure}; attempt {successor.attempt} {when}; cause: {detail}"
+        draft.emit_event("Warning" if kind == "crash" else "Normal", reasons.SHARD_REPLACED, message)
+
+
+def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:
+    """Give up a candidate that has not taken over, and start the backoff before the next one."""
+    draft.remove_shard(candidate)
+    kept = next(shard for shard in draft.current_shards if shard.index == candidate.index)
+    draft.set_shard(structs.replace(kept, moved_at=draft.now))
+    message = (
+        f"the replacement (attempt {candidate.attempt}) for {name_of(kept.id)} is cancelled because {why}"
+    )
+    draft.emit_event("Warning", reasons.SHARD_MOVE_CANCELLED, message)

@@ -1,0 +1,108 @@
+"""Workers that training can do without give way to shards, which are created later and may find no room.
+
+`membership.start_missing` starts them again once the shards have their room.
+"""
+
+from collections import Counter
+from typing import Final
+
+from backupsync import reasons
+from backupsync.lifecycle.roles.membership import replace_worker, shards_without_room
+from backupsync.lifecycle.roles.sharding.shard_nodes import workers_per_node
+from backupsync.lifecycle.state.descriptions import name_of
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
+
+NO_ROOM_SECONDS: Final = 10.0
+"""How long a shard must lack room before another worker is stopped: the scheduler's longest backoff."""
+
+
+def make_room_for_shards(draft: PlanBuilder) -> None:
+    """Stop spare workers while a shard that training needs exceeds a quota or fits on no node."""
+    shards = shards_without_room(draft)
+    if not shards:
+        return
+    if _has_stopping_worker(draft):
+        return
+    pod = draft.replicas.get(shards[0])
+    if pod is None:
+        _free_quota(draft, shards[0])
+    else:
+        _free_node(draft, pod)
+
+
+def is_making_room(draft: PlanBuilder) -> bool:
+    """Whether workers are ending so that the shards may fit."""
+    return bool(shards_without_room(draft)) and _has_stopping_worker(draft)
+
+
+def _has_stopping_worker(draft: PlanBuilder) -> bool:
+    wanted = {member.id for member in draft.status.members}
+    pods = (pod for pod in draft.running_replicas("worker") if not pod.node_lost)
+    return any(pod.stopping or pod.id not in wanted for pod in pods)
+
+
+def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
+    """Stop all backup workers at once, and at least one worker per missing shard if the job may shrink."""
+    workers = _workers_by_progress(draft)
+    kept = draft.spec.aggregation.workers
+    if draft.required_workers < kept and not draft.waits_until(_last_stop(draft) + NO_ROOM_SECONDS):
+        missing = sum(other.id not in draft.replicas for other in draft.current_shards)
+        kept = max(draft.required_workers, min(kept, len(workers) - missing))
+    for spare in workers[kept:]:
+        if not spare.joined:
+            _give_way(draft, spare, f"shard {shard.rank} exceeds the resource quota")
+
+
+def _free_node(draft: PlanBuilder, shard: Replica) -> None:
+    """Stop one worker that has a node, and the unscheduled ones, which would take its place."""
+    workers = _workers_by_progress(draft)
+    spares = workers[draft.required_workers :]
+    since = max(shard.created or 0.0, _last_stop(draft))
+    if not spares or draft.waits_until(since + NO_ROOM_SECONDS):
+        return
+    scheduled = [worker for worker in workers if draft.replicas[worker.id].node]
+    leaving = [spare for spare in spares if spare not in scheduled]
+    if len(scheduled) > draft.required_workers:
+        leaving.append(_worker_leaving_most_room(draft, scheduled))
+    for worker in leaving:
+        _give_way(draft, worker, f"shard {shard.id.rank} cannot be scheduled")
+
+
+def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -> MemberIntent:
+    """Return the last of `workers` on a node with the fewest shards, and then the fewest workers.
+
+    The same node is thus chosen again if the shard needs the room of several workers.
+    """
+    shard_counts = Counter(pod.node for pod in draft.running_replicas("shard"))
+    worker_counts = workers_per_node(draft)
+
+    def node_load(worker: MemberIntent) -> tuple[bool, int, int]:
+        pod = draft.replicas[worker.id]
+        is_unusable = not pod.node_ready or bool(pod.notice)
+        return is_unusable, shard_counts[pod.node], worker_counts[pod.node]
+
+    return min(reversed(workers), key=node_load)
+
+
+def _last_stop(draft: PlanBuilder) -> float:
+    """Return when a worker last gave way, or the end of a restart backoff if that is later."""
+    return max((history.retry_at for history in draft.status.ranks), default=0.0)
+
+
+def _workers_by_progress(draft: PlanBuilder) -> list[MemberIntent]:
+    """Return the workers that have pods, those closest to training first."""
+    pods = {pod.id: pod for pod in draft.running_replicas("worker")}
+    members = [member for member in draft.status.members if member.id in pods and not member.candidate]
+    members.sort(key=lambda m: (not pods[m.id].node, pods[m.id].phase == "Pending", not m.joined, m.rank))
+    return members
+
+
+def _give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
+    replace_worker(draft, spare)
+    draft.update_history(spare.rank, retry_at=draft.now)
+    message = (
+        f"{name_of(spare.id)} is stopped because {why}, and training needs only "
+        f"{draft.required_workers} of the workers; it starts again when there is room for both"
+    )
+    draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)

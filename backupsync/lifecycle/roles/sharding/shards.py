@@ -1,0 +1,98 @@
+"""The set of shards that should exist: allocating attempts, and starting and stopping their replicas.
+
+As for workers, an attempt is recorded in the status before its replica starts, and is never reused.
+"""
+
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.membership import aggregator_comes_first, waits_for_backoff
+from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait, node_for, workers_per_node
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.types import ShardIntent, Start
+from backupsync.stragglers.remediation_history import suspect_nodes
+
+
+def candidate_for(draft: PlanBuilder, shard: ShardIntent) -> ShardIntent | None:
+    """Return the shard that waits to take over from `shard`, if there is one."""
+    return next((s for s in draft.status.shards if s.index == shard.index and s.candidate), None)
+
+
+def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> ShardIntent:
+    """Allocate the next attempt of `index`, which avoids the node `suspect`. The caller adds it."""
+    attempt = draft.next_attempt(index, "shard")
+    draft.update_history(index, "shard", attempts=attempt)
+    avoid = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now, first=suspect)
+    # A first attempt avoids suspected nodes like any other first pod, without a record in the status.
+    replaces_pod = draft.observed.pods and attempt > 1
+    return ShardIntent(index=index, attempt=attempt, avoid=avoid if replaces_pod else ())
+
+
+def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") -> ShardIntent:
+    """Replace `shard` with its candidate if it has one, otherwise with a new attempt."""
+    candidate = candidate_for(draft, shard)
+    draft.remove_shard(shard)
+    if candidate is not None and _may_never_start(draft, candidate):
+        draft.remove_shard(candidate)
+        candidate = None
+    successor = candidate or allocate_shard(draft, shard.index, suspect=suspect)
+    successor = structs.replace(successor, candidate=False)
+    draft.set_shard(successor)
+    return successor
+
+
+def _may_never_start(draft: PlanBuilder, candidate: ShardIntent) -> bool:
+    """Whether a candidate requires one node and has not got it."""
+    replica = draft.replicas.get(candidate.id)
+    return candidate.requires_target and not candidate.joined and (replica is None or not replica.node)
+
+
+def assign_shards(draft: PlanBuilder) -> None:
+    """Give an aggregator that has not started exactly one shard per index. A running one keeps its S."""
+    if draft.aggregator_id in draft.replicas:
+        return
+    count = draft.spec.aggregation.shard_replicas
+    if len(draft.current_shards) != count:
+        draft.update(shards=tuple(allocate_shard(draft, index) for index in range(count)))
+    for shard in draft.current_shards:
+        if (candidate := candidate_for(draft, shard)) is None:
+            continue
+        if draft.is_running(candidate.id):  # neither holds state, so there is nothing to copy
+            replace_shard(draft, shard)
+        else:
+            draft.remove_shard(candidate)
+
+
+def start_shards(draft: PlanBuilder) -> None:
+    """Start every shard that has no replica, once its backoff has passed."""
+    if aggregator_comes_first(draft):
+        return
+    if why := describe_shard_wait(draft):
+        draft.note(why)
+        return
+    for shard in draft.status.shards:
+        if shard.id in draft.replicas:
+            continue
+        if shard.candidate or not waits_for_backoff(draft, shard.id):
+            _choose_node(draft, shard)
+            draft.add_action(Start(shard.id, _start_reason(shard)))
+
+
+def _choose_node(draft: PlanBuilder, shard: ShardIntent) -> None:
+    if draft.observed.shards_follow_workers and shard.target not in workers_per_node(draft):
+        target = shard.target if shard.requires_target else node_for(draft, shard)
+        draft.set_shard(structs.replace(shard, follows_workers=True, target=target))
+
+
+def stop_unwanted_shards(draft: PlanBuilder) -> None:
+    """Kill the shards that were replaced. They have nothing to save, and a frozen one ignores SIGTERM."""
+    wanted = {shard.id for shard in draft.status.shards}
+    for replica in draft.running_replicas("shard"):
+        if replica.id not in wanted:
+            draft.stop(replica, "a newer replica of this shard has replaced it", grace_seconds=0.0)
+
+
+def _start_reason(shard: ShardIntent) -> str:
+    if shard.candidate:
+        return "it will take over from the current replica of this shard"
+    if shard.attempt == 1:
+        return "the shard has no replica yet"
+    return "it replaces the previous replica of this shard"

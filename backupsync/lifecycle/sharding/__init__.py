@@ -1,1 +1,0 @@
-"""Starts, places, moves and replaces the shards."""

@@ -1,0 +1,461 @@
+"""The builder that collects a plan's status, actions and explanation during one call of `plan`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, Unpack, get_args
+
+from backupsync import reasons
+from backupsync.control_api import SHARD_LOST, TERMINATED, WAITING_FOR_CHIEF, AggregatorStatus, ChiefStatus
+from backupsync.lifecycle import structs
+from backupsync.lifecycle.state.backoff import history_of, with_history
+from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, explain, name_of
+from backupsync.lifecycle.types import (
+    Action,
+    Delete,
+    EmitEvent,
+    JobCondition,
+    JobStatus,
+    MemberIntent,
+    Observed,
+    Plan,
+    RankHistory,
+    Replica,
+    ReplicaId,
+    Role,
+    SendDesired,
+    ShardIntent,
+    Start,
+    Stop,
+)
+from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
+from backupsync.lifecycle.types.changes import AggregatorIntentChanges, JobStatusChanges, RankHistoryChanges
+from backupsync.lifecycle.types.status import ConditionStatus, ConditionType
+from backupsync.runtime.exit_codes import Exit
+from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec
+from backupsync.stragglers import Assessment
+from backupsync.stragglers.surges import abandon
+
+BUSY_CHIEF_SECONDS = 10.0
+"""A chief that is busy for longer is probably evaluating or saving."""
+# Action order: the aggregator releases a rank before its replica stops, and stops free capacity for starts.
+_ORDER: tuple[type[Action], ...] = (EmitEvent, SendDesired, Stop, Start, Delete)
+
+
+_CONDITIONS = get_args(ConditionType)
+
+
+def with_condition(
+    conditions: tuple[JobCondition, ...], wanted: JobCondition, now: float
+) -> tuple[JobCondition, ...]:
+    """Return `conditions` with `wanted` set. Its transition time is `now` if its status changed."""
+    old = next((c for c in conditions if c.type == wanted.type), None)
+    since = now if old is None or old.status != wanted.status else old.last_transition_time
+    stamped = structs.replace(wanted, last_transition_time=since)
+    others = (c for c in conditions if c.type != wanted.type)
+    return tuple(sorted((*others, stamped), key=lambda c: _CONDITIONS.index(c.type)))
+
+
+class PlanBuilder:
+    """A plan under construction. It never leaves `plan`, so the planner stays a pure function.
+
+    `observed` is fixed, whereas each step sees the `status` that the steps before it have written. The
+    "current" aggregator, chief or worker is the attempt in that status, whose replica may not exist yet.
+    """
+
+    def __init__(
+        self, job: BackupSyncJob, observed: Observed, status: JobStatus, now: float, kind: "JobKind"
+    ) -> None:
+        self.job = job
+        self.kind = kind
+        self.observed = observed
+        self.status = status
+        self.now = now
+        self.replicas: dict[ReplicaId, Replica] = {replica.id: replica for replica in observed.replicas}
+        self.assessment: Assessment | None = None
+        agg_members = () if observed.aggregator is None else observed.aggregator.members
+        self._lost = frozenset((m.rank, m.attempt) for m in agg_members if m.state == "Lost")
+        self._fenced = frozenset((m.rank, m.attempt) for m in agg_members if m.state == "Fenced")
+        self._shard_states: dict[ReplicaId, str] = {}
+        self._shard_states_source: AggregatorStatus | None = None
+        self._actions: list[Action] = []
+        self._explanation: list[str | Action] = []
+        self._requeue_at: float | None = None
+
+    @property
+    def spec(self) -> JobSpec:
+        """The job's spec."""
+        return self.job.spec
+
+    @property
+    def get_model_command(self) -> str:
+        """The command that downloads this job's model."""
+        name = self.job.metadata.name
+        namespace = self.job.metadata.namespace or "default"
+        return f"backupsync {self.kind.download_command} {name} -n {namespace}"
+
+    @property
+    def iteration(self) -> int:
+        """The latest known iteration."""
+        return 0 if self.status.progress is None else self.status.progress.iteration
+
+    @property
+    def required_workers(self) -> int:
+        """The number of workers with which training can begin."""
+        aggregation = self.spec.aggregation
+        if not self.kind.needs_aggregator:
+            return aggregation.total
+        if aggregation.below_quorum.policy is BelowQuorum.SHRINK:
+            return min(aggregation.below_quorum.minimum, aggregation.workers)
+        return aggregation.workers
+
+    @property
+    def chief_replica(self) -> Replica | None:
+        """The current chief's replica, if it exists."""
+        return None if self.status.chief is None else self.replicas.get(self.status.chief.id)
+
+    @property
+    def chief_status(self) -> ChiefStatus | None:
+        """The chief as the current aggregator reports it; None until one has connected."""
+        return None if self.aggregator is None else self.aggregator.chief
+
+    @property
+    def chief_is_live(self) -> bool:
+        """Whether the current aggregator is connected to the current chief."""
+        chief = self.status.chief
+        reported = self.chief_status
+        if chief is None or reported is None:
+            return False
+        return (reported.attempt, reported.state) == (chief.attempt, "Live")
+
+    @property
+    def awaits_chief(self) -> bool:
+        """Whether the aggregator has no chief to train with. It may then list no workers."""
+        if self.status.chief is None or self.aggregator is None or self.script_finished:
+            return False
+        return self.aggregator.reason == WAITING_FOR_CHIEF or not self.chief_is_live
+
+    @property
+    def paused_by_chief(self) -> bool:
+        """Whether workers cannot deliver gradients because the chief is missing, evaluating or saving."""
+        reported = self.chief_status
+        return self.awaits_chief or (reported is not None and reported.busy_seconds > BUSY_CHIEF_SECONDS)
+
+    @property
+    def script_finished(self) -> bool:
+        """Whether the chief has told the current aggregator that its script has finished."""
+        progress = self.status.progress
+        reported = progress is not None and progress.phase == "Succeeded"
+        return self.status.chief is not None and reported and self.has_responded
+
+    @property
+    def finished(self) -> bool:
+        """Whether the job has succeeded or failed, possibly in this plan."""
+        return self.status.phase in ("Succeeded", "Failed")
+
+    @property
+    def aggregator(self) -> AggregatorStatus | None:
+        """The current aggregator's status. A status from an earlier epoch is ignored."""
+        agg = self.observed.aggregator
+        return agg if agg is not None and agg.epoch == self.status.aggregator.attempt else None
+
+    @property
+    def aggregator_id(self) -> ReplicaId:
+        """The current aggregator's replica ID."""
+        return ReplicaId("aggregator", 0, self.status.aggregator.attempt)
+
+    @property
+    def last_aggregator_status(self) -> AggregatorStatus | None:
+        """The current aggregator's status, or its final status if it has exited."""
+        replica = self.replicas.get(self.aggregator_id)
+        final = None if replica is None or replica.phase != "Exited" else replica.final
+        if final is not None and final.epoch == self.status.aggregator.attempt:
+            return final
+        return self.aggregator
+
+    @property
+    def lost(self) -> frozenset[tuple[int, int]]:
+        """Rank and attempt of the workers that the current aggregator reports as Lost."""
+        return self._lost if self.aggregator is not None else frozenset()
+
+    def is_unresponsive(self, member: MemberIntent) -> bool:
+        """Whether `member` joined an aggregator earlier, but the current one has no contact with it."""
+        agg = self.aggregator
+        pair = (member.rank, member.attempt)
+        if agg is None:
+            return False
+        if pair in self._lost:
+            return True
+        return member.joined and all((m.rank, m.attempt) != pair for m in agg.members)
+
+    @property
+    def fenced(self) -> frozenset[tuple[int, int]]:
+        """Rank and attempt of the workers that the aggregator has fenced off in favour of a newer attempt."""
+        return self._fenced if self.aggregator is not None else frozenset()
+
+    @property
+    def desired_applied(self) -> bool:
+        """Whether the current aggregator has applied the desired state."""
+        desired = self.status.desired
+        agg = self.aggregator
+        return agg is not None and desired is not None and agg.applied >= desired.order
+
+    @property
+    def dismissed(self) -> bool:
+        """Whether the current aggregator has finished and told its workers to exit."""
+        replica = self.replicas.get(self.aggregator_id)
+        progress = self.status.progress
+        if self.last_aggregator_status is not None and self.last_aggregator_status.reason == TERMINATED:
+            return False
+        if replica is not None and replica.phase == "Exited" and replica.exit_code == Exit.SUCCESS:
+            return True
+        if progress is None or progress.reason == TERMINATED:
+            return False
+        return progress.phase in ("Suspended", "Succeeded", "Failed") and self.has_responded
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether the current aggregator has ever responded."""
+        progress = self.status.progress
+        return progress is not None and progress.epoch == self.status.aggregator.attempt
+
+    def running_replicas(self, role: Role) -> list[Replica]:
+        """Return the replicas of `role` that have not exited, ordered by rank and attempt."""
+        alive = (r for r in self.replicas.values() if r.id.role == role and r.phase != "Exited")
+        return sorted(alive, key=lambda replica: replica.id)
+
+    def is_running(self, id_: ReplicaId) -> bool:
+        """Whether the replica has started and not exited."""
+        replica = self.replicas.get(id_)
+        return replica is not None and replica.phase == "Running"
+
+    def intended(self, *, candidates: bool = True) -> list[ReplicaId]:
+        """Return the replicas that should exist: the aggregator, the chief, the shards and the workers."""
+        chief = () if self.status.chief is None else (self.status.chief.id,)
+        shards = (s.id for s in self.status.shards if candidates or not s.candidate)
+        workers = (m.id for m in self.status.workers if candidates or not m.candidate)
+        return [self.aggregator_id, *chief, *shards, *workers]
+
+    def needed(self) -> list[ReplicaId]:
+        """Return the intended replicas for which training may be waiting."""
+        return [id_ for id_ in self.intended(candidates=False) if id_.role != "shard" or not self.fails_over]
+
+    @property
+    def fails_over(self) -> bool:
+        """Whether the current aggregator has every part of the model served, even if shards are lost."""
+        agg = self.aggregator
+        return agg is not None and bool(agg.parts) and agg.reason != SHARD_LOST
+
+    @property
+    def current_shards(self) -> list[ShardIntent]:
+        """The shard of each index, without candidates."""
+        return [shard for shard in self.status.shards if not shard.candidate]
+
+    @property
+    def shard_states(self) -> dict[ReplicaId, str]:
+        """The state of each shard that the current aggregator reports."""
+        agg = self.last_aggregator_status
+        if agg is not self._shard_states_source:
+            shards = () if agg is None else agg.shards
+            self._shard_states = {ReplicaId("shard", s.index, s.attempt): s.state for s in shards}
+            self._shard_states_source = agg
+        return self._shard_states
+
+    @property
+    def missing_shards(self) -> list[int]:
+        """The indexes for which the current aggregator has no shard, so that it cannot train."""
+        if self.fails_over:
+            return []
+        connected = {id_.rank for id_, state in self.shard_states.items() if state != "Lost"}
+        return [shard.index for shard in self.current_shards if shard.index not in connected]
+
+    def may_hold_state(self, shard: ReplicaId) -> bool:
+        """Whether removing the shard could cost the iterations since the latest checkpoint."""
+        if not self.is_running(self.aggregator_id):
+            return False
+        if self.aggregator is None:
+            return self.is_running(shard)
+        return self.aggregator.reason != SHARD_LOST and self.shard_states.get(shard) in ("Live", "Leaving")
+
+    def set_shard(self, shard: ShardIntent) -> None:
+        """Add or replace the shard with this index and attempt."""
+        self.remove_shard(shard)
+        self.update(shards=tuple(sorted((*self.status.shards, shard), key=lambda s: (s.index, s.attempt))))
+
+    def remove_shard(self, shard: ShardIntent) -> None:
+        """Remove the shard with this index and attempt."""
+        self.update(shards=tuple(other for other in self.status.shards if other.id != shard.id))
+
+    def update(self, **changes: Unpack[JobStatusChanges]) -> None:
+        """Replace fields of the status."""
+        self.status = structs.replace(self.status, **changes)
+
+    def update_aggregator(self, **changes: Unpack[AggregatorIntentChanges]) -> None:
+        """Replace fields of the aggregator's stored state."""
+        self.update(aggregator=structs.replace(self.status.aggregator, **changes))
+
+    def history(self, rank: int, role: Role = "worker") -> RankHistory:
+        """Return the history of a role's `rank`."""
+        return history_of(self.status, rank, role)
+
+    def update_history(self, rank: int, role: Role = "worker", **changes: Unpack[RankHistoryChanges]) -> None:
+        """Replace fields of the history of a role's `rank`."""
+        self.status = with_history(self.status, rank, role, **changes)
+
+    def next_attempt(self, rank: int, role: Role) -> int:
+        """Return an attempt above all that were allocated or are observed for a role's `rank`."""
+        last = self.aggregator_id.attempt if role == "aggregator" else self.history(rank, role).attempts
+        observed = [id_.attempt for id_ in self.replicas if id_.rank == rank and id_.role == role]
+        return max([last, *observed]) + 1
+
+    def replace_member(self, old: MemberIntent, *new: MemberIntent) -> None:
+        """Replace the worker `old` with `new`, or remove it."""
+        kept = (m for m in self.status.members if m != old)
+        self.update(members=tuple(sorted((*kept, *new), key=lambda m: (m.rank, m.attempt))))
+
+    def find_condition(self, kind: ConditionType) -> JobCondition | None:
+        """Return a condition, if it is set."""
+        return next((c for c in self.status.conditions if c.type == kind), None)
+
+    def condition(
+        self, kind: ConditionType, value: ConditionStatus, reason: reasons.Reason, message: str = ""
+    ) -> None:
+        """Set a condition."""
+        wanted = JobCondition(type=kind, status=value, reason=reason, message=message)
+        self.update(conditions=with_condition(self.status.conditions, wanted, self.now))
+
+    def remove_condition(self, kind: ConditionType) -> None:
+        """Remove a condition, if it is set."""
+        self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
+
+    def note(self, text: str) -> None:
+        """Add a line to the explanation."""
+        self._explanation.append(text)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the plan has no actions or notes so far."""
+        return not self._explanation
+
+    def requeue_at(self, at: float) -> None:
+        """Reconcile again at the Unix time `at`, at the latest."""
+        self._requeue_at = at if self._requeue_at is None else min(self._requeue_at, at)
+
+    def waits_until(self, at: float) -> bool:
+        """Whether the Unix time `at` is still ahead. If so, requeue for it."""
+        if self.now < at:
+            self.requeue_at(at)
+        return self.now < at
+
+    def add_action(self, action: Action) -> None:
+        """Add an action, and its reason to the explanation."""
+        self._actions.append(action)
+        self._explanation.append(action)
+
+    def starts(self, role: Role) -> bool:
+        """Whether the plan starts a replica of `role`."""
+        return any(isinstance(action, Start) and action.replica.role == role for action in self._actions)
+
+    def stop(self, replica: Replica, reason: str, grace_seconds: float = STOP_GRACE_SECONDS) -> None:
+        """Stop `replica` unless it is already terminating. Force-delete it if its node is lost."""
+        if any(isinstance(a, Stop) and a.replica == replica.id for a in self._actions):
+            return
+        if replica.node_lost:
+            self.add_action(Stop(replica.id, f"{reason}; its node is lost", 0.0, force=True))
+        elif replica.stopping:
+            self.note(f"{name_of(replica.id)} is terminating: {reason}")
+        else:
+            self.add_action(Stop(replica.id, reason, grace_seconds))
+
+    def emit_event(self, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str) -> None:
+        """Emit an event. Call this only on transitions."""
+        self.add_action(EmitEvent(kind, reason, message))
+
+    def succeed(self, reason: reasons.Reason, message: str) -> None:
+        """Mark the job as Succeeded."""
+        if self.observed.durable is False:
+            message = f"{message}; the model was not kept; to keep it next time, {self.kind.keep_model}"
+        self._finish("Succeeded", reason, message)
+        self.emit_event("Normal", reason, f"the job has succeeded: {message}")
+
+    def fail(self, reason: reasons.Reason, message: str) -> None:
+        """Mark the job as Failed. `message` should tell the user what to do."""
+        has_checkpoint = self.status.begun and not self.observed.losing and reason != reasons.NO_CHECKPOINT
+        if has_checkpoint and self.observed.resume_advice:
+            separator = "\n" if "\n" in message else ". "  # not in the last line of a traceback
+            message = f"{message.rstrip().removesuffix('.')}{separator}{self.observed.resume_advice}"
+        self._finish("Failed", reason, message)
+        self.emit_event("Warning", reason, f"the job has failed: {message}")
+
+    def _finish(self, phase: Literal["Succeeded", "Failed"], reason: reasons.Reason, message: str) -> None:
+        if phase == "Failed":  # workers that are still joining may hang, so report their logs
+            running = {(replica.id.rank, replica.id.attempt) for replica in self.running_replicas("worker")}
+            for member in self.status.members:
+                joining = member.running_since is not None and not member.joined
+                if joining and (member.rank, member.attempt) in running:
+                    self.update_history(member.rank, late_attempt=member.attempt)
+        self.update(phase=phase, completion_time=self.now, halting_since=None, halt="", halted_at=None)
+        self.clear_members()
+        self.condition(phase, "True", reason, message)
+        self.condition("Failed" if phase == "Succeeded" else "Succeeded", "False", reasons.FINISHED)
+
+    def clear_members(self) -> None:
+        """Remove all workers and shards, and all restarts, migrations and remediations in progress."""
+        history = abandon(self.status.stragglers, self.now)
+        self.update(members=(), shards=(), restarts=(), moves=(), stragglers=history)
+        self.update(pending_since=None, quota_wait=None)  # the job no longer waits for them
+        self.update(group=structs.replace(self.status.group, replacement=None, downtime=None))
+
+    def plan(self) -> Plan:
+        """Return the plan, with its actions in execution order."""
+        ordered = sorted(self._actions, key=lambda action: _ORDER.index(type(action)))
+        requeue = None if self._requeue_at is None else max(0.0, self._requeue_at - self.now)
+        return Plan(
+            actions=tuple(ordered),
+            status=self.status,
+            requeue_after=requeue,
+            explanation=explain(self._explanation, self.kind.shutdown_request),
+            assessment=self.assessment,
+        )
+
+
+class SuspensionSteps(NamedTuple):
+    """The parts of a suspension that depend on who saves the job's progress."""
+
+    announce: Callable[[PlanBuilder, str], None]
+    """Emits the event that starts it, given its cause."""
+    wait: Callable[[PlanBuilder, float], None]
+    """Runs in each plan, given the time of the start, until it calls `finish_suspending`."""
+    message: str
+    """The message of the Suspended condition until then."""
+    allowed: Callable[[PlanBuilder], bool]
+    """Whether the job may be suspended. A stop by the user and an eviction by a queue do not ask."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobKind:
+    """What depends on who holds the training state. The defaults apply when the aggregator does."""
+
+    reconcile: Callable[[PlanBuilder], None]
+    """Runs the steps that end, suspend or run the job."""
+    checkpoint_owner: Role = "aggregator"
+    """The role that holds the training state and writes the checkpoints."""
+    keeps_checkpoints: Callable[[PlanBuilder], bool]
+    """Whether a new owner could resume from the checkpoints."""
+    cannot_train: Callable[[PlanBuilder], bool]
+    """Whether a replica that training needs is missing."""
+    set_ready: Callable[[PlanBuilder], None]
+    """Sets the condition Ready of a job that should train."""
+    suspension: SuspensionSteps
+    needs_aggregator: bool = True
+    """Whether the aggregator's failures can fail the job."""
+    # The other fields are parts of messages.
+    aggregator_origin: str = ""
+    """What a new aggregator resumes from, if not from a checkpoint."""
+    why_aggregator_left: str = "was asked to exit by something other than BackupSync"
+    shutdown_request: str = SAVE_AND_EXIT
+    download_command: str = "get-model"
+    keep_model: str = (
+        "set spec.checkpoint.storage to a size such as 10Gi, or spec.checkpoint.path to an s3:// URL"
+    )
+    memory_advice: str = SMALLER_BATCH
+    early_exit_advice: str = 'to end the job from the program, call session.finish("reason")'
