@@ -41,6 +41,8 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
         return None
     leaving = on_terminating_node(draft, id_of(of_rank[move.attempt])) is not None
     if (candidate := of_rank.get(move.successor)) is not None:
+        if move.running_since is None and (candidate.joined or draft.is_running(candidate.id)):
+            move = structs.replace(move, running_since=draft.now)
         decision = follow(draft, _move_of(draft, move, candidate, blocked, leaving=leaving))
         if not isinstance(decision, Withdraw):
             return move
@@ -52,7 +54,7 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
         draft.emit_event("Warning" if leaving else "Normal", reasons.MOVE_CANCELLED, message)
     if not leaving:
         return None
-    return structs.replace(move, successor=0, at=draft.now) if move.successor else move
+    return structs.replace(move, successor=0, at=draft.now, running_since=None) if move.successor else move
 
 
 def _move_of(
@@ -60,7 +62,7 @@ def _move_of(
 ) -> Move:
     pod = observe_pod(draft, candidate.id, "it")
     if candidate.joined or pod.stage is Stage.LOADING:
-        pod = NewPod("it", Stage.LOADING, "has delivered no gradient")
+        pod = NewPod("it", Stage.LOADING, "has delivered no gradient", move.running_since)
     runs = pod.stage is Stage.LOADING
     return Move(
         Cause.NOTICE,

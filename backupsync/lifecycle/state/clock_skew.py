@@ -39,7 +39,10 @@ def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
         slow_aggregator=structs.replace(
             status.slow_aggregator, moved_at=tuple(at - seconds for at in status.slow_aggregator.moved_at)
         ),
-        moves=tuple(structs.replace(move, at=move.at - seconds) for move in status.moves),
+        moves=tuple(
+            structs.replace(move, at=move.at - seconds, running_since=_shifted(move.running_since, seconds))
+            for move in status.moves
+        ),
         relocations=tuple(structs.replace(move, since=move.since - seconds) for move in status.relocations),
         crash_nodes=tuple(_shift_crash_node(record, seconds) for record in status.crash_nodes),
         scripts=scripts,

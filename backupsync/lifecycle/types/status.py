@@ -113,6 +113,8 @@ class Migration(Struct, frozen=True, kw_only=True):
     at: float
     """When the surge replica was allocated, or the backoff began."""
     tries: int = 1
+    running_since: float | None = None
+    """When the surge replica was first seen to run."""
 
 
 class Relocation(Struct, frozen=True, kw_only=True):

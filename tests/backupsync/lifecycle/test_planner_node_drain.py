@@ -150,3 +150,16 @@ def test_an_aggregator_that_supports_it_receives_its_nodes_notice(world, speaks)
     world.give_notice(world.epoch)
     world.reconcile()
     assert bool(world.aggregator.desired.notice) == (speaks == 3)
+
+
+def test_a_replacement_gets_its_time_to_load_after_a_long_image_pull(moving):
+    moving.replicas[SECOND] = structs.replace(moving.replicas[SECOND], node="n3", reason="Pulling")
+    moving.now += 1500
+    moving.reconcile()
+    moving.boot()
+    moving.reconcile()
+    moving.now += 599
+    assert (moving.reconcile().requeue_after, candidates(moving)) == (1, [(1, 2)])
+    moving.now += 1
+    moving.reconcile()
+    assert mentions(moving.events("MoveCancelled")[0].message, "no gradient")
