@@ -109,19 +109,19 @@ def broken_pod(job, seconds):
 
 OBSTACLES = (no_obstacle, long_start, no_room, full_quota, broken_pod)
 MINUTES = {
-    ("worker", "notice"): (2, 7, 170, 170, 2),
+    ("worker", "notice"): (2, 7, 127, 127, 2),
     ("worker", "slow"): (7, 12, 125, 122, 17),
     ("worker", "threshold"): (8, NEVER, 368, 368, 18),
-    ("shard", "notice"): (1, 6, 168, 168, 2),
+    ("shard", "notice"): (1, 6, 125, 125, 2),
     ("shard", "slow"): (1, 6, 361, 361, 11),
     ("shard", "no worker"): (1, 6, NEVER, NEVER, 2),
-    ("aggregator", "notice"): (2, 12, 171, 126, 2),
-    ("aggregator", "slow"): (2, 12, 171, 126, 2),
-    ("DDP worker", "notice"): (1, 6, 170, 125, 2),
+    ("aggregator", "notice"): (2, 12, 128, 123, 2),
+    ("aggregator", "slow"): (2, 12, 128, 123, 2),
+    ("DDP worker", "notice"): (1, 6, 127, 123, 2),
     ("DDP worker", "slow"): (6, 11, 124, EARLY, 16),
     ("DDP worker", "threshold"): (8, 13, 368, EARLY, 18),
     ("DDP worker", "crashes"): (2, 7, FAILS, FAILS, 2),
-    ("old DDP image", "notice"): (1, 6, 170, 125, 2),
+    ("old DDP image", "notice"): (1, 6, 127, 122, 2),
     ("old DDP image", "slow"): (6, 11, 134, EARLY, 8),
 }
 """When the old pod has gone and the job trains again, for each of the obstacles. A start takes a minute."""
