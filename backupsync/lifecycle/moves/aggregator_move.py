@@ -17,6 +17,7 @@ from backupsync.lifecycle.moves.relocation import (
 from backupsync.lifecycle.roles.aggregator import durable
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Role
+from backupsync.moves import Cause
 
 HANDOVER_VERSION: Final = 6
 """The control version that added `Desired.hand_over`."""
@@ -45,7 +46,7 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
     replica = draft.replicas.get(draft.aggregator_id)
     request = None
     if cause and replica is not None and not why_aggregator_stays(draft):
-        request = MoveRequest((replica,), cause)
+        request = MoveRequest((replica,), cause, Cause.NOTICE if replica.notice else Cause.SLOW)
     reserve_room(draft, "aggregator", request, can_stop=request is not None and _can_hand_over(draft))
 
 

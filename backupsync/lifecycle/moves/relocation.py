@@ -25,6 +25,7 @@ class MoveRequest(NamedTuple):
 
     replicas: tuple[Replica, ...]
     cause: str
+    policy: Cause = Cause.NOTICE
 
 
 def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *, can_stop: bool) -> bool:
@@ -45,14 +46,14 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
         return False
     can_stop = can_stop and not _has_stopped_replicas(draft)
     if relocation is not None and relocation.stage == "Reserving":
-        return _await_placeholders(draft, _assign_placeholders(draft, relocation, request), can_stop=can_stop)
-    if relocation is not None and backs_off(draft, Cause.NOTICE, relocation.tries, relocation.since):
+        return _await_placeholders(draft, relocation, request, can_stop=can_stop)
+    if relocation is not None and backs_off(draft, request.policy, relocation.tries, relocation.since):
         return False
     if can_stop and not describe_blocked_pod(draft):
         tries = 1 if relocation is None else relocation.tries + 1
         attempt = request.replicas[0].id.attempt
         relocation = Relocation(role=role, attempt=attempt, stage="Reserving", since=draft.now, tries=tries)
-        _await_placeholders(draft, _assign_placeholders(draft, relocation, request), can_stop=can_stop)
+        _await_placeholders(draft, relocation, request, can_stop=can_stop)
     return False
 
 
@@ -128,12 +129,15 @@ def _assign_placeholders(draft: PlanBuilder, relocation: Relocation, request: Mo
     return relocation
 
 
-def _await_placeholders(draft: PlanBuilder, relocation: Relocation, *, can_stop: bool) -> bool:
+def _await_placeholders(
+    draft: PlanBuilder, relocation: Relocation, request: MoveRequest, *, can_stop: bool
+) -> bool:
     """Return whether the replicas must stop now. Cancel a relocation that has failed or timed out."""
+    relocation = _assign_placeholders(draft, relocation, request)
     pods = _observe_placeholders(draft, relocation)
     blocked = describe_blocked_pod(draft)
     decision = follow(
-        draft, Move(Cause.NOTICE, pods, relocation.since, yields_to=blocked, can_take_over=can_stop)
+        draft, Move(request.policy, pods, relocation.since, yields_to=blocked, can_take_over=can_stop)
     )
     if isinstance(decision, TakeOver):
         _enter_stage(draft, relocation, "Stopping")

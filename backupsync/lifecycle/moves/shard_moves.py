@@ -4,7 +4,7 @@ A move adds a candidate for the index, and the old shard keeps its copies until 
 Removing a candidate that has just taken over would lose that state, so a running one is never cancelled here.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
@@ -23,8 +23,11 @@ from backupsync.lifecycle.roles.sharding.shards import allocate_shard, candidate
 from backupsync.lifecycle.state.descriptions import duration, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ShardIntent
-from backupsync.moves import POLICIES, Cause, Move, Withdraw, budget_refusal
+from backupsync.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw, budget_refusal
 from backupsync.spec.stragglers import StragglerMode
+
+_FOUND_NO_ROOM: Final = reasons.SHARD_MOVE_CANCELLED
+"""In `ShardIntent.told`, this marks a slow shard whose replacement has found no room."""
 
 
 class _Reason(NamedTuple):
@@ -32,7 +35,6 @@ class _Reason(NamedTuple):
 
     cause: Cause
     text: str
-    is_slow: bool = False
 
 
 def move_shards(draft: PlanBuilder) -> None:
@@ -45,8 +47,9 @@ def move_shards(draft: PlanBuilder) -> None:
         reason = _reason_to_move(draft, shard)
         candidate = candidate_for(draft, shard)
         if candidate is None:
-            if reason is not None and _may_move(draft, shard, reason, is_blocked=bool(blocked)):
-                _start_move(draft, shard, reason)
+            current = _without_old_tries(draft, shard, reason)
+            if reason is not None and _may_move(draft, current, reason, is_blocked=bool(blocked)):
+                _start_move(draft, current, reason)
         elif candidate.requires_target:
             draft.note(f"{name_of(shard.id)} is moving to a worker on node {candidate.target}")
         elif draft.aggregator is None or draft.is_running(candidate.id) or candidate.joined:
@@ -63,7 +66,30 @@ def move_shards(draft: PlanBuilder) -> None:
                 yields_to=blocked,
             )
             if isinstance(decision := follow(draft, move), Withdraw):
-                cancel_move(draft, candidate, decision.why)
+                _withdraw(draft, shard, candidate, decision)
+
+
+def _without_old_tries(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:
+    """End the backoff once the need to move is long past, or a slow shard has a more urgent one."""
+    if reason is None:
+        is_over = bool(shard.moves) and draft.now >= (shard.moved_at or 0.0) + MAX_RETRY_SECONDS
+    else:
+        is_over = reason.cause is not Cause.SLOW and _FOUND_NO_ROOM in shard.told
+    if is_over:
+        told = tuple(told for told in shard.told if told != _FOUND_NO_ROOM)
+        shard = structs.replace(shard, moves=0, moved_at=None, told=told)
+        draft.set_shard(shard)
+    return shard
+
+
+def _withdraw(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, decision: Withdraw) -> None:
+    moves = draft.status.slow_shard_moves
+    this_try = (shard.index, shard.moved_at)
+    if this_try in moves and not decision.uses_budget:
+        draft.update(slow_shard_moves=tuple(move for move in moves if move != this_try))
+        if decision.pod is not None and shard.told and _FOUND_NO_ROOM not in shard.told:
+            draft.set_shard(structs.replace(shard, told=(*shard.told, _FOUND_NO_ROOM)))
+    cancel_move(draft, candidate, decision.why)
 
 
 def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
@@ -78,7 +104,7 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
     if replica.notice:
         return _Reason(Cause.NOTICE, notice_text(replica))
     enforced = draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
-    return _Reason(Cause.NOTICE, "it is slow", is_slow=True) if enforced and shard.told else None
+    return _Reason(Cause.SLOW, "it is slow") if enforced and shard.told else None
 
 
 def _may_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
@@ -90,7 +116,7 @@ def _may_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blo
         return False
     if can_wait and exceeds_quota(draft):
         return False
-    return not reason.is_slow or _within_budget(draft, shard)
+    return reason.cause is not Cause.SLOW or _within_budget(draft, shard)
 
 
 def _within_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
@@ -123,7 +149,7 @@ def _start_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason) -> None
     candidate = structs.replace(allocate_shard(draft, shard.index), candidate=True, leaves=node)
     draft.set_shard(candidate)
     draft.set_shard(structs.replace(shard, moves=shard.moves + 1, moved_at=draft.now))
-    if reason.is_slow:
+    if reason.cause is Cause.SLOW:
         draft.update(slow_shard_moves=(*draft.status.slow_shard_moves, (shard.index, draft.now)))
     where = " on another node" if node else ""
     message = (
@@ -160,6 +186,8 @@ def _report_slow(draft: PlanBuilder) -> None:
             slow.append(f"every iteration waits for {who}")
             by = f" by {duration(delay)}" if delay else ""
             effect = f"{who} delays every iteration{by}, and backup workers cannot compensate for that"
+        if _FOUND_NO_ROOM in shard.told:
+            slow.append("its replacement waits for room on another node, or for quota")
         _warn_once(draft, shard, reasons.SHARD_SLOW, f"{effect}; {_remedy(draft)}")
     if slow:  # without the delay, whose changes would cause an API write on every reconcile
         draft.condition("SlowShards", "True", reasons.SHARD_SLOW, "; ".join(slow))

@@ -138,3 +138,36 @@ def test_enforce_moves_a_slow_shard_to_another_node_within_cooldown_and_budget(w
     world.reconcile()
     assert (world.shard(1).attempt, candidates(world)) == (3, [])
     assert world.announced()[-1] == "ShardBudgetExhausted"
+
+
+def without_room_for(world, seconds):
+    world.stragglers = {"mode": "Enforce", "minimumPeers": 2}
+    world.stuck = {("shard", 1): ("Unschedulable", "0/3 nodes are available")}
+    slow_down(world, 1)
+    until = world.now + seconds
+    while world.now < until or candidates(world):
+        world.reconcile()
+        world.reap()
+        world.now += 60
+    world.reconcile()
+
+
+def test_a_slow_shard_without_room_uses_no_budget_and_says_that_it_waits(world):
+    without_room_for(world, 7200)
+    assert (world.status.slow_shard_moves, world.events("ShardBudgetExhausted")) == ((), [])
+    assert mentions(world.condition("SlowShards").message, "shard 1", "waits for room")
+
+
+def test_the_tries_of_a_slow_shard_do_not_delay_its_move_after_a_notice(world):
+    without_room_for(world, 3600)
+    world.give_notice(world.shard(1))
+    world.reconcile()
+    assert [index for index, _ in candidates(world)] == [1]
+
+
+def test_the_tries_of_a_shard_are_forgotten_once_it_no_longer_has_to_move(world):
+    without_room_for(world, 3600)
+    world.aggregator.change_shard(1, 1, slow=False)
+    world.now += 900
+    world.reconcile()
+    assert [shard.moves for shard in world.status.shards] == [0, 0]
