@@ -40,7 +40,7 @@ def _companions(
     job: JobView, replaceable: Sequence[SlowWorker], due_ranks: Collection[int]
 ) -> dict[int, tuple[int, ...]]:
     """Return for each rank that is due the other slow ranks that are replaced with it."""
-    if job.is_queued and not job.restarts_all:
+    if job.is_queued:
         return dict.fromkeys(due_ranks, ())
     domains = job.fault_domains()
     if job.restarts_all:

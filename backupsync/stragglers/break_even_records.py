@@ -233,7 +233,9 @@ class BreakEvenRecords:
 
     def _successors(self, follow_up: FollowUp) -> list[int]:
         """Return the ranks that may have the slowness now. If all restart, any may get the slow node."""
-        may_inherit = self._ctx.job.restarts_all and bool(follow_up.node)
+        job = self._ctx.job
+        # In a queued job, the other workers on that node are only waiting for their turn.
+        may_inherit = job.restarts_all and not job.is_queued and bool(follow_up.node)
         return [
             rank
             for rank, reading in self.readings.items()

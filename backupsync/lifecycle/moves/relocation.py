@@ -26,6 +26,8 @@ class MoveRequest(NamedTuple):
     replicas: tuple[Replica, ...]
     cause: str
     policy: Cause = Cause.NOTICE
+    nodes: tuple[str, ...] | None = None
+    """The nodes to leave, if those are not all of theirs."""
 
 
 def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *, can_stop: bool) -> bool:
@@ -119,10 +121,11 @@ def _assign_placeholders(draft: PlanBuilder, relocation: Relocation, request: Mo
     first = draft.status.last_placeholder + 1
     added = range(first, first + len(request.replicas) - len(kept))
     draft.update(last_placeholder=draft.status.last_placeholder + len(added))
+    own_nodes = tuple(sorted({replica.node for replica in request.replicas}))
     relocation = structs.replace(
         relocation,
         cause=request.cause,
-        nodes=tuple(sorted({replica.node for replica in request.replicas})),
+        nodes=own_nodes if request.nodes is None else request.nodes,
         placeholders=(*sorted(kept), *added),
     )
     _store(draft, relocation.role, relocation)

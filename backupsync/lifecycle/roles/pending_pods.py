@@ -104,7 +104,10 @@ def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
 
 
 def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
-    """Whether all that training lacks is the room that slow pods have given up. That must not fail a job."""
+    """Whether all that training lacks is the room that slow pods have given up. That must not fail a job.
+
+    It happens with placeholders, and if an earlier version has deleted a slow pod first.
+    """
     if not draft.spec.is_ddp:  # any other job gives up only the pods that it can do without
         return False
     not_running = {id_ for id_ in draft.needed() if not draft.is_running(id_)}

@@ -70,12 +70,31 @@ def test_a_scheduled_pod_has_twice_the_pending_time_to_become_ready():
     assert (is_undisturbed(world), "did not become ready" in message(world, "SurgeCancelled")) == (True, True)
 
 
-@pytest.mark.parametrize("settings", [{"pod_quota": 5}, {"single_node": True, "nodes": 5}])
-def test_if_only_the_old_pod_is_in_the_way_the_ranks_save_and_only_it_is_created_again(settings):
+@pytest.mark.parametrize(
+    ("settings", "missing"),
+    [
+        ({"pod_quota": 5}, "quota for one more worker"),
+        ({"single_node": True, "nodes": 5}, "room for one more worker"),
+    ],
+)
+def test_a_slow_pod_that_is_in_the_way_of_its_replacement_stays(settings, missing):
     world = with_straggler(**settings)
-    world.run_for(100)
-    assert (world.running_attempts(), world.pod_names()) == ([2] * 5, [1, 1, 2, 1, 1])
-    assert not {"SurgeCancelled", "Forbidden", "Unschedulable"} & set(world.announced())
+    world.has_rival = True
+    world.run_for(PENDING_SECONDS + 30)
+    assert (is_undisturbed(world), world.taken) == (True, set())
+    assert missing in message(world, "SurgeCancelled")
+
+
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_a_slow_pod_stays_that_an_earlier_version_was_about_to_delete_first(has_stopped):
+    world = with_straggler(pod_quota=5)
+    replacement = structs.replace(world.status.group.replacement, pods=(), stage="Stopping")
+    group = structs.replace(world.status.group, replacement=replacement, stop_requests=1)
+    world.status = structs.replace(world.status, group=group)
+    for supervisor in world.supervisors.values() if has_stopped else ():
+        supervisor.change(phase="Stopping")
+    world.run_for(60)
+    assert (world.running_attempts(), world.pod_names()) == ([1 + has_stopped] * 5, [1] * 5)
 
 
 def test_a_stop_that_is_called_off_keeps_the_slow_worker_and_frees_the_new_pods_gpu():
@@ -236,8 +255,10 @@ def test_a_job_with_an_old_image_keeps_its_pods_if_no_placeholder_finds_room():
     assert windows.world.status.stragglers.under_way is None
 
 
-def test_a_job_with_an_old_image_replaces_all_pods_if_only_a_quota_refuses_the_placeholder():
+def test_a_job_with_an_old_image_reserves_room_for_all_pods_and_keeps_them_under_a_full_quota():
     world = old_image_with_straggler().world
+    assert (len(world.placeholders), world.status.relocation("worker").nodes) == (5, ("n-2-1",))
     world.placeholders[1] = Placeholder(number=1, problem="was rejected: exceeded quota: q")
     world.reconcile()
-    assert ("all pods are replaced" in message(world, "WorkersRestarted"), world.placeholders) == (True, {})
+    assert (world.events("WorkersRestarted"), world.placeholders) == ([], {})
+    assert "exceeded quota" in message(world, "MoveCancelled")

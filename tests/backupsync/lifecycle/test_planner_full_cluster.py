@@ -6,10 +6,14 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 from simulated_backend import World
+from simulated_cluster import DdpJob
 from simulated_supervisors import SupervisedWorld
 from slow_workers import message
 
 from backupsync import reasons
+from backupsync.lifecycle.kinds.job_kinds import job_kind
+from backupsync.lifecycle.roles.ddp.workers import restart_workers
+from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Rejection, Start, StartTimer
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import NodeSuspicion, RankRecord, Samples, remaining_budget
@@ -278,14 +282,14 @@ def test_a_slow_pod_that_cannot_go_first_stays_until_the_quota_is_raised(change,
     assert (world.run(200).placement(), world.fewest_live) == ({"fast": 2, "new": 1}, 3)
 
 
-def test_a_ddp_job_above_its_quota_keeps_the_slow_pod_until_a_new_one_would_fit_in_its_place():
+def test_a_ddp_job_above_its_quota_keeps_the_slow_pod_until_one_more_fits():
     world = SupervisedWorld(nodes=4).up()
     world.pod_quota = 2
     run_ddp(world, 60)
     assert (world.node_of(2), world.events("WorkersRestarted"), used_budget(world)) == ("n2", [], 0)
     text = world.condition("StragglersPresent").message
     assert mentions(text, "exceeded quota: q", "raise the ResourceQuota", "more than its quota")
-    world.pod_quota = 3
+    world.pod_quota = 4
     assert run_ddp(world, 300).node_of(2) == "n3"
 
 
@@ -312,15 +316,38 @@ def test_a_backup_that_covers_for_a_lost_worker_covers_for_no_slow_one():
     assert (world.run(400).fewest_live, world.events("StragglerDeleted")) == (2, [])
 
 
-def test_a_ddp_job_does_not_fail_if_another_pod_takes_the_node_that_it_gave_up_under_a_quota():
-    world = SupervisedWorld(pendingDeadlineSeconds=100).up()
-    world.pod_quota = 3
+def test_a_ddp_job_under_a_full_quota_trains_on_with_its_slow_pod_beside_a_competitor():
+    job = DdpJob(4, 0).start(nodes=4)
+    job.pod_limit = job.pod_count()
+    job.competitors.append((job.now, 7200))
+    job.machines["node2"].slowdown = 3
+    trained_before = job.trained_seconds
+    job.advance(7200)
+    assert (job.trained_seconds - trained_before, len(job.competitors)) == (7200, 1)
+    assert mentions(job.condition("StragglersPresent").message, "quota for one more worker", "ResourceQuota")
+
+
+def test_a_queued_ddp_job_moves_one_slow_worker_at_a_time():
+    job = DdpJob(6, 0).start(nodes=8)
+    job.quota = True
+    job.machines["node1"].slowdown = 2
+    job.machines["node2"].slowdown = 2
+    pod_counts = set()
+    job.advance_until(lambda: pod_counts.add(len(job.worker_pods())), seconds=3600)
+    assert ({job.node_of(1), job.node_of(2)}, pod_counts) == ({"node6", "node7"}, {6, 7})
+    assert (len(job.events("WorkersRestarted")), job.events("StragglerStillSlow")) == (2, [])
+
+
+def test_a_ddp_job_does_not_fail_if_an_earlier_version_has_given_its_slow_pod_away():
+    world = run_ddp(SupervisedWorld(pendingDeadlineSeconds=100).up(), 20)
+    draft = PlanBuilder(world.job, world.observe(), world.status, world.now, job_kind(world.job.spec))
+    restart_workers(draft, "worker 2 is slow", counts=False, leaving=[2])
+    world.status = draft.status
     world.has_rival = True
     assert (run_ddp(world, 2000).status.phase, world.taken) == ("Running", {"n2"})
     world.has_rival = False
     world.taken.clear()
-    assert run_ddp(world, 100).running_attempts() == [2] * 3
-    assert "the same node" in message(world, "StragglerReplaced")
+    assert len(run_ddp(world, 100).running_attempts()) == 3
 
 
 @pytest.mark.parametrize("is_ddp", [False, True])
@@ -336,25 +363,6 @@ def test_another_try_does_not_return_to_a_node_on_which_the_rank_was_slow(is_ddp
     world.reconcile()
     assert mentions(message(world, "SurgeCancelled"), "n3", "already been slow")
     assert (len(world.status.workers), used_budget(world)) == (3, 0)
-
-
-@pytest.mark.parametrize(("pull_seconds", "is_replaced"), [(100, True), (200, False)])
-def test_a_ddp_job_that_must_delete_first_counts_the_image_pull(pull_seconds, is_replaced):
-    world = SupervisedWorld(nodes=4).up()
-    world.pod_quota = 3
-    timer = StartTimer(seconds=pull_seconds + 40, pull_seconds=pull_seconds, timed_attempts=3)
-    world.status = structs.replace(world.status, start_timer=timer)
-    assert (run_ddp(world, 200).node_of(2) == "n3") == is_replaced
-
-
-def test_a_ddp_job_does_not_fail_while_one_new_pod_pulls_and_another_has_no_room():
-    world = SupervisedWorld(4, nodes=4, pendingDeadlineSeconds=100).up()
-    world.replicas[world.worker(3)] = structs.replace(world.replicas[world.worker(3)], node="n2")
-    world.nodes.remove("n3")
-    world.pod_quota = 4
-    world.loading = True
-    assert run_ddp(world, 400).status.phase == "Running"
-    assert (world.pod_names()[:2], {world.node_of(2), world.node_of(3)}) == ([1, 1], {"n2", ""})
 
 
 def test_no_slow_pod_goes_first_after_another_replacement_has_failed():

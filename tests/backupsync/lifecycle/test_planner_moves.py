@@ -118,17 +118,17 @@ MINUTES = {
     ("aggregator", "notice"): (2, 12, 128, 123, 2),
     ("aggregator", "slow"): (2, 12, 137, 122, 3),
     ("DDP worker", "notice"): (1, 6, 127, 123, 2),
-    ("DDP worker", "slow"): (6, 11, 124, EARLY, 16),
-    ("DDP worker", "threshold"): (8, 13, 368, EARLY, 18),
+    ("DDP worker", "slow"): (6, 11, 124, 133, 16),
+    ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
     ("DDP worker", "crashes"): (2, 7, FAILS, FAILS, 2),
     ("old DDP image", "notice"): (1, 6, 127, 122, 2),
-    ("old DDP image", "slow"): (6, 11, 134, EARLY, 8),
+    ("old DDP image", "slow"): (6, 11, 134, 135, 8),
 }
 """When the old pod has gone and the job trains again, for each of the obstacles. A start takes a minute."""
 
 
 def outcome(role, cause, obstacle):
-    job = ROLES[role].job().start(nodes=7, pull_seconds=60)
+    job = ROLES[role].job().start(nodes=11, pull_seconds=60)
     job.advance(600)
     pod = ROLES[role].pod(job)
     job.machines["own"] = Node(taken_until=math.inf)

@@ -189,6 +189,8 @@ def test_a_ddp_job_restarts_once_for_all_slow_workers(program, counted):
     world.up().train()
     scrape(world, 30, costly(1), costly(2))
     scrape(world, 31, costly(1), costly(2))
+    world.boot()
+    world.reconcile()
     assert members(world) == [(rank, 2, False) for rank in range(4)]
     assert world.status.group.restarts == counted
     assert sum("no restarts left" in event.message for event in world.events("SettingHasNoEffect")) == counted

@@ -4,13 +4,13 @@ The stop is optional: it waits for the step to end, and is called off if that ta
 """
 
 from collections.abc import Collection
+from typing import Final
 
 from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.lifecycle.moves.new_pods import (
-    BEYOND_QUOTA,
     follow,
 )
 from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
@@ -33,14 +33,18 @@ from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion
 from backupsync.lifecycle.types import Replacement
-from backupsync.moves import NewPod, Stage, TakeOver, Withdraw
+from backupsync.moves import NewPod, TakeOver, Withdraw
 from backupsync.runtime.exit_codes import Exit
-from backupsync.spec import StragglerRule
 from backupsync.stragglers import Remediation
-from backupsync.stragglers.break_even import MIN_PRICE_SECONDS, PRICE_MULTIPLE
 from backupsync.stragglers.break_even_records import STANDS_OUT
 from backupsync.stragglers.remediation_history import useless_nodes
 from backupsync.stragglers.surges import UNTRIED_NODE, cause_of, follow_ups_in_progress, waiting_for
+
+_ROOM_MAY_BE_TAKEN: Final = "another job could take its room, and training would then stand still"
+_ROOM_ON_THIS_NODE: Final = "room for one more worker; free some, or add a node"
+_ROOM_FOR_ALL: Final = (
+    "room and quota for a second set of workers, as the image is too old to restart in place"
+)
 
 
 def replace_straggler(draft: PlanBuilder) -> None:
@@ -92,23 +96,21 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     replacement = Replacement(
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
-    if replacement_pods.is_supervised(draft) and not _exceeds_kueues_quota(draft, len(ranks)):
-        replacement = _slowest_first(draft, replacement_pods.with_pods(draft, replacement))
+    if replacement_pods.is_supervised(draft):
+        replacement = _with_pods(draft, replacement)
         message = f"{cause}; training continues until the replacement is ready"
         draft.emit_event("Normal", reasons.STRAGGLER_SURGED, message)
     update_group(draft, replacement=replacement)
     draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
 
 
-def _slowest_first(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Create the pods in this order, because there may not be room for all."""
+def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
+    """Give each rank a pod. The slowest come first, because there may not be room for all."""
     slowdowns = _slowdowns(draft)
-    pods = sorted(replacement.pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0))
-    return structs.replace(replacement, pods=tuple(pods))
-
-
-def _exceeds_kueues_quota(draft: PlanBuilder, extra_pods: int) -> bool:
-    return draft.observed.quota and extra_pods > BEYOND_QUOTA
+    pods = replacement_pods.with_pods(draft, replacement).pods
+    return structs.replace(
+        replacement, pods=tuple(sorted(pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0)))
+    )
 
 
 def cancel_replacement(
@@ -127,6 +129,8 @@ def cancel_replacement(
         f"the replacement of {name_workers(replacement.ranks)} is cancelled, and training continues "
         f"with the slow worker, because {why}"
     )
+    if waits_for:
+        message += f"; the next try needs {waits_for}"
     draft.emit_event("Warning", reasons.SURGE_CANCELLED, message)
 
 
@@ -136,12 +140,9 @@ def _forget(draft: PlanBuilder) -> None:
 
 
 def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
-    observed = zip(replacement.pods, replacement_pods.observe_pods(draft, replacement), strict=True)
-    needs_old_room = [intent.rank for intent, pod in observed if _needs_room_of_old_pod(draft, pod)]
-    if needs_old_room and (why := _why_pull_costs_too_much(draft, replacement)):
-        cancel_replacement(draft, why, waits_for="room and quota for one more worker")
+    if len(replacement.pods) < len(replacement.ranks):  # an earlier version meant to delete them first
+        cancel_replacement(draft, "the slow pod would have to be deleted before its replacement has a node")
         return
-    replacement = replacement_pods.without_pods(replacement, needs_old_room)
     obstacle = ""
     if replacement.stage == "Starting":
         if node := _useless_node(draft, replacement):
@@ -149,9 +150,9 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
         replacement = _without_hopeless_ranks(draft, replacement)
     replacement = replacement_pods.store(draft, replacement)
     move = replacement_pods.as_move(draft, replacement, cause_of(draft.status.straggler_rule.rule))
-    decision = follow(draft, move._replace(obstacle=obstacle, pods=move.pods or [NewPod("", Stage.READY)]))
+    decision = follow(draft, move._replace(obstacle=obstacle))
     if isinstance(decision, Withdraw):
-        waits_for = _describe_wait(decision.pod)
+        waits_for = _describe_wait(draft, decision.pod)
         cancel_replacement(draft, decision.why, has_failed=decision.uses_budget, waits_for=waits_for)
     elif isinstance(decision, TakeOver):
         stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
@@ -162,33 +163,16 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
         draft.note("training continues until the new pod of each slow worker is ready")
 
 
-def _describe_wait(withdrawn: NewPod | None) -> str:
+def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
     """Return what the next try needs. Without a pod that is at fault, the node was useless."""
     if withdrawn is None:
         return UNTRIED_NODE
+    if not withdrawn.stage.has_no_node:
+        return ""
     if EXCEEDED_QUOTA in withdrawn.detail:
-        return describe_quota_wait(withdrawn.detail, OVER_QUOTA)
-    return ROOM_ON_ANOTHER_NODE
-
-
-def _why_pull_costs_too_much(draft: PlanBuilder, replacement: Replacement) -> str:
-    """If the slow pod must go first, training also stops for the image pull, which the price has left out."""
-    timer = draft.status.start_timer
-    is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
-    if (
-        not is_break_even
-        or draft.spec.stragglers.replacement_seconds
-        or timer.pull_seconds < MIN_PRICE_SECONDS
-    ):
-        return ""
-    verdicts = () if draft.assessment is None else draft.assessment.verdicts
-    lost_seconds = sum(v.lost_seconds or 0.0 for v in verdicts if v.rank in replacement.ranks)
-    if lost_seconds >= PRICE_MULTIPLE * timer.seconds:
-        return ""
-    return (
-        f"the slow pod would have to go first, which stops training for about {timer.seconds:,.0f} s; that "
-        f"pays once it has cost {PRICE_MULTIPLE * timer.seconds:,.0f} s"
-    )
+        obstacle = _ROOM_MAY_BE_TAKEN if fits_after_deletion(withdrawn.detail) else OVER_QUOTA
+        return describe_quota_wait(withdrawn.detail, obstacle)
+    return _ROOM_ON_THIS_NODE if draft.observed.single_node else ROOM_ON_ANOTHER_NODE
 
 
 def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
@@ -201,12 +185,6 @@ def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
 def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
     pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
     return {pod.id.rank: pod.node for pod in pods}
-
-
-def _needs_room_of_old_pod(draft: PlanBuilder, pod: NewPod) -> bool:
-    """Whether a new pod can be created, or scheduled, only after the slow one has exited."""
-    is_over_quota = pod.stage is Stage.REFUSED and fits_after_deletion(pod.detail)
-    return is_over_quota or (draft.observed.single_node and pod.stage is Stage.UNSCHEDULED)
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
@@ -256,27 +234,24 @@ def restart_after_step(draft: PlanBuilder) -> None:
     own_reports = (reported[member.id] for member in members if member.id in reported)
     has_begun = any(report.phase == "Stopping" or report.exit_code == Exit.RESTART for report in own_reports)
     if has_begun and all(can_stay(draft, member) for member in members):
-        leaving = set(replacement.ranks) - {pod.rank for pod in replacement.pods}
-        restart_workers(draft, replacement.cause, counts=replacement_counts(draft), leaving=leaving)
+        restart_workers(draft, replacement.cause, counts=replacement_counts(draft))
 
 
 def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None:
-    """Replace all pods of a job that cannot restart in place, once the slow nodes' workers have room."""
-    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
-    leaving = tuple(pod for pod in pods if pod.node in replacement.nodes)
-    is_over_quota = _exceeds_kueues_quota(draft, len(leaving)) or any(
-        fits_after_deletion(placeholder.problem) for placeholder in draft.observed.placeholders
+    """Replace all pods of a job that cannot restart in place, once a placeholder holds room for each."""
+    if draft.observed.quota:
+        why = (
+            "the image is too old to restart in place, and a queued job has no quota for a second set of pods"
+        )
+        cancel_replacement(draft, why)
+        return
+    pods = tuple(filter(None, (draft.replicas.get(member.id) for member in draft.status.members)))
+    request = MoveRequest(
+        pods, replacement.cause, cause_of(draft.status.straggler_rule.rule), replacement.nodes
     )
-    if leaving and not is_over_quota:
-        request = MoveRequest(leaving, replacement.cause)
-        must_stop = reserve_room(draft, "worker", request, can_stop=replacement_pods.can_stop_together(draft))
-    else:
-        others = tuple(move for move in draft.status.relocations if move.role != "worker")
-        draft.update(relocations=others)
-        must_stop = True
-    relocation = draft.status.relocation("worker")
-    if must_stop:
+    can_stop = replacement_pods.can_stop_together(draft)
+    if not draft.observed.pods or reserve_room(draft, "worker", request, can_stop=can_stop):
         restart_workers(draft, replacement.cause, counts=replacement_counts(draft), keeps_pods=False)
-    elif relocation is not None and relocation.stage == "Backoff":  # its event has given the reason
-        retry_later(draft, replacement.ranks, ROOM_ON_ANOTHER_NODE)
+    elif (relocation := draft.status.relocation("worker")) is not None and relocation.stage == "Backoff":
+        retry_later(draft, replacement.ranks, _ROOM_FOR_ALL)  # its event has given the reason
         _forget(draft)
