@@ -284,7 +284,9 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     avoid: tuple[str, ...] = ()
     """Those that they should avoid if they can."""
     pods: tuple[MemberIntent, ...] = ()
-    """A rank without one gets its new pod only after the old one has exited."""
+    """One for each rank, except during a backoff and with placeholders."""
+    must_leave: tuple[int, ...] = ()
+    """The ranks that crash so often that staying would fail the job."""
     stage: Literal["Starting", "Stopping", "Backoff"] = "Starting"
     """Stopping: the ranks have been asked to stop once their step has ended."""
     since: float

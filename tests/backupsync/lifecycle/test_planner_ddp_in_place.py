@@ -219,15 +219,72 @@ def test_a_restart_takes_a_pod_off_a_node_with_a_notice_although_the_script_does
     assert world.pod_names() == [1, 1, 2]
 
 
+def fail_start(world, rank=0):
+    """The ranks that start next raise before their first step."""
+    world.evaluating = True
+    world.run_for(200)
+    world.crash(rank, "OSError: could not read a data file")
+    world.run_for(20)
+
+
 @BACKENDS
-def test_all_pods_are_replaced_if_a_restart_in_place_fails_without_an_iteration(pods):
-    world = training_job(pods=pods)
-    world.crash(1)
-    world.reconcile()
-    world.obey()
-    world.crash(2)
+@pytest.mark.parametrize("nodes", [3, 4])
+def test_all_pods_stay_through_an_outage_of_three_restarts(pods, nodes):
+    world = training_job(pods=pods, nodes=nodes)
+    world.has_rival = True
+    for _ in range(3):
+        fail_start(world)
+    world.evaluating = False
     world.settle()
-    assert (world.running_attempts(), world.pod_names(), world.status.group.restarts) == ([3] * 3, [3] * 3, 2)
+    assert (world.running_attempts(), changed_pods(world), world.taken) == ([4] * 3, set(), set())
+
+
+@pytest.mark.parametrize(
+    ("settings", "failures"),
+    [({"nodes": 4}, 4), ({"nodes": 3}, 6), ({"nodes": 4, "pod_quota": 3}, 6), ({"pods": False}, 6)],
+)
+def test_a_worker_that_keeps_failing_to_start_gets_a_fresh_pod_as_the_last_resort(settings, failures):
+    quota = settings.get("pod_quota")
+    world = training_job(**{name: value for name, value in settings.items() if name != "pod_quota"})
+    world.pod_quota = quota
+    for _ in range(failures):
+        assert world.pod_names() == [1, 1, 1]
+        fail_start(world, rank=1)
+    world.evaluating = False
+    world.settle()
+    assert [name > 1 for name in world.pod_names()] == [False, True, False]
+    assert (world.status.phase, len(world.running_attempts())) == ("Running", 3)
+
+
+def test_under_a_full_quota_a_worker_leaves_the_node_on_which_it_crashes_with_one_restart_left():
+    world = training_job(nodes=4)
+    world.pod_quota = 3
+    while world.node_of(1) == "n1":
+        world.crash(1)
+        world.run_for(100)
+    assert (world.status.group.restarts, world.node_of(1), len(world.running_attempts())) == (5, "n3", 3)
+    assert mentions(message(world, "MoveCancelled"), "worker 1 keeps its pod", "exceeded quota: q")
+    assert mentions(message(world, "PodsReplaced"), "worker 1", "running out", "exceeded quota: q", "n1")
+
+
+def test_no_pod_is_deleted_first_if_the_namespace_is_above_its_quota():
+    world = training_job(nodes=4, backoffLimit=2)
+    world.pod_quota = 2
+    for _ in range(2):
+        world.crash(1)
+        world.run_for(100)
+    assert (world.pod_names(), world.running_attempts()) == ([1, 1, 1], [3, 3, 3])
+
+
+@pytest.mark.parametrize(("hours", "stays"), [(5.9, False), (6.1, True)])
+def test_only_a_crash_loop_is_a_reason_to_delete_a_pod_first(hours, stays):
+    world = training_job(nodes=4, backoffLimit=2)
+    world.pod_quota = 3
+    for _ in range(2):
+        world.crash(1)
+        world.run_for(100)
+        world.now += hours * 3600
+    assert (world.node_of(1) == "n1") == stays
 
 
 def test_all_pods_are_replaced_if_the_restarted_ranks_never_train():

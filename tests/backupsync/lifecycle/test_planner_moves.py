@@ -14,7 +14,7 @@ BLOCKED_SECONDS = 2 * 3600
 NEVER = "never"
 FAILS = "fails"
 EARLY = "early"
-"""The old pod was deleted while the new one could not exist yet."""
+"""The old pod was deleted while the new one could not exist yet. That is right only if staying fails."""
 
 
 class Role(NamedTuple):
@@ -120,7 +120,7 @@ MINUTES = {
     ("DDP worker", "notice"): (1, 6, 127, 123, 2),
     ("DDP worker", "slow"): (6, 11, 124, 133, 16),
     ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
-    ("DDP worker", "crashes"): (2, 7, FAILS, FAILS, 2),
+    ("DDP worker", "crashes"): (2, 7, EARLY, EARLY, 2),
     ("old DDP image", "notice"): (1, 6, 127, 122, 2),
     ("old DDP image", "slow"): (6, 11, 134, 135, 8),
 }

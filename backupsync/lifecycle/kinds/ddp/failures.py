@@ -11,12 +11,12 @@ from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
 from backupsync.lifecycle.kinds.ddp.in_place import unanswering_workers, waits_in_old_pod
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
 from backupsync.lifecycle.roles.ddp import hangs
-from backupsync.lifecycle.roles.ddp.pods import can_stay
 from backupsync.lifecycle.roles.ddp.supervisors import attempt_id, current_attempts, relaying_aggregator
 from backupsync.lifecycle.roles.ddp.workers import (
     describe_restart_limit,
     has_trained,
     restart_workers,
+    restarts_left,
     update_group,
     why_no_restart,
 )
@@ -42,6 +42,14 @@ SETTLE_SECONDS: Final = 10.0
 CAUSE_SECONDS: Final = 45.0
 """How long to wait while every failure so far is a lost connection, so that the cause has yet to show. torch
 gives a worker's other ranks 30 s to exit."""
+CRASH_LOOP_SECONDS: Final = 6 * 3600.0
+"""A crash that comes later than this after a restart is taken to be independent of the one before."""
+FAILED_START_RESERVE: Final = 2
+"""A worker that fails before its first step keeps its pod until only so many restarts are left. The usual
+cause is an outage of something that the script reads, which a new pod would only prolong."""
+CRASH_RESERVE: Final = 1
+"""A worker that trains and crashes in turn leaves its node even under a full quota once only so many
+restarts are left, so that the job has one for the new pod."""
 _LOST_CONNECTION: Final = 2
 """The value of `_Failure.consequence` that is least likely to be the cause, as in `RankFailure.order`."""
 _OVER_REQUEST: Final = ("has larger consumption of", "exceeds its request")
@@ -64,6 +72,7 @@ class _Failure(NamedTuple):
     """False for an interruption, which neither the script nor its pod has caused."""
     silent: tuple[int, ...] = ()
     """The workers whose supervisors do not answer."""
+    keeps_pods: bool = True
 
 
 def check_success(draft: PlanBuilder) -> JobOutcome | None:
@@ -153,13 +162,13 @@ def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
-    """Restart in the pods that have survived, unless the last such restart has brought no iteration."""
+    """Restart in the pods that have survived."""
     group = draft.status.group
     attempts = current_attempts(draft)
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
     silent.update(failure.silent)
-    all_pods_run = not silent and all(can_stay(draft, member) for member in draft.status.members)
-    was_useless = group.started_at is not None and all_pods_run and not has_trained(draft)
+    had_trained = has_trained(draft)
+    is_crash_loop = group.started_at is not None and draft.now < group.started_at + CRASH_LOOP_SECONDS
     culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
     standstill = hangs.standstill_of(draft)
     stopped_at = group.exited_at or draft.now
@@ -170,7 +179,7 @@ def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
         failure.message,
         counts=failure.counts,
         leaving=silent,
-        keeps_pods=not was_useless,
+        keeps_pods=failure.keeps_pods,
         # Kubernetes keeps scheduling pods on a dead node until it notices.
         avoid=tuple(filter(None, (attempts[rank].node for rank in sorted(silent)))),
         stopped_at=stopped_at,
@@ -178,8 +187,13 @@ def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
     update_group(draft, follows_hang=failure.hung, abandoned=tuple(sorted(silent)))
     if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
         update_group(draft, failed_first=culprit)
+    left = restarts_left(draft)
+    if not had_trained and left > FAILED_START_RESERVE:
+        move_during_restart(draft)
+        return
     failed_twice = culprit if culprit == group.failed_first else None
-    move_during_restart(draft, failed_twice, failing_node)
+    must_leave = is_crash_loop and left <= (CRASH_RESERVE if had_trained else 0)
+    move_during_restart(draft, failed_twice, failing_node, must_leave=must_leave)
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
@@ -201,7 +215,8 @@ def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
         f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "
         "their restart inside the pods"
     )
-    return _Failure(None, message, hung=True, counts=False)
+    # A file that the old ranks have left, such as a lock, may block them, and no worker stands out.
+    return _Failure(None, message, hung=True, counts=False, keeps_pods=False)
 
 
 def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:

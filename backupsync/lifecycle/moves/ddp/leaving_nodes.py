@@ -16,11 +16,13 @@ from backupsync.lifecycle.moves.new_pods import (
 from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
 from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
-from backupsync.lifecycle.roles.ddp.workers import restart_workers, update_group
+from backupsync.lifecycle.roles.ddp.workers import restart_workers, restarts_left, update_group
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
 from backupsync.lifecycle.types import Replacement
-from backupsync.moves import Cause, Move, TakeOver, Wait, Withdraw
+from backupsync.moves import Cause, Move, Stage, TakeOver, Wait, Withdraw
 
 
 def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
@@ -89,33 +91,46 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
 
-def move_during_restart(draft: PlanBuilder, failed_twice: int | None, failing_node: str = "") -> None:
+def move_during_restart(
+    draft: PlanBuilder, failed_twice: int | None = None, failing_node: str = "", *, must_leave: bool = False
+) -> None:
     """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice.
 
-    All workers leave `failing_node`, because moving them one by one would cost a restart for each.
+    All workers leave `failing_node`, because moving them one by one would cost a restart for each. With
+    `must_leave`, staying would fail the job, so those that fail may give up their pods without a new one.
     """
-    if not (draft.observed.pods and draft.status.group.awaits_start) or draft.observed.single_node:
+    if not draft.status.group.awaits_start:
         return
     causes = {}
-    for member in draft.status.members:
-        pod = draft.replicas.get(member.id)
-        if pod is not None and pod.notice:
-            causes[pod] = notice_text(pod)
-        elif pod is not None and member.rank == failed_twice:
-            causes[pod] = f"worker {member.rank} has failed first twice in a row on node {pod.node}"
-        elif pod is not None and failing_node and pod.node == failing_node:
+    failing = []
+    for pod in filter(None, (draft.replicas.get(member.id) for member in draft.status.members)):
+        rank = pod.id.rank
+        if rank == failed_twice:
+            causes[pod] = f"worker {rank} has failed first twice in a row{on_node(pod.node)}"
+        elif failing_node and pod.node == failing_node:
             causes[pod] = f"the last two crashes were in different pods on node {pod.node}"
+        if pod in causes and must_leave:
+            failing.append(rank)
+        if pod.notice:
+            causes[pod] = notice_text(pod)
     pods = list(causes)[:BEYOND_QUOTA] if draft.observed.quota else list(causes)
-    if pods:
-        move = Replacement(
-            purpose="Restart",
-            cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
-            ranks=tuple(pod.id.rank for pod in pods),
-            nodes=tuple(sorted({pod.node for pod in pods})),
-            avoid=with_crash_nodes((), draft.status),
-            since=draft.now,
-        )
+    if not pods:
+        return
+    move = Replacement(
+        purpose="Restart",
+        cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
+        ranks=tuple(pod.id.rank for pod in pods),
+        must_leave=tuple(failing),
+        nodes=tuple(sorted({pod.node for pod in pods})),
+        avoid=with_crash_nodes((), draft.status),
+        since=draft.now,
+    )
+    if draft.observed.pods and not draft.observed.single_node:
         replacement_pods.store(draft, replacement_pods.with_pods(draft, move))
+    elif failing and not restarts_left(draft):
+        for rank in failing:
+            _report_last_resort(draft, move, rank)
+        _give_up_pods(draft, failing)
 
 
 def settle_move_during_restart(draft: PlanBuilder) -> None:
@@ -124,20 +139,43 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
     if move is None or move.purpose != "Restart":
         return
     move = replacement_pods.store(draft, move)
-    decisions = {
-        intent.rank: follow(draft, Move(Cause.RESTART, [pod], move.since))
-        for intent, pod in zip(move.pods, replacement_pods.observe_pods(draft, move), strict=True)
-    }
-    if any(isinstance(decision, Wait) for decision in decisions.values()):
+    pods = dict(zip(move.ranks, replacement_pods.observe_pods(draft, move), strict=True))
+    decisions = [follow(draft, Move(Cause.RESTART, [pod], move.since)) for pod in pods.values()]
+    if any(isinstance(decision, Wait) for decision in decisions):
         return
-    scheduled = [rank for rank, decision in decisions.items() if isinstance(decision, TakeOver)]
-    for rank in move.ranks:
-        if rank in scheduled:
+    # The backend creates no pod after one that was refused.
+    refusal = next((pod.detail for pod in pods.values() if pod.stage is Stage.REFUSED), "")
+    helps_to_delete = fits_after_deletion(refusal) if refusal else not restarts_left(draft)
+    leaving = []
+    for rank, pod in pods.items():
+        if pod.stage is Stage.READY:
+            leaving.append(rank)
             message = f"worker {rank} gets a new pod on another node, because {move.cause}"
             draft.emit_event("Normal", reasons.PODS_REPLACED, message)
+        elif rank in move.must_leave and helps_to_delete:
+            leaving.append(rank)
+            _report_last_resort(draft, move, rank, f", and {_describe_obstacle(refusal)}")
         else:
-            message = f"worker {rank} keeps its pod, because no other node has room, although {move.cause}"
+            message = (
+                f"worker {rank} keeps its pod, because {_describe_obstacle(refusal)}, although {move.cause}"
+            )
             draft.emit_event("Normal", reasons.MOVE_CANCELLED, message)
-    assign_pods(draft, draft.history(0).attempts, leaving=scheduled)
-    if draft.status.group.failed_first in scheduled:
+    _give_up_pods(draft, leaving)
+
+
+def _describe_obstacle(refusal: str) -> str:
+    if EXCEEDED_QUOTA in refusal:
+        return f"there is no quota for one more worker ({without_details(refusal)})"
+    return f"one more pod was rejected ({refusal})" if refusal else "no other node has room"
+
+
+def _report_last_resort(draft: PlanBuilder, move: Replacement, rank: int, obstacle: str = "") -> None:
+    what = "pod is deleted before it gets a new one" if draft.observed.pods else "process is replaced"
+    message = f"worker {rank}'s {what}, because the job's restarts are running out{obstacle}; {move.cause}"
+    draft.emit_event("Warning", reasons.PODS_REPLACED, message)
+
+
+def _give_up_pods(draft: PlanBuilder, ranks: list[int]) -> None:
+    assign_pods(draft, draft.history(0).attempts, leaving=ranks)
+    if draft.status.group.failed_first in ranks:
         update_group(draft, failed_first=None)

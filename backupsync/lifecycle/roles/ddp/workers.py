@@ -101,12 +101,16 @@ def why_no_restart(draft: PlanBuilder, *, counts: bool = True) -> str:
     return draft.observed.losing or describe_restart_limit(draft, counts=counts)
 
 
+def restarts_left(draft: PlanBuilder) -> int:
+    """Return how many more restarts backoffLimit allows."""
+    return draft.spec.run_policy.backoff_limit - draft.status.group.restarts - _interruptions(draft)
+
+
 def describe_restart_limit(draft: PlanBuilder, *, counts: bool = True) -> str:
     """Say that the job has no restart left; return an empty string if it has, or needs none."""
     limit = draft.spec.run_policy.backoff_limit
-    restarts_used = draft.status.group.restarts + _interruptions(draft)
     is_free = not counts and has_trained(draft)
-    if restarts_used < limit or is_free:
+    if restarts_left(draft) > 0 or is_free:
         return ""
     rule = "" if counts else "; an interruption counts if no iteration was counted since the last one"
     return f"the job has no restarts left (spec.runPolicy.backoffLimit is {limit}{rule})"
