@@ -13,7 +13,7 @@ from backupsync.lifecycle.roles.aggregator_desired_state import send_desired
 from backupsync.lifecycle.roles.gpus import fail_without_gpu, has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.roles.membership import aggregator_comes_first, replace_worker, waits_for_backoff
 from backupsync.lifecycle.roles.recovery import failures
-from backupsync.lifecycle.roles.recovery.start_failures import describe_possible_edit
+from backupsync.lifecycle.roles.recovery.start_failures import describe_likely_cause
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import describe_exit, name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -85,7 +85,7 @@ def _fail(draft: PlanBuilder, replica: Replica) -> None:
     who = name_of(replica.id) + on_node(replica.node)
     detail = describe_exit(replica)
     is_new = replica.id.attempt > 1 and draft.status.begun and not _has_connected(draft, replica)
-    hint = f" ({describe_possible_edit(draft)})" if is_new else ""
+    hint = f" ({describe_likely_cause(draft, detail)})" if is_new else ""
     if replica.exit is not ExitKind.PERMANENT:
         message = f"the script failed on {who} with exit code {replica.exit_code}{hint}: {detail}"
         draft.fail(reasons.SCRIPT_FAILED, message)

@@ -237,6 +237,7 @@ def test_all_pods_stay_through_an_outage_of_three_restarts(pods, nodes):
     world.evaluating = False
     world.settle()
     assert (world.running_attempts(), changed_pods(world), world.taken) == ([4] * 3, set(), set())
+    assert mentions(message(world, "WorkersRestarted"), "OSError", "may be unavailable")
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from backupsync.lifecycle.roles.ddp.workers import (
 from backupsync.lifecycle.roles.gpus import has_unusable_gpu, record_unusable_gpu
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
-from backupsync.lifecycle.roles.recovery.start_failures import describe_possible_edit
+from backupsync.lifecycle.roles.recovery.start_failures import describe_likely_cause
 from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import (
     SMALLER_SCRIPT_BATCH,
@@ -230,7 +230,9 @@ def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
     if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
         return failure
     first_line, newline, rest = failure.message.partition("\n")
-    return failure._replace(message=f"{first_line} ({describe_possible_edit(draft)}){newline}{rest}")
+    return failure._replace(
+        message=f"{first_line} ({describe_likely_cause(draft, first_line)}){newline}{rest}"
+    )
 
 
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:

@@ -4,6 +4,7 @@ A new process reads the program's files again, and someone may have edited them 
 stop the workers that still run the good version, so the new one is tried again until the files are corrected.
 """
 
+import re
 from typing import Final
 
 from backupsync import reasons
@@ -18,6 +19,8 @@ from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import NO_DEBUGGER, Exit, ExitKind
 
 _WHAT: Final = "failed before it could train"
+_UNAVAILABLE: Final = re.compile(r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b")
+"""Errors that point to an outage rather than to an edit."""
 _CAUSE_LENGTH: Final = 400
 """The status keeps this much of an error. The event has all of it."""
 
@@ -43,9 +46,9 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     record_crash(draft, member, replica)
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
-    hint = describe_possible_edit(draft)
+    hint = describe_likely_cause(draft, detail)
     failure = failures.describe(draft, replica.id, _WHAT, "crash")
-    _remember(draft, f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}")
+    _remember(draft, f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}", hint)
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
         history = draft.history(rank)
@@ -84,8 +87,10 @@ def describe_start_failure(draft: PlanBuilder) -> str:
     return next((r.message for r in draft.status.remarks if r.reason == reasons.WORKER_CANNOT_START), "")
 
 
-def describe_possible_edit(draft: PlanBuilder) -> str:
-    """Say where the program of a new process may differ from the one that the job has trained with."""
+def describe_likely_cause(draft: PlanBuilder, error: str) -> str:
+    """Say why a new process may fail with this error, although the job has trained."""
+    if _UNAVAILABLE.search(error):
+        return "a file or server that the program uses may be unavailable"
     name = draft.spec.program_config_map if draft.observed.pods else None
     source = f"ConfigMap {name}" if name else "the program or its environment"
     return f"{source} may have changed since the job started"
@@ -104,8 +109,8 @@ def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     return len(ranks) >= (required or draft.spec.aggregation.workers)
 
 
-def _remember(draft: PlanBuilder, fact: str) -> None:
-    remedy = f"{describe_possible_edit(draft)}; if so, restore or correct it"
+def _remember(draft: PlanBuilder, fact: str, hint: str) -> None:
+    remedy = f"{hint}; if so, restore or correct it"
     remark = Remark(reasons.WORKER_CANNOT_START, fact, remedy)
     draft.update(remarks=(*_other_remarks(draft), remark))
 

@@ -11,7 +11,7 @@ from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_accounting import is_broken
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.lifecycle.roles.recovery.start_failures import (
-    describe_possible_edit,
+    describe_likely_cause,
     is_start_failure,
     retry_start,
 )
@@ -320,7 +320,7 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
 def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
     detail = describe_exit(replica, draft.kind.memory_advice)
     if replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
-        detail = f"{describe_possible_edit(draft)}: {detail}"
+        detail = f"{describe_likely_cause(draft, detail)}: {detail}"
     has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping
     if has_crashed and replica.exit_code != Exit.UNAVAILABLE:
         record_crash(draft, candidate, replica)
