@@ -96,9 +96,7 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     if replica.container:  # an init container failed, so advice about the program would mislead
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:
-        advice = _MEMORY_ADVICE.get(replica.id.role, memory_advice)
-        options = ", or ".join(filter(None, (advice, "give it more memory")))
-        remedy = f"exit code 137, which usually means out of memory; {options}"
+        remedy = f"exit code 137, which usually means out of memory; {memory_remedy(replica, memory_advice)}"
         return f"{remedy}; {text}" if text else remedy
     signal = killed_by(replica.exit_code)
     if signal and not text.startswith(PROGRAM_EXITED):
@@ -108,6 +106,15 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     if replica.exit_code is None:
         return "it left no termination message"
     return f"exit code {replica.exit_code}"
+
+
+def memory_remedy(replica: Replica, worker_advice: str) -> str:
+    """Say what helps a replica that has run out of memory, with its pod's limit if it has one."""
+    role = replica.id.role
+    more_memory = "give it more memory"
+    if limit := replica.memory.limit:
+        more_memory += f" than its limit of {limit}, with resources.limits.memory in spec.{role}.template"
+    return ", or ".join(filter(None, (_MEMORY_ADVICE.get(role, worker_advice), more_memory)))
 
 
 def location_first(stack: str) -> str:

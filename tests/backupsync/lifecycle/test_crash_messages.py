@@ -1,13 +1,17 @@
 """Every message about a crash names the node."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
+from simulated_supervisors import SupervisedWorld
 
 from backupsync.lifecycle.roles.membership import with_candidate
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.memory_needs import ContainerMemory
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.termination_message import RankFailure, format_rank_failure
 
 SEGFAULT = 139
 
@@ -57,3 +61,22 @@ def test_a_replacement_that_crashes_before_it_takes_over_is_reported_with_its_no
     crash(world, ReplicaId("worker", 1, 2), "a")
     world.reconcile()
     assert "on node a " in world.events("CandidateFailed")[-1].message
+
+
+@pytest.mark.parametrize(
+    ("kind", "event", "message"),
+    [
+        (World, "WorkerReplaced", ""),
+        (SupervisedWorld, "WorkersRestarted", ""),
+        (SupervisedWorld, "WorkersRestarted", format_rank_failure(RankFailure(1, 1.0, "was killed"))),
+    ],
+)
+def test_an_out_of_memory_kill_names_the_limit_and_its_field(kind, event, message):
+    world = kind().up()
+    pod = world.worker(1)
+    world.exit(pod, Exit.OUT_OF_MEMORY, message)
+    killed = structs.replace(world.replicas[pod], reason="OOMKilled", memory=ContainerMemory("1Gi", "2Gi"))
+    world.replicas[pod] = killed
+    world.settle()
+    text = world.events(event)[0].message
+    assert mentions(text, "out of memory", "limit of 2Gi", "resources.limits.memory", "spec.worker.template")

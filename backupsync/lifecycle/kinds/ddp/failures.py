@@ -28,6 +28,7 @@ from backupsync.lifecycle.state.backoff import FailureKind
 from backupsync.lifecycle.state.descriptions import (
     SMALLER_SCRIPT_BATCH,
     describe_exit,
+    memory_remedy,
     name_of,
     on_node,
 )
@@ -355,7 +356,9 @@ def _exit_failure(replica: Replica) -> _Failure:
     who = name_of(worker) + on_node(replica.node)
     code = replica.exit_code
     if (rank_failure := parse_rank_failure(replica.message)) is not None:
-        memory = ", which ran out of memory" if replica.reason == "OOMKilled" else ""
+        memory = ""
+        if replica.reason == "OOMKilled":
+            memory = f", which ran out of memory ({memory_remedy(replica, SMALLER_SCRIPT_BATCH)})"
         message = f"the first failure was on {who}{memory}: {rank_failure.describe()}"
         consequence, time = rank_failure.order()
         return _Failure(worker, message, "crash", reasons.SCRIPT_FAILED, consequence, time, rank_failure)
