@@ -19,6 +19,7 @@ from backupsync.lifecycle.kinds.ddp import failures as ddp_failures
 from backupsync.lifecycle.kinds.ddp import shutdown as ddp_shutdown
 from backupsync.lifecycle.kinds.ddp.failed_saves import report_failed_saves
 from backupsync.lifecycle.kinds.ddp.in_place import complete_restart
+from backupsync.lifecycle.kinds.ddp.restart_refunds import refund_restarts
 from backupsync.lifecycle.moves import termination_notices
 from backupsync.lifecycle.moves.ddp import stragglers as ddp_stragglers
 from backupsync.lifecycle.moves.ddp.leaving_nodes import settle_move_during_restart
@@ -82,6 +83,7 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
     outcome = ddp_shutdown.decided_outcome(draft) or ddp_failures.check_success(draft)
     if not draft.finished and outcome is None and not _is_stopping(draft):
         ddp_shutdown.resume(draft)
+        refund_restarts(draft)
         ddp_stragglers.restart_after_step(draft)
         outcome = ddp_failures.check_failures(draft)
         if outcome is None:

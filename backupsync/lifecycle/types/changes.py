@@ -14,6 +14,7 @@ from backupsync.lifecycle.types.status import (
     ChiefIntent,
     CrashNode,
     Downtime,
+    GroupCrash,
     Halt,
     JobCondition,
     JobKey,
@@ -141,6 +142,8 @@ class WorkerGroupChanges(TypedDict, total=False):
     """New values for fields of `WorkerGroup`."""
 
     restarts: int
+    refund_from: float | None
+    crashes: tuple[GroupCrash, ...]
     interruptions: int
     unsaved_attempt: int
     awaits_save_error: bool

@@ -301,14 +301,27 @@ class Downtime(Struct, frozen=True, kw_only=True):
     cause: str
 
 
+class GroupCrash(Struct, frozen=True, kw_only=True):
+    """A crash that has restarted the workers of a DDP job."""
+
+    iterations: int
+    """The iterations that the attempt had completed."""
+    rank: int | None
+    """The worker that has failed; None if several have, or if it is unknown."""
+
+
 class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state that the workers of a DDP job share.
 
-    The first four fields outlast a restart. The others describe the current attempt.
+    The first six fields outlast a restart. The others describe the current attempt.
     """
 
     restarts: int = 0
-    """Restarts of all workers, which count against backoffLimit."""
+    """Restarts of all workers that count against backoffLimit. Training gives them back."""
+    refund_from: float | None = None
+    """The job's `running_seconds` from which the training that gives back the next one is counted."""
+    crashes: tuple[GroupCrash, ...] = ()
+    """The latest crashes, the oldest first."""
     interruptions: int = 0
     """Evictions and other interruptions since the job last trained. They count only until it trains again."""
     unsaved_attempt: int = 0

@@ -110,13 +110,13 @@ def test_all_workers_restart_once_the_old_ones_have_had_time_to_exit(loss):
     assert world.announced().count("WorkersRestarted") == 1
 
 
-def test_training_does_not_reset_the_count_of_restarts():
+def test_an_hour_of_training_does_not_reset_the_count_of_restarts():
     world = new_job(resumes=True, backoffLimit=2).up()
     for restart in (1, 2):
         world.oom(world.worker(restart))
         world.settle()
         assert f"restart {restart} of at most 2" in message(world, "WorkersRestarted")
-        world.now += 86400
+        world.now += 3600
         world.train(1000)
     raises(world, 0, "ValueError", time=1.0)
     reason, text = outcome(world)

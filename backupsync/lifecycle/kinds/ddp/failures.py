@@ -9,6 +9,7 @@ from backupsync.control_api import JobOutcome
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
 from backupsync.lifecycle.kinds.ddp.in_place import unanswering_workers, waits_in_old_pod
+from backupsync.lifecycle.kinds.ddp.restart_refunds import REFUND_SECONDS, remember_crash
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
 from backupsync.lifecycle.roles.ddp import hangs
 from backupsync.lifecycle.roles.ddp.supervisors import attempt_id, current_attempts, relaying_aggregator
@@ -43,8 +44,6 @@ SETTLE_SECONDS: Final = 10.0
 CAUSE_SECONDS: Final = 45.0
 """How long to wait while every failure so far is a lost connection, so that the cause has yet to show. torch
 gives a worker's other ranks 30 s to exit."""
-CRASH_LOOP_SECONDS: Final = 6 * 3600.0
-"""A crash that comes later than this after a restart is taken to be independent of the one before."""
 FAILED_START_RESERVE: Final = 2
 """A worker that fails before its first step keeps its pod until only so many restarts are left. The usual
 cause is an outage of something that the script reads, which a new pod would only prolong."""
@@ -127,7 +126,8 @@ def _lost_after_finishing(draft: PlanBuilder) -> Iterator[int]:
 
 def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     """After a failure, restart all workers, or else return the outcome with which the job fails."""
-    first = min(_failures(draft), key=lambda failure: (failure.consequence, failure.time), default=None)
+    all_failures = list(_failures(draft))
+    first = min(all_failures, key=lambda failure: (failure.consequence, failure.time), default=None)
     first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
     # Only the failure of a rank has a time, and may have been caused by another worker.
     if first is None or (first.time and _awaits_other_workers(draft, first)):
@@ -143,6 +143,9 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         record_unusable_gpu(draft, replica)
     if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
         expect_no_save(draft)
+    if first.kind == "crash":
+        is_alone = sum(not failure.consequence for failure in all_failures) <= 1
+        remember_crash(draft, first.worker.rank if first.worker is not None and is_alone else None)
     failing_node = ""
     if first.kind == "crash" and replica is not None:
         failing_node = replica.node if _follows_crash_in_other_pod(draft, replica) else ""
@@ -169,7 +172,7 @@ def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
     silent.update(failure.silent)
     had_trained = has_trained(draft)
-    is_crash_loop = group.started_at is not None and draft.now < group.started_at + CRASH_LOOP_SECONDS
+    is_crash_loop = group.started_at is not None and draft.now < group.started_at + REFUND_SECONDS
     culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
     standstill = hangs.standstill_of(draft)
     stopped_at = group.exited_at or draft.now

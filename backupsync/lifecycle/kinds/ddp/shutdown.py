@@ -143,7 +143,7 @@ def resume(draft: PlanBuilder) -> None:
     if draft.status.phase != "Suspended":
         return
     if draft.status.halt == "Stopped":
-        update_group(draft, restarts=0, interruptions=0)
+        update_group(draft, restarts=0, interruptions=0, crashes=())
         forget_failed_save(draft)
     end_suspension(draft)
     report_outcome(draft, None)

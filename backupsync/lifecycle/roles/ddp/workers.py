@@ -1,7 +1,7 @@
 """Starting, stopping and restarting the workers of a DDP job, which form one process group.
 
-Nothing shows whether a script has really resumed, so every restart is announced, and training never resets
-the count of failures. An interruption, such as an eviction, counts only while the job does not train.
+Nothing shows whether a script has really resumed, so every restart is announced, and only long training
+lowers the count of failures. An interruption, such as an eviction, counts only while the job does not train.
 """
 
 from collections.abc import Collection
@@ -53,6 +53,8 @@ def _allocate_attempt(
     before = draft.status.group
     group = WorkerGroup(
         restarts=before.restarts,
+        refund_from=before.refund_from,
+        crashes=before.crashes,
         interruptions=_interruptions(draft),
         unsaved_attempt=before.unsaved_attempt,
         awaits_save_error=before.awaits_save_error,
