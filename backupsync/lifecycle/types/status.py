@@ -338,7 +338,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     reported: str = ""
     """The reason of the event that was emitted for the current hang, if any."""
     follows_hang: bool = False
-    """The previous attempt hung, so its ranks are blocked and cannot use their grace period."""
+    """The previous attempt hung or lost a rank, so the others are blocked and cannot use a grace period."""
     abandoned: tuple[int, ...] = ()
     """The workers of the previous attempt that were silent."""
     exited_at: float | None = None

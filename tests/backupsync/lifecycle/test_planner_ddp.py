@@ -103,7 +103,8 @@ def test_all_workers_restart_once_the_old_ones_have_had_time_to_exit(loss):
     world = new_job(resumes=True, suspendGraceSeconds=200).up()
     LOSSES[loss](world, world.worker(1))
     actions = world.reconcile().actions + world.reconcile().actions
-    assert [a.grace_seconds for a in actions if isinstance(a, Stop) and a.replica.rank != 1] == [200, 200]
+    grace = 5 if loss in ("killed", "node lost") else 200  # the others cannot save with a dead peer
+    assert [a.grace_seconds for a in actions if isinstance(a, Stop) and a.replica.rank != 1] == [grace] * 2
     assert not any(isinstance(action, Start) for action in actions)
     world.settle()
     assert (attempts(world), world.epoch.attempt) == ([2, 2, 2], 1)

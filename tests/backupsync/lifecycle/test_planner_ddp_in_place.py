@@ -13,7 +13,7 @@ from backupsync.lifecycle.job.job_time import job_time
 from backupsync.lifecycle.kinds.ddp.in_place import AGGREGATOR_WAIT_SECONDS
 from backupsync.lifecycle.types import Start, Stop
 from backupsync.moves import SCHEDULING_SECONDS
-from backupsync.runtime.termination_message import SAVE_FAILED
+from backupsync.runtime.termination_message import SAVE_FAILED, RankFailure, format_rank_failure
 from backupsync.status_fields import Hang
 
 BACKENDS = pytest.mark.parametrize("pods", [False, True])
@@ -95,6 +95,30 @@ def test_a_hang_gives_the_blocked_ranks_a_short_grace_period_and_counts_as_downt
     assert world.status.group.downtime.since == world.now - 100
     world.settle()
     assert (world.running_attempts(), changed_pods(world), world.events("SaveFailed")) == ([2] * 3, set(), [])
+
+
+def _raise_alone(world):
+    world.end_ranks(world.worker(1), 1, format_rank_failure(RankFailure(1, world.now, "raised ValueError")))
+
+
+@pytest.mark.parametrize(
+    ("fault", "grace_seconds"),
+    [
+        (_raise_alone, 5),
+        (lambda world: world.oom(world.worker(1)), 5),
+        (lambda world: world.silence_node(world.worker(1), lost=True), 5),
+        (lambda world: world.evict(world.worker(1)), 60),
+    ],
+    ids=["exception", "out of memory", "lost node", "eviction"],
+)
+def test_ranks_that_wait_for_a_dead_peer_get_the_short_grace_period(fault, grace_seconds):
+    world = training_job()
+    fault(world)
+    world.reconcile()
+    world.now += 10
+    world.reconcile()
+    desired = world.status.desired
+    assert (desired.members[0].attempt, desired.group.grace_seconds) == (2, grace_seconds)
 
 
 @BACKENDS

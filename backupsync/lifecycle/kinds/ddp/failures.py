@@ -141,7 +141,8 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         replica = current_attempts(draft).get(first.worker.rank)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)
-    if first.kind == "crash" or first.hung or (replica is not None and replica.node_lost):
+    are_blocked = first.kind == "crash" or first.hung or (replica is not None and replica.node_lost)
+    if are_blocked:
         expect_no_save(draft)
     if first.kind == "crash":
         is_alone = sum(not failure.consequence for failure in all_failures) <= 1
@@ -153,6 +154,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     outcome = _outcome(draft, first, replica)
     if outcome is None:
         _restart(draft, first, failing_node)
+        update_group(draft, follows_hang=are_blocked)
     return outcome
 
 
@@ -188,7 +190,7 @@ def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
         avoid=tuple(filter(None, (attempts[rank].node for rank in sorted(silent)))),
         stopped_at=stopped_at,
     )
-    update_group(draft, follows_hang=failure.hung, abandoned=tuple(sorted(silent)))
+    update_group(draft, abandoned=tuple(sorted(silent)))
     if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
         update_group(draft, failed_first=culprit)
     left = restarts_left(draft)

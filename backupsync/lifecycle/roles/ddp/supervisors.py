@@ -19,7 +19,8 @@ from backupsync.spec import JobSpec
 SUPERVISOR_VERSION: Final = 7
 """The control version that added `Desired.group`."""
 BLOCKED_GRACE_SECONDS: Final = 5.0
-"""The grace period after a hang. A rank that waits in a collective never runs its handler for SIGTERM."""
+"""The grace period after a hang or a crash. A rank that waits in a collective, as it does for a dead peer
+with NCCL, never runs its handler for SIGTERM."""
 
 
 def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> WorkerLaunch:
