@@ -148,6 +148,8 @@ def _record_seen_replicas(draft: PlanBuilder) -> None:
             seen=member.seen or id_of(member) in seen,
             joined=member.joined or id_of(member) in joined,
             joined_start=max(member.joined_start, joined.get(id_of(member), 0)),
+            # Only a new pod needs these names, and with a thousand workers they would fill the status.
+            avoid=() if id_of(member) in joined else member.avoid,
         )
         for member in draft.status.members
     )

@@ -27,6 +27,9 @@ _LATER: Final = "later_conditions"
 _OWN_KEYS: Final = {"KeyMismatch": "key_conditions", "SlowAggregator": "slow_aggregator_conditions"}
 """The keys of condition types that some operators would reject under `_LATER`. They are the last types of
 `JobCondition`, in the same order."""
+_SAME_NODES: Final = "avoids_same_nodes"
+"""Marks a worker that avoids the same nodes as the one before it, as all do when they start together. An
+earlier operator ignores it, and then only loses a preference."""
 
 
 def dump_state(memory: JobStatus) -> dict[str, Any]:
@@ -34,6 +37,7 @@ def dump_state(memory: JobStatus) -> dict[str, Any]:
     if memory.progress is not None:
         memory = structs.replace(memory, progress=strip_metrics(memory.progress))
     data = flatten_aggregator(finite(_plain(memory)))
+    _omit_repeated_nodes(data.get("members", ()))
     for condition in data.pop("conditions", ()):
         kind = condition["type"]
         key = "conditions" if kind in _FIRST_CONDITIONS else _OWN_KEYS.get(kind, _LATER)
@@ -59,7 +63,29 @@ def load_state(stored: Mapping[str, Any] | None) -> JobStatus:
                     _known_fields(item, kind) if isinstance(item, Mapping) else item for item in listed
                 ]
         fields["desired"] = desired
+    if isinstance(members := fields.get("members"), list):
+        fields["members"] = _with_repeated_nodes(members)
     return msgspec.convert(fields, type=JobStatus)
+
+
+def _omit_repeated_nodes(members: Iterable[dict[str, Any]]) -> None:
+    previous = None
+    for member in members:
+        nodes = member.get("avoid")
+        if nodes and nodes == previous and not member.get("candidate"):
+            del member["avoid"]
+            member[_SAME_NODES] = True
+        previous = nodes
+
+
+def _with_repeated_nodes(members: list[Any]) -> list[Any]:
+    restored = []
+    previous = ()
+    for member in members:
+        if isinstance(member, Mapping):
+            previous = previous if member.get(_SAME_NODES) else member.get("avoid", ())
+        restored.append({**member, "avoid": previous} if isinstance(member, Mapping) else member)
+    return restored
 
 
 def finite(value: Any) -> Any:

@@ -45,9 +45,10 @@ def restart_on(world, node, rank=1):
     world.reconcile()
     world.reap()
     place(world, world.worker(rank), node)
+    avoided = world.status.members[rank].avoid
     world.boot()
     world.reconcile()
-    return world.status.members[rank].avoid
+    return avoided
 
 
 def crash(world, then_on, rank=1, code=Exit.CRASHED):
@@ -81,7 +82,9 @@ def test_after_one_crash_all_ranks_avoid_the_node_for_two_hours_but_it_is_not_su
 
 def test_the_pod_only_prefers_other_nodes_so_that_it_can_return():
     world = job()
-    crash(world, "n1")
+    place(world, world.worker(1), "n1")
+    world.exit(world.worker(1), Exit.CRASHED)
+    world.reconcile()
     affinity = render.pod(context_of(status=world.status), world.worker(1))["spec"]["affinity"]
     assert mentions(str(affinity["nodeAffinity"]), "NotIn", "n1")
     assert "required" not in str(affinity)
@@ -349,3 +352,13 @@ def test_a_program_that_was_broken_by_an_edit_and_then_fixed_makes_no_node_suspe
     train(world)
     train(world)
     assert suspected(world) == []
+
+
+def test_a_worker_that_has_joined_no_longer_stores_the_nodes_to_avoid(world):
+    pod = world.worker(1)
+    world.replicas[pod] = structs.replace(world.replicas[pod], node="bad")
+    world.exit(pod, 1)
+    world.reconcile()
+    assert world.status.members[1].avoid == ("bad",)
+    world.settle()
+    assert world.status.members[1].avoid == ()

@@ -281,11 +281,13 @@ def test_a_failed_local_job_can_be_run_again():
 def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
     windows = begin(lambda **sizes: new_job(**sizes, resumes=True), {2: 1}, pods=pods)
     world = windows.world
+    windows.until(lambda: "WorkersRestarted" in world.announced())
+    assert {(m.attempt, m.avoid) for m in world.status.members} == {(2, ("n-2-1",) * pods)}
     windows.until(lambda: "StragglerRecovered" in world.announced())
     expected = ["StragglerDetected", "WorkersRestarted", "TrainingResumed", "StragglerReplaced"]
     expected.append("StragglerRecovered")
     assert world.announced()[1:] == expected
-    assert {(m.attempt, m.avoid) for m in world.status.members} == {(2, ("n-2-1",) * pods)}
+    assert {m.attempt for m in world.status.members} == {2}
 
 
 @pytest.mark.parametrize(

@@ -182,8 +182,9 @@ def test_a_silent_worker_is_replaced_on_another_node_without_waiting_for_its_pod
     members[1, 1] = structs.replace(members[1, 1], silent_seconds=30.0)
     hang(world, "Silent", 30)
     end_hang(world)
+    assert world.status.members[1].avoid == ("n1",)
     world.run_for(5, step=1)
-    assert (world.pod_names(), world.status.members[1].avoid) == ([1, 2, 1], ("n1",))
+    assert world.pod_names() == [1, 2, 1]
     assert world.supervisors[world.worker(0)].ran == [1, 2]
 
 

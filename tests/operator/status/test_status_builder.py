@@ -341,6 +341,15 @@ def test_a_job_of_many_workers_fits_into_its_object(workers, memory, whole):
     assert len(json.dumps(built)) < whole
 
 
+def test_the_nodes_that_all_new_workers_avoid_are_stored_once():
+    nodes = tuple(f"ip-10-0-{index}-123.eu-central-1.compute.internal" for index in range(16))
+    members = [MemberIntent(rank=rank, attempt=2, avoid=nodes) for rank in range(1000)]
+    members[500] = MemberIntent(rank=500, attempt=2)
+    memory = JobStatus(members=tuple(members))
+    built = status(memory)
+    assert (json.dumps(built).count(nodes[0]), memory_of(built)) == (2, memory)
+
+
 def test_times_are_rfc_3339_and_the_generation_is_reported():
     memory = JobStatus(
         start_time=NOW,

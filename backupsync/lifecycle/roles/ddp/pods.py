@@ -65,7 +65,7 @@ def assign_pods(
                 rank=rank,
                 attempt=attempt,
                 seen=_exists(draft, kept),
-                avoid=kept.avoid,
+                avoid=() if draft.is_running(kept.id) else kept.avoid,
                 pod_attempt=kept.id.attempt,
                 supervised=True,
             )
