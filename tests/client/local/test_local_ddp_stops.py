@@ -3,6 +3,8 @@
 import random
 import re
 import signal
+import uuid
+from pathlib import Path
 
 import psutil
 import pytest
@@ -42,6 +44,29 @@ while not os.path.exists("enough"):
     model(torch.ones(1)).backward()
     time.sleep(0.01)
 assert has_trained, "the export fails once"
+"""
+KEEPS_A_CACHE = """
+import multiprocessing, os, signal, sys, time, torch, torch.distributed as dist
+from multiprocessing import shared_memory
+
+signal.signal(signal.SIGTERM, lambda *_: None)
+has_crashed = os.path.exists("crash")
+cache = shared_memory.SharedMemory(sys.argv[1] + os.environ["RANK"], create=True, size=1024)
+multiprocessing.get_context("fork").Process(target=time.sleep, args=(3600,), daemon=True).start()
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+if has_crashed:
+    cache.unlink()
+    os._exit(0)
+stops = torch.zeros(1)
+while not stops:
+    model(torch.ones(1)).backward()
+    stops += os.path.exists("crash")
+    dist.all_reduce(stops)
+    time.sleep(0.01)
+if dist.get_rank() == 1:
+    os.kill(os.getpid(), signal.SIGKILL)
+time.sleep(3600)  # like a rank that waits for a dead peer with NCCL
 """
 JOINS = """
 import itertools, pathlib, signal, time, torch, torch.distributed as dist
@@ -212,6 +237,26 @@ def test_a_restart_after_the_last_step_does_not_warn_that_ddp_is_unused(job):
     (job.directory / "enough").touch()
     assert job.finish() == 0, job.explain()
     assert ("WorkersRestarted" in job.output, "DdpNotUsed" in job.output) == (True, False)
+
+
+@pytest.mark.parametrize(("workers", "processes"), [(2, 1)])
+def test_a_hard_crash_leaves_no_shared_memory_and_the_restart_waits_for_no_blocked_rank(
+    job, workers, processes
+):
+    name = f"cache-{uuid.uuid4().hex[:8]}-"
+    start(
+        job,
+        KEEPS_A_CACHE,
+        name,
+        workers=workers,
+        processes=processes,
+        grace=3600,
+        options=["--set", "runPolicy.backoffLimit=1"],
+    )
+    job.wait(lambda: job.status.begun)
+    (job.directory / "crash").touch()
+    assert job.finish() == 0, job.explain()
+    assert (job.status.group.restarts, list(Path("/dev/shm").glob(f"{name}*"))) == (1, [])
 
 
 def test_after_a_hang_the_blocked_ranks_are_killed_and_their_workers_stay(job):

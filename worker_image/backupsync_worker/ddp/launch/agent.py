@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +33,7 @@ from backupsync.runtime.termination_message import (
     write_termination_message,
 )
 from backupsync.spec import JobSpec
+from backupsync_worker.ddp.launch import leftovers
 from backupsync_worker.ddp.launch.rank_files import RankFiles
 from backupsync_worker.ddp.launch.rendezvous import Rendezvous
 from backupsync_worker.ddp.stopping.stop_agreement import StopAgreement
@@ -44,8 +45,6 @@ _STORE_TIMEOUT: Final = timedelta(seconds=300)
 """How long worker 0 keeps the store open for the others after its own script has ended, as under torchrun."""
 _STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """The exit codes of a script that its stop signal has ended, or that exits as if it had."""
-_CLEAN_UP: Final = 'read _ || rm -rf -- "$0"; kill -s KILL -- "$@"'
-"""Waits for a line, and then kills its arguments. If its input ends instead, it also removes `$0`."""
 
 _log = logging.getLogger(__name__)
 
@@ -246,14 +245,14 @@ def _killed_afterwards(groups: Iterable[int], directory: Path) -> Iterator[None]
 
     torch gives each process a session of its own, which the local backend's SIGKILL does not reach.
     """
-    command = ["/bin/sh", "-c", _CLEAN_UP, str(directory), *(f"-{group}" for group in groups)]
-    with ExitStack() as stack:
-        with suppress(FileNotFoundError):  # an image without a shell: the processes end with the container
-            shell = subprocess.Popen(  # noqa: S603
-                command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
-            )
-            stack.callback(shell.communicate, b"\n")
+    command = [sys.executable, "-I", "-S", leftovers.__file__, str(directory), *map(str, groups)]
+    killer = subprocess.Popen(  # noqa: S603
+        command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+    )
+    try:
         yield
+    finally:
+        killer.communicate(b"\n")
 
 
 def _silence_torch_elastic() -> None:

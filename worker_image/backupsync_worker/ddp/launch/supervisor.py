@@ -32,17 +32,16 @@ from backupsync.spec import JobSpec
 from backupsync.wire import ddp_messages as wire
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.launch.agent_link import worker_credentials
+from backupsync_worker.ddp.launch.leftovers import kill_processes
 from backupsync_worker.ddp.launch.rank_files import RankFiles, temporary_rank_files
 from backupsync_worker.ddp.launch.saved_output import SavedOutput
-from backupsync_worker.runtime.signals_and_restart import child_pids, kill_children
+from backupsync_worker.runtime.signals_and_restart import kill_children
 
 RENDEZVOUS_PORTS: Final = 100
 """The attempts in one pod of worker 0 take turns on this many ports. A rank on a node that was cut off may
 still be running, and must not find the store of a later attempt."""
 _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
-_CLEAN_UP_SECONDS: Final = 0.2
-"""The time in which torch's shared memory manager removes the files of dead ranks, before it is killed."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU)
 """After these, another attempt in the same pod is of no use."""
@@ -268,6 +267,5 @@ def _read_message(files: RankFiles) -> str:
 
 def _kill_leftover_processes() -> None:
     """Kill and reap what the ranks have started, also in sessions of their own."""
-    if any(child_pids()):
-        time.sleep(_CLEAN_UP_SECONDS)
-        kill_children()
+    kill_processes(lambda process: process.parent == os.getpid())
+    kill_children()

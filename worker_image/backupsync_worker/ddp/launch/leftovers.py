@@ -1,0 +1,74 @@
+"""Kills what a worker's ranks have left behind, without leaking their shared memory.
+
+Python's resource tracker and torch's shared memory manager remove the segments of dead processes, but only
+after all of those have gone. They are therefore killed last.
+
+The agent also runs this file as a script, which outlives it. So it imports only the standard library.
+"""
+
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+CLEAN_UP_SECONDS: Final = 5.0
+"""The time for that. torch's manager begins only two seconds after its last client has gone."""
+_POLL_SECONDS: Final = 0.02
+_CLEANERS: Final = (b"resource_tracker", b"torch_shm_manager")
+"""Parts of their command lines."""
+
+
+class Process(NamedTuple):
+    """A process that has not exited."""
+
+    pid: int
+    parent: int
+    group: int
+
+
+def kill_processes(is_leftover: Callable[[Process], bool]) -> None:
+    """Kill the matching processes, also those that only match once others have died. Needs /proc."""
+    deadline = time.monotonic() + CLEAN_UP_SECONDS
+    while leftovers := list(filter(is_leftover, _processes())):
+        is_overdue = time.monotonic() >= deadline
+        for process in leftovers:
+            with suppress(OSError):
+                if is_overdue or not _cleans_up(process):
+                    os.kill(process.pid, signal.SIGKILL)
+        if is_overdue:
+            return
+        time.sleep(_POLL_SECONDS)
+
+
+def _processes() -> Iterator[Process]:
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, ValueError):
+            # The name in parentheses may contain anything.
+            state, parent, group, *_ = (entry / "stat").read_bytes().rpartition(b")")[2].split()
+            # A zombie keeps its files and its children until its last thread has ended.
+            if state != b"Z" or len(list((entry / "task").iterdir())) > 1:
+                yield Process(int(entry.name), int(parent), int(group))
+
+
+def _cleans_up(process: Process) -> bool:
+    command = Path(f"/proc/{process.pid}/cmdline").read_bytes()
+    return any(name in command for name in _CLEANERS)
+
+
+def _kill_groups_at_end_of_input(directory: str, groups: Collection[int]) -> None:
+    """If the input ends without a line, the agent was killed, and cannot remove its directory."""
+    if not sys.stdin.readline():
+        shutil.rmtree(directory, ignore_errors=True)
+    kill_processes(lambda process: process.group in groups)
+    for group in groups:  # on a system without /proc
+        with suppress(OSError):
+            os.killpg(group, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    _kill_groups_at_end_of_input(sys.argv[1], [int(group) for group in sys.argv[2:]])
