@@ -28,6 +28,9 @@ WAITING_FOR_CHIEF: Final = reasons.WAITING_FOR_CHIEF
 CONTROL_VERSION: Final = 7
 """The version of `Desired` that the aggregator understands."""
 
+BLOCKED_GRACE_SECONDS: Final = 5.0
+"""The grace period after a hang or a crash. A rank that waits in a collective, as it does for a dead peer
+with NCCL, never runs its handler for SIGTERM."""
 SUPERVISOR_WAIT_SECONDS: Final = 240.0
 """How long a DDP worker without ranks waits for an aggregator, which may first have to leave a lost node. It
 then exits, so that the planner learns from the pod how the ranks have ended."""

@@ -239,7 +239,7 @@ def test_a_restart_after_the_last_step_does_not_warn_that_ddp_is_unused(job):
     assert ("WorkersRestarted" in job.output, "DdpNotUsed" in job.output) == (True, False)
 
 
-@pytest.mark.parametrize(("workers", "processes"), [(2, 1)])
+@pytest.mark.parametrize(("workers", "processes"), [(2, 1), (1, 2)])
 def test_a_hard_crash_leaves_no_shared_memory_and_the_restart_waits_for_no_blocked_rank(
     job, workers, processes
 ):

@@ -8,7 +8,7 @@ the exit of a pod, so that failures are judged in one way.
 from collections.abc import Iterator
 from typing import Final
 
-from backupsync.control_api import AggregatorStatus, DesiredGroup, SupervisorStatus
+from backupsync.control_api import BLOCKED_GRACE_SECONDS, AggregatorStatus, DesiredGroup, SupervisorStatus
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -18,9 +18,6 @@ from backupsync.spec import JobSpec
 
 SUPERVISOR_VERSION: Final = 7
 """The control version that added `Desired.group`."""
-BLOCKED_GRACE_SECONDS: Final = 5.0
-"""The grace period after a hang or a crash. A rank that waits in a collective, as it does for a dead peer
-with NCCL, never runs its handler for SIGTERM."""
 
 
 def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> WorkerLaunch:

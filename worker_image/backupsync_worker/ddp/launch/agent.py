@@ -21,6 +21,7 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
 
+from backupsync.control_api import BLOCKED_GRACE_SECONDS
 from backupsync.ddp.grace_period import step_wait_seconds
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
@@ -82,6 +83,7 @@ class Agent(LocalElasticAgent):
             spec.run_policy.suspend_grace_seconds, saves_on_sigterm=bool(spec.program.saves_on_sigterm)
         )
         self._script_saves = bool(spec.program.saves_on_sigterm)
+        self._script_resumes = bool(spec.program.resumes)
         self._exit_code: int | None = None
 
     def request_stop(self, *, interrupt: bool = False) -> None:
@@ -116,7 +118,9 @@ class Agent(LocalElasticAgent):
                 self._stop(pids, agreement)
             self._exit_code = self._report(pids, codes)
             agreement.leave(failed=self._exit_code != Exit.SUCCESS)
-            # After a failure, this stops the other processes as torchrun does.
+            if self._exit_code != Exit.SUCCESS and self._script_resumes:
+                _end_blocked_ranks(list(pids.values()))
+            # After a failure, this stops any other processes as torchrun does.
             result: RunResult = super()._monitor_workers(worker_group)
         self._has_processes = False
         return result
@@ -237,6 +241,18 @@ def _exit_code_of(pid: int) -> int | None:
     if status is None:
         return None
     return status.si_status if status.si_code == os.CLD_EXITED else -status.si_status
+
+
+def _end_blocked_ranks(pids: list[int]) -> None:
+    """Stop the ranks that have outlived a failure. torch would delay the restart by 30 s for them."""
+    deadline = time.monotonic() + BLOCKED_GRACE_SECONDS
+    for pid in pids:
+        if _exit_code_of(pid) is None:
+            with suppress(OSError):
+                os.killpg(pid, signal.SIGTERM)
+    while time.monotonic() < deadline and None in map(_exit_code_of, pids):
+        time.sleep(POLL_SECONDS)
+    leftovers.kill_processes(lambda process: process.group in pids)
 
 
 @contextmanager
