@@ -200,8 +200,13 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     pending, pending_text = _list_and_describe_pending(draft)
     total = draft.spec.aggregation.total
     agg = draft.aggregator
+    downtime = draft.status.group.downtime
+    cause = "" if downtime is None else downtime.later_cause or downtime.cause
     if draft.kind.cannot_train(draft):
-        message = "; ".join(filter(None, (f"training needs all {total} workers to run", pending_text)))
+        restart = f"the ranks are restarting; cause: {cause}" if cause else ""
+        message = "; ".join(
+            filter(None, (f"training needs all {total} workers to run", pending_text, restart))
+        )
         draft.condition("Ready", "False", _root_cause(pending, reasons.JOINING), message)
         return
     if (hang := describe_hang(draft)) is not None:
@@ -212,8 +217,8 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     if silent or not briefly_silent(draft):
         alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
         started = f"all {total} workers have started"
-        if (downtime := draft.status.group.downtime) is not None and agg is not None:
-            started += f" again, but have not completed an iteration yet; cause: {downtime.cause}"
+        if cause and agg is not None:
+            started += f" again, but have not completed an iteration yet; cause: {cause}"
         message = "; ".join(filter(None, (started, alone, pending_text)))
         draft.condition("Ready", "True", reasons.TRAINING, message)
 

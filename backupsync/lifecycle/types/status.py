@@ -299,6 +299,8 @@ class Downtime(Struct, frozen=True, kw_only=True):
 
     since: float
     cause: str
+    later_cause: str = ""
+    """That of the latest restart, if there has been another one since."""
 
 
 class GroupCrash(Struct, frozen=True, kw_only=True):

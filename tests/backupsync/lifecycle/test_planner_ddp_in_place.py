@@ -252,6 +252,16 @@ def fail_start(world, rank=0):
     world.run_for(20)
 
 
+def test_during_a_backoff_the_status_names_the_latest_failure():
+    world = training_job()
+    world.evaluating = True
+    world.crash(1)
+    world.run_for(20)
+    world.crash(0, "OSError")
+    world.reconcile()
+    assert mentions(world.condition("Ready").message, "restarting", "rank 0 raised OSError")
+
+
 @BACKENDS
 @pytest.mark.parametrize("nodes", [3, 4])
 def test_all_pods_stay_through_an_outage_of_three_restarts(pods, nodes):

@@ -141,7 +141,10 @@ def restart_workers(
     """
     had_trained = has_trained(draft)
     first_line = cause.partition("\n")[0][:_CAUSE_LENGTH]
-    downtime = draft.status.group.downtime or Downtime(since=stopped_at or draft.now, cause=first_line)
+    if (downtime := draft.status.group.downtime) is None:
+        downtime = Downtime(since=stopped_at or draft.now, cause=first_line)
+    else:
+        downtime = structs.replace(downtime, later_cause=first_line)
     _allocate_attempt(draft, leaving=leaving, keeps_pods=keeps_pods, avoid=avoid)
     restarts = draft.status.group.restarts
     interruptions = draft.status.group.interruptions
