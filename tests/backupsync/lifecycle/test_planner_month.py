@@ -1,0 +1,19 @@
+"""A month of mixed faults on a full cluster. `simulated_month.py` has the faults and the checks."""
+
+import random
+
+import pytest
+from hypothesis import settings
+from simulated_month import KINDS
+
+CI_SEEDS = (0, 1)
+
+
+@pytest.mark.hypothesis
+@pytest.mark.parametrize("seed", CI_SEEDS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_job_survives_a_month(kind, seed, request):
+    if not settings().derandomize:  # `make explore`
+        seed = random.Random(f"{request.config.getoption('--hypothesis-seed')} {seed}").randrange(2**32)
+    month = KINDS[kind]().run(seed)
+    assert {"WorkerReplaced", "WorkersRestarted"} & set(month.announced()), "the faults have hit the job"

@@ -1,0 +1,317 @@
+"""A month of faults on a full simulated cluster, with the checks that must hold throughout.
+
+`python tests/support/simulated_month.py` prints the figures that docs/advanced/long-jobs.md publishes.
+"""
+
+import argparse
+import heapq
+import random
+import statistics
+from functools import partial
+from itertools import count
+
+from simulated_cluster import CORDON, LOST_SECONDS, SCRAPE_SECONDS, DdpJob, OnCluster, ProgramJob
+
+from backupsync.lifecycle.types import Stop
+from backupsync.moves import MAX_RETRY_SECONDS
+
+MINUTE = 60.0
+HOUR = 60 * MINUTE
+DAY = 24 * HOUR
+MONTH = 30 * DAY
+NODES = 12
+WORKERS = 8
+USUAL_PULL_SECONDS = 30.0
+LONG_PULL_SECONDS = 6 * MINUTE
+DAYS_BETWEEN = {
+    "crash": 1,
+    "eviction": 3,
+    "maintenance": 3,
+    "spot_notice": 6,
+    "node_failure": 24 / NODES,  # ten times the rate in InfiniteHBD's public trace
+    "slow_node": 2,
+    "long_starts": 3,
+    "full_quota": 5,
+    "outage": 10,
+    "operator_restart": 1,
+    "competitor": 1 / 40,
+}
+"""The mean time between two faults of each kind, which arrive independently."""
+PENDING_COMPETITORS = 2
+"""More than these wait in a queue outside the cluster, and are left out."""
+NOTICED_SECONDS = LOST_SECONDS + SCRAPE_SECONDS
+"""By then, the status must explain a standstill."""
+DECIDING_SECONDS = 10 * MINUTE
+"""Enough to confirm that a worker is slow, and for it to cost twice the price of its replacement."""
+LIMITING_GUARDS = ("RankBudget", "JobBudget", "Cooldown", "FollowsRank", "CircuitBreaker", "NoRestart")
+"""While one of these applies to a slow worker, its move is not due."""
+
+
+class Month(OnCluster):
+    """The faults depend only on the seed, so that two modes can be compared."""
+
+    def run(self, seed, mode="Enforce"):
+        self.policy["pendingDeadlineSeconds"] = (
+            DAY  # on a full cluster, a lost GPU can take hours to get back
+        )
+        self._due_since = {}
+        self._trained_at = self.now
+        self._verdicts = {}
+        self.start(NODES, pull_seconds=USUAL_PULL_SECONDS, mode=mode)
+        self._usual_pods = self.pod_count()
+        self._began = self.now
+        self._steps_before = self.kept_steps
+        self.trained_seconds = 0.0
+        self._agenda = []
+        self._order = count()
+        self._draw_faults(random.Random(seed))
+        while self._agenda[0][0] < self._began + MONTH:
+            at, _, happen = heapq.heappop(self._agenda)
+            self._advance_to(at)
+            happen()
+            self._last_state = None
+        self._advance_to(self._began + MONTH)
+        return self
+
+    def _advance_to(self, at):
+        self.advance(at - self.now)
+        assert self.status.active, self._describe(self.condition("Failed").message)
+
+    @property
+    def training_share(self):
+        return self.trained_seconds / MONTH
+
+    @property
+    def seconds_per_kept_step(self):
+        return MONTH / (self.kept_steps - self._steps_before)
+
+    def _describe(self, problem):
+        events = [f"{action.reason}: {action.message}" for action in self.log if hasattr(action, "kind")]
+        return "\n".join((f"day {(self.now - self._began) / DAY:.3f}: {problem}", *events[-8:]))
+
+    # ---- faults
+
+    def _draw_faults(self, choose):
+        for kind, days in DAYS_BETWEEN.items():
+            seconds = 0.0
+            while seconds < MONTH:
+                seconds += choose.expovariate(1 / (days * DAY))
+                self._after(seconds, partial(self._inject, kind, choose.random()))
+
+    def _inject(self, kind, seed):
+        choose = random.Random(seed)
+        getattr(self, f"_{kind}")(choose, choose.choice(list(self.machines)))
+        if kind != "competitor":
+            self._due_since.clear()  # it may interrupt a move
+
+    def _after(self, seconds, happen):
+        heapq.heappush(self._agenda, (self.now + seconds, next(self._order), happen))
+
+    def _crash(self, choose, node):
+        self.crash(choose.randrange(WORKERS))
+
+    def _eviction(self, choose, node):
+        if self.machines[node].is_up and (pods := self.pods_on(node)):
+            self.evict(choose.choice(pods))
+
+    def _remove_node(self, node, notice_seconds, absent_seconds):
+        def drain():
+            self._due_since.clear()
+            for pod in self.pods_on(node):
+                self.evict(pod)
+
+        if not self.machines[node].notice:
+            self.machines[node].notice = CORDON
+            self._after(notice_seconds, drain)
+            self._after(notice_seconds + absent_seconds, partial(setattr, self.machines[node], "notice", ""))
+
+    def _maintenance(self, choose, node):
+        self._remove_node(node, notice_seconds=4 * HOUR, absent_seconds=HOUR)
+
+    def _spot_notice(self, choose, node):
+        self._remove_node(node, notice_seconds=2 * MINUTE, absent_seconds=HOUR)
+
+    def _node_failure(self, choose, node):
+        are_down = sum(not machine.is_up for machine in self.machines.values())
+        if self.machines[node].is_up and are_down < 3:  # with more, the job may no longer fit the cluster
+            self.fail_node(node)
+            self._after(10 * MINUTE + choose.expovariate(1 / (20 * HOUR)), partial(self.repair_node, node))
+
+    def _slow_node(self, choose, node):
+        self.machines[node].slowdown = choose.uniform(1.2, 2.0)
+        self._after(
+            choose.expovariate(1 / (6 * HOUR)), partial(setattr, self.machines[node], "slowdown", 1.0)
+        )
+
+    def _long_starts(self, choose, node):
+        self.pull_seconds = LONG_PULL_SECONDS
+        self._after(DAY, partial(setattr, self, "pull_seconds", USUAL_PULL_SECONDS))
+
+    def _full_quota(self, choose, node):
+        self.pod_limit = self._usual_pods
+        self._after(2 * DAY, partial(setattr, self, "pod_limit", None))
+
+    def _outage(self, choose, node):
+        self.outage_until = self.now + choose.uniform(0.5, 2) * MINUTE
+
+    def _operator_restart(self, choose, node):
+        self.restart_operator(choose.uniform(10, 60))
+
+    def _competitor(self, choose, node):
+        if len(self.competitors) < PENDING_COMPETITORS:
+            self.competitors.append((self.now, choose.expovariate(1 / (2 * HOUR))))
+
+    # ---- checks
+
+    def act(self, action):
+        if isinstance(action, Stop) and action.replica.role == "worker":
+            assert self._may_delete(self.replicas[action.replica]), self._describe(f"deletes first: {action}")
+        super().act(action)
+
+    def _may_delete(self, pod):
+        """A training pod goes only if the new one has a node, a backup covers it, or staying would fail."""
+        if pod.phase != "Running" or pod.stopping or pod.id in self.frozen or self.aggregator is None:
+            return True
+        same_rank = (self.replicas[id_] for id_ in self.alive() if id_.role == "worker")
+        if any(other.node and other.id.rank == pod.id.rank and other.id != pod.id for other in same_rank):
+            return True
+        return self._can_do_without(pod)
+
+    def reconcile(self, lose=()):
+        made = super().reconcile(lose)
+        if made.assessment is not None:
+            self._verdicts = {verdict.rank: verdict for verdict in made.assessment.verdicts}
+        if self.status.start_timer.seconds:
+            self._check_due_moves()
+            self._check_reason()
+        return made
+
+    def _check_due_moves(self):
+        """A move that is due completes once there is room, within its start time and one backoff."""
+        due = {pod.id: seconds for pod in self.replicas.values() if (seconds := self._time_to_move(pod))}
+        self._due_since = {id_: self._due_since.get(id_, self.now) for id_ in due}
+        for id_, since in self._due_since.items():
+            assert self.now <= since + due[id_], self._describe(
+                f"{id_} has not moved in {self.now - since} s"
+            )
+
+    def _time_to_move(self, pod):
+        """Return the seconds in which a pod must move; 0 if it need not, or has no room."""
+        if pod.phase != "Running" or pod.stopping or not self.can_train() or self.pod_limit is not None:
+            return 0
+        seconds = MAX_RETRY_SECONDS + 2 * LONG_PULL_SECONDS
+        if pod.id.role != "worker":
+            return seconds if pod.notice else 0
+        if pod.id != self.worker(pod.id.rank):
+            return 0
+        leaving = [m for m in self.status.members if not m.candidate and self._must_leave(m.rank)]
+        new_pods = filter(None, (self.replicas.get(one.id) for one in self.status.workers if one.candidate))
+        nodes = [*self.free_nodes(), *(new.node for new in new_pods if new.node)]
+        if len(nodes) < len(leaving) or not self._must_leave(pod.id.rank):
+            return 0
+        if pod.notice:
+            return seconds
+        verdict = self._verdicts.get(pod.id.rank)
+        suspected = {suspicion.node for suspicion in self.status.stragglers.nodes}
+        if any(self.machines[node].slowdown > 1 or node in suspected for node in nodes):
+            return 0
+        if self.stragglers["mode"] != "Enforce" or verdict is None or verdict.guard in LIMITING_GUARDS:
+            return 0
+        return len(leaving) * (seconds + DECIDING_SECONDS)
+
+    def _must_leave(self, rank):
+        node = self.machines.get(self.node_of(rank))
+        return node is not None and (bool(node.notice) or node.slowdown > 1)
+
+    def _train_for(self, seconds):
+        if self.can_train():
+            self._trained_at = self.now + seconds
+        super()._train_for(seconds)
+
+    def _check_reason(self):
+        """Whenever training stands still, the condition Ready names something that it really waits for."""
+        if self.now < self._trained_at + NOTICED_SECONDS or self.can_train():
+            return
+        ready = self.condition("Ready")
+        reasons = self._true_reasons()
+        said = f"{ready.reason}: {ready.message}"
+        assert any(reason in said for reason in reasons), self._describe(f"{said} instead of {reasons}")
+
+    def _true_reasons(self):
+        """Return words for what training waits for. A pod that finds no room comes before the rest."""
+        needed = [self.epoch, *(one.id for one in self.status.members if not one.candidate)]
+        needed += (shard.id for shard in self.status.shards if not shard.candidate)
+        pods = [pod for pod in self._observed.replicas if pod.id in needed]
+        if any(pod.reason == "Unschedulable" for pod in pods):
+            return ["Unschedulable"]
+        if any(rejection.replica in needed for rejection in self._observed.rejections):
+            return ["exceeded quota"]
+        if any(pod.phase == "Pending" for pod in pods):
+            return ["Initializing", "starting"]
+        return self._reasons_without_pending_pods()
+
+    def observe(self):
+        self._observed = super().observe()
+        return self._observed
+
+
+class ProgramMonth(Month, ProgramJob):
+    def __init__(self):
+        super().__init__(WORKERS - 1, 1)
+
+    def _can_do_without(self, pod):
+        others = self.live_ranks() - {pod.id.rank}
+        is_new = pod.id.attempt > self.worker(pod.id.rank).attempt
+        frees_quota = any(rejection.replica.role != "worker" for rejection in self.rejections)
+        return is_new or frees_quota or len(others) >= self.aggregation["workers"]
+
+    def _reasons_without_pending_pods(self):
+        if self.aggregator is None:
+            return ["aggregator"]
+        if not self.aggregator.filled or self.aggregator.reason:
+            return ["shard", "aggregator"]
+        return [f"an iteration needs {WORKERS - 1}"]
+
+
+class DdpMonth(Month, DdpJob):
+    def __init__(self):
+        super().__init__(WORKERS, 0)
+
+    def _can_do_without(self, pod):
+        has_trained = pod.id in self.supervisors and self.supervisors[pod.id].ran
+        return not has_trained or self.status.group.restarts >= self.job.spec.run_policy.backoff_limit - 1
+
+    def _reasons_without_pending_pods(self):
+        restarts = self.events("WorkersRestarted")
+        cause = restarts[-1].message.partition("; cause: ")[2] if restarts else "no restart was announced"
+        return [cause.partition("\n")[0][:100]]
+
+
+KINDS = {"Program": ProgramMonth, "DDP": DdpMonth}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seeds", type=int, default=20, help="the number of months (20)")
+    parser.add_argument("--kind", choices=list(KINDS), action="append", help="only this kind of job")
+    options = parser.parse_args()
+    for kind in options.kind or KINDS:
+        shares = []
+        ratios = []
+        for seed in range(options.seeds):
+            enforced = KINDS[kind]().run(seed)
+            observed = KINDS[kind]().run(seed, "Observe")
+            shares.append(enforced.training_share)
+            ratios.append(enforced.seconds_per_kept_step / observed.seconds_per_kept_step)
+            print(
+                f"{kind}, seed {seed}: trains {shares[-1]:.2%}; Enforce over Observe {ratios[-1]:.4f}",
+                flush=True,
+            )
+        print(
+            f"{kind}: trains {statistics.mean(shares):.1%} of the month, at least {min(shares):.1%}; "
+            f"Enforce over Observe {statistics.mean(ratios):.3f}, at most {max(ratios):.3f}"
+        )
+
+
+if __name__ == "__main__":
+    main()
