@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -32,15 +33,26 @@ def gpu_workers(ns: Namespace) -> Iterator[dict[str, Any]]:
     first, second, *_ = map(name_of, ns.api.list("node"))
     set_gpus(ns, first, 2)
     set_gpus(ns, second, 1)
-    yield {"template": worker_template({}, {"resources": {"limits": {GPU: 1}}})}
+    node_name = {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+    yield {"template": worker_template({}, {"resources": {"limits": {GPU: 1}}, "env": [node_name]})}
     set_gpus(ns, first, None)
     set_gpus(ns, second, None)
 
 
+def file_of(ns: Namespace, job: Job, name: str) -> Path:
+    """Return the path of a file in the job's working directory."""
+    (log,) = ns.volumes.directory(job.name).glob("**/steps-0")
+    return log.with_name(name)
+
+
+def count_restarts(job: Job) -> int:
+    """Count the restarts that the job has announced."""
+    return sum(event.reason == "WorkersRestarted" for event in job.events())
+
+
 def crash(ns: Namespace, job: Job, rank: int) -> None:
     """Make a rank raise once."""
-    (log,) = ns.volumes.directory(job.name).glob("**/steps-0")
-    log.with_name(f"crash-{rank}").touch()
+    file_of(ns, job, f"crash-{rank}").touch()
 
 
 def slow_down(job: Job, rank: int) -> None:
@@ -81,6 +93,62 @@ def test_on_a_full_cluster_neither_a_crash_nor_a_straggler_gives_a_gpu_away(
     job.wait(lambda: any("no other node had room" in event.message for event in job.events()), timeout=300)
     assert job.live() == {(0, 2), (1, 2), (2, 2)}
     assert not any(pod["spec"].get("nodeName") for pod in rival.pods("worker"))
+
+
+@pytest.mark.allow_warnings(*SLOW_WORKER, "SurgeCancelled", "Forbidden")
+def test_under_a_full_quota_a_job_keeps_its_slow_pod_until_one_more_fits(
+    ns: Namespace, gpu_workers: dict[str, Any]
+) -> None:
+    ns.set_quota({f"requests.{GPU}": "3"})
+    job = training_job(ns, "rationed", worker=gpu_workers, stragglers=REPLACES_QUICKLY, **LOOP)
+    pods = uids(job.pods("worker"))
+
+    slow_down(job, 0)
+
+    job.wait(lambda: any("quota for one more worker" in event.message for event in job.events()), timeout=300)
+    job.wait_for_more(10)
+    assert (uids(job.pods("worker")), count_restarts(job)) == (pods, 0)
+
+    for node in map(name_of, ns.api.list("node")):
+        set_gpus(ns, node, 3)
+    ns.set_quota({f"requests.{GPU}": "4"})
+    wait_for_attempt(job, 2)
+    assert len(uids(filter(alive, job.pods("worker"))) & pods) == 2
+
+
+@pytest.mark.allow_warnings("WorkersRestarted", "Unschedulable")
+def test_an_outage_of_three_restarts_gives_no_gpu_away(ns: Namespace, gpu_workers: dict[str, Any]) -> None:
+    job = training_job(ns, "reader", worker=gpu_workers, **LOOP)
+    pods = uids(job.pods("worker"))
+    rival = ns.start("rival", ddp_manifest(ns, "rival", worker=gpu_workers, **LOOP))
+    rival.wait(lambda: rival.has_event("Unschedulable"))
+
+    file_of(ns, job, "outage").touch()
+    job.wait(lambda: count_restarts(job) == 3, timeout=300)
+    assert "OSError" in job.condition("Ready")["message"]
+    file_of(ns, job, "outage").unlink()
+
+    wait_for_attempt(job, 4)
+    assert uids(job.pods("worker")) == pods
+    assert not any(pod["spec"].get("nodeName") for pod in rival.pods("worker"))
+
+
+@pytest.mark.allow_warnings("WorkersRestarted", "PodsReplaced", "Forbidden")
+def test_under_a_full_quota_a_worker_leaves_the_node_on_which_it_crashes(
+    ns: Namespace, gpu_workers: dict[str, Any]
+) -> None:
+    good, bad, *_ = map(name_of, ns.api.list("node"))
+    ns.set_quota({f"requests.{GPU}": "3"})
+    job = training_job(ns, "unlucky", worker=gpu_workers, runPolicy={"backoffLimit": 4}, **LOOP)
+    set_gpus(ns, good, 3)
+
+    file_of(ns, job, f"bad-{bad}").touch()
+
+    assert "no quota for one more worker" in message_of(job, "MoveCancelled")
+    assert "restarts are running out" in message_of(job, "PodsReplaced")
+    job.wait(lambda: [rank.get("node") for rank in job.status["ranks"]] == [good] * 3, timeout=300)
+    job.wait_for_more(40, timeout=300)
+    assert count_restarts(job) == 3
 
 
 @pytest.mark.timeout(1200)

@@ -6,8 +6,10 @@ import pytest
 
 from support.api import Object, name_of
 from support.ddp import resumed_at, training_job
-from support.job import attempt_of, uids
-from support.manifest import endless
+from support.extended_resources import GPU, set_gpus
+from support.fault_injection import FaultInjector
+from support.job import Job, alive, attempt_of, uids
+from support.manifest import endless, merged, worker_template
 from support.namespace import Namespace
 from support.operator import Operator
 from support.previous_version import PreviousVersion
@@ -16,6 +18,8 @@ from support.warning_events import LOST_AGGREGATOR, LOST_WORKER
 FIRST = "04bab85"
 """The oldest commit that CONTRIBUTING.md promises to support."""
 WITHOUT_RESTARTS_IN_PLACE = "e352ede8"
+WITH_SEPARATE_MOVES = "e0e37409"
+"""The last promised version in which each kind of move had its own time limits."""
 
 
 @pytest.mark.full
@@ -91,6 +95,50 @@ def test_a_ddp_job_whose_image_cannot_restart_in_place_keeps_running(
         assert [rank["pod"] for rank in job.status["ranks"]] == ["old-worker-0-2", "old-worker-1-2"]
     finally:
         operator.restore()
+
+
+@pytest.mark.full
+@pytest.mark.needs_own_cluster
+@pytest.mark.timeout(1800)
+@pytest.mark.allow_warnings(*LOST_WORKER, "WorkersRestarted", "Unschedulable")
+def test_moves_that_an_earlier_operator_has_begun_are_completed(
+    ns: Namespace, operator: Operator, faults: FaultInjector, tmp_path: Path
+) -> None:
+    past = PreviousVersion(WITH_SEPARATE_MOVES, tmp_path)
+    values = past.build()
+    staying = faults.safe_node
+    leaving = faults.victim
+    set_gpus(ns, leaving, 4)
+    worker = {"template": worker_template({}, {"resources": {"limits": {GPU: 1}}})}
+    size = {"workers": 2, "backupWorkers": 0}
+    try:
+        operator.install(*values, chart=past.chart)
+        operator.wait_until_ready()
+        program = ns.start("program", **merged(endless(), {"aggregation": size, "worker": worker}))
+        loop = {"module": "stopped_loop", "argv": [], "savesOnSigterm": True}
+        ddp = training_job(ns, "ddp", program=loop, aggregation=size, worker=worker)
+        program.wait_until_live(2)
+        with faults.tainted(leaving, "karpenter.sh/disrupted"):
+            for job in (program, ddp):
+                job.wait(lambda job=job: len(job.pods("worker")) == 4)
+
+            operator.install()
+            operator.wait_until_ready()
+            set_gpus(ns, staying, 4)
+
+            for job in (program, ddp):
+                job.wait(lambda job=job: nodes_of_workers(job) == [staying] * 2, timeout=300)
+                job.wait_for_more(20)
+                assert not job.has_event("MoveCancelled")
+    finally:
+        operator.restore()
+        set_gpus(ns, staying, None)
+        set_gpus(ns, leaving, None)
+
+
+def nodes_of_workers(job: Job) -> list[str | None]:
+    """The node of each worker's pod that has not ended."""
+    return [pod["spec"].get("nodeName") for pod in filter(alive, job.pods("worker"))]
 
 
 def image(pod: Object) -> str:

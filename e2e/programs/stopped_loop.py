@@ -2,11 +2,13 @@
 
 Each rank appends its steps to `steps-RANK`. The loop ends at the step in the file `last-step`. While a file
 `pause-in-save` or `pause-in-evaluation` exists, rank 0 waits there. A file `crash-RANK` makes that rank raise
-once, and `/tmp/slow-RANK` slows it down.
+once, and `/tmp/slow-RANK` slows it down. While `outage` exists, every step raises. While `bad-NODE` exists,
+the ranks on that node raise after a few steps.
 """
 
 import argparse
 import itertools
+import os
 import signal
 import threading
 import time
@@ -83,6 +85,10 @@ def train_step(batch: torch.Tensor) -> None:
     if Path(f"crash-{rank}").exists():
         Path(f"crash-{rank}").unlink()
         raise RuntimeError("a passing error")
+    if Path("outage").exists():
+        raise OSError("could not read a data file")
+    if step >= first_step + 20 and Path(f"bad-{os.environ.get('NODE')}").exists():
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
     optimizer.zero_grad()
     for index, part in enumerate(batch.chunk(options.micro_batches), 1):
         accumulates = options.kind == "ddp" and index < options.micro_batches
@@ -102,7 +108,8 @@ def is_last(step: int) -> bool:
 stop_requested = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stop_requested.set())
 
-step = load()
+first_step = load()
+step = first_step
 for batch in batches_from(step):
     train_step(batch)
     step += 1
