@@ -181,7 +181,7 @@ class Policy(NamedTuple):
 POLICIES: Final = {
     Cause.TERMINATING: Policy(_no_limits, RESTART_BACKOFF, yields=False),
     Cause.NOTICE: Policy(_usual_limits, Backoff(NOTICE_RETRY_SECONDS)),
-    Cause.RESTART: Policy(_restart_limits),
+    Cause.RESTART: Policy(_restart_limits, yields=False),
     Cause.SLOW: Policy(_usual_limits, Backoff(RETRY_SECONDS), uses_budget="if scheduled"),
     Cause.SLOW_BY_THRESHOLD: Policy(_threshold_limits, yields=False, uses_budget="always"),
     Cause.FOLLOWS_WORKER: Policy(_optional_limits),

@@ -209,7 +209,7 @@ SURGE_CANCELLED = groups.STRAGGLER_EVENTS.declare(
     "budget, and is [tried again](break-even-rule.md#on-a-full-cluster). "
     "A DDP job also cancels it if the new pod fails, or if [no step ends in "
     "time](ddp.md#replacing-a-slow-worker).",
-    remedy="Free capacity on another node.",
+    remedy="Free capacity on another node, or raise the ResourceQuota if the message names one.",
 )
 STRAGGLER_DRY_RUN = groups.STRAGGLER_EVENTS.declare(
     "StragglerDryRun",

@@ -130,7 +130,8 @@ MOVE_CANCELLED = groups.EVENTS.declare(
     "withdrawn, or its replacement or placeholder found no better node, took too long, or had to free "
     "capacity for a pod that training needs, or the aggregator could not write a checkpoint. While the "
     "notice remains, the operator tries again. The move of a [slow aggregator](#aggregatorslow) is "
-    "cancelled and retried in the same way.",
+    "cancelled and retried in the same way. A [DDP worker that keeps "
+    "failing](ddp.md#a-worker-that-keeps-failing) stays if there is no room or quota for its new pod.",
     remedy="After a `Warning`, free capacity on other nodes, or raise `stragglers.surge.pendingSeconds`.",
 )
 AGGREGATOR_MOVED = groups.EVENTS.declare(
@@ -172,8 +173,9 @@ PODS_REPLACED = groups.EVENTS.declare(
     "PodsReplaced",
     "During a restart of a DDP job, [a worker gets a new pod](ddp.md#which-pods-stay) although it was going "
     "to keep its own. The event is a `Warning` if all pods are replaced because they could not be told to "
-    "start their ranks. This does not count against `backoffLimit`.",
-    remedy="After a `Warning`, check that the workers and the operator can reach the aggregator.",
+    "start their ranks, or if [a worker that keeps failing](ddp.md#a-worker-that-keeps-failing) gives up its "
+    "pod before it has a new one. This does not count against `backoffLimit`.",
+    remedy="If all pods are replaced, check that the workers and the operator can reach the aggregator.",
 )
 TRAINING_RESUMED = groups.EVENTS.declare(
     "TrainingResumed",

@@ -32,7 +32,7 @@ BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "One rank crashed more than `spec.runPolicy.backoffLimit` times, without training for 10 minutes and 10 "
     "gradients in between. Deletions, evictions and lost nodes never count. The message has the termination "
     "message of the last attempt, usually your program's traceback. In a DDP job, the limit applies to the "
-    "total of [the restarts that count](ddp.md#lost-and-slow-workers).",
+    "[restarts that count](ddp.md#lost-and-slow-workers), of which six hours of training give one back.",
     remedy=f"Read `backupsync logs NAME --rank R`. {_RESUME}",
 )
 AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(

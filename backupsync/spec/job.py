@@ -59,12 +59,12 @@ class RunPolicy(SpecModel):
     """Stops all workers while true. When set back to false, training resumes from the checkpoint."""
     suspend_grace_seconds: float = Field(default=60.0, gt=0)
     """Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP job also have
-    this long to exit before a restart, unless they hang."""
+    this long to exit before a restart, unless a rank has crashed or hangs."""
     backoff_limit: int = Field(default=6, ge=0)
     """Number of crashes of one rank, or of the aggregator, that the job tolerates before it fails. The count
-    resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the total number of
-    restarts. Evictions, preemptions and lost nodes do not count there either, as long as the job trains in
-    between."""
+    resets after 10 minutes and 10 gradients of training. In a DDP job, it limits the number of restarts,
+    and six hours of training give one back. Evictions, preemptions and lost nodes do not count there either,
+    as long as the job trains in between."""
     active_deadline_seconds: float | None = Field(default=None, gt=0)
     """Seconds that the job may run before it fails. Time spent suspended does not count."""
     after_loop_seconds: float | None = Field(default=None, gt=0)

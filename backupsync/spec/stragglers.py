@@ -187,7 +187,7 @@ class SurgeSpec(SpecModel):
     """A replacement runs alongside the slow worker until it delivers its first gradient."""
 
     pending_seconds: float = Field(default=300.0, gt=0)
-    """Seconds that a replacement may wait for a node before it is withdrawn and the slow worker is kept. An
+    """Seconds that a replacement may wait for a node before it is withdrawn and the old pod is kept. An
     in-place restart that takes longer counts as unsuccessful. In any mode, a worker that has not joined after
     this long while others train is replaced."""
 

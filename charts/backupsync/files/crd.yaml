@@ -2474,7 +2474,7 @@ spec:
                       pendingSeconds:
                         description: >-
                           Seconds that a replacement may wait for a node before it is withdrawn and the
-                          slow worker is kept. An in-place restart that takes longer counts as unsuccessful.
+                          old pod is kept. An in-place restart that takes longer counts as unsuccessful.
                           In any mode, a worker that has not joined after this long while others train
                           is replaced.
                         type: number
@@ -2510,7 +2510,7 @@ spec:
                   suspendGraceSeconds:
                     description: >-
                       Seconds to wait for the checkpoint when the job is suspended. The workers of a DDP
-                      job also have this long to exit before a restart, unless they hang.
+                      job also have this long to exit before a restart, unless a rank has crashed or hangs.
                     type: number
                     minimum: 0
                     exclusiveMinimum: true
@@ -2519,8 +2519,9 @@ spec:
                     description: >-
                       Number of crashes of one rank, or of the aggregator, that the job tolerates before
                       it fails. The count resets after 10 minutes and 10 gradients of training. In a DDP
-                      job, it limits the total number of restarts. Evictions, preemptions and lost nodes
-                      do not count there either, as long as the job trains in between.
+                      job, it limits the number of restarts, and six hours of training give one back.
+                      Evictions, preemptions and lost nodes do not count there either, as long as the
+                      job trains in between.
                     type: integer
                     minimum: 0
                     format: int64

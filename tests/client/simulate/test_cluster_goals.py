@@ -45,14 +45,9 @@ def test_a_backup_lets_a_worker_leave_under_a_full_quota():
 
 
 @pytest.mark.parametrize(("kind", "goal"), [(PARAMETER_SERVER, 1.005), (DDP, 1.015)])
-@pytest.mark.parametrize("name", ["all-spares-slow", "full-quota", "competing-pod"])
+@pytest.mark.parametrize("name", ["all-spares-slow", "full-quota", "competing-pod", "competing-pod-quota"])
 def test_without_room_on_a_fast_node_trying_costs_little(name, kind, goal):
     assert simulate(name, kind).time_over_never_acting <= goal
-
-
-@pytest.mark.parametrize("kind", [PARAMETER_SERVER, DDP])
-def test_a_job_under_a_full_quota_finishes_beside_a_competing_pod(kind):
-    assert simulate("competing-pod-quota", kind).time_ratio is not None
 
 
 @pytest.mark.parametrize("kind", [PARAMETER_SERVER, DDP])
