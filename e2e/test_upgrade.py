@@ -119,15 +119,14 @@ def test_moves_that_an_earlier_operator_has_begun_are_completed(
         ddp = training_job(ns, "ddp", program=loop, aggregation=size, worker=worker)
         program.wait_until_live(2)
         with faults.tainted(leaving, "karpenter.sh/disrupted"):
-            for job in (program, ddp):
-                job.wait(lambda job=job: len(job.pods("worker")) == 4)
+            ddp.wait(lambda: [len(job.pods("worker")) for job in (program, ddp)] == [4, 4])
 
             operator.install()
             operator.wait_until_ready()
             set_gpus(ns, staying, 4)
 
+            ddp.wait(lambda: nodes_of_workers(program) + nodes_of_workers(ddp) == [staying] * 4, timeout=300)
             for job in (program, ddp):
-                job.wait(lambda job=job: nodes_of_workers(job) == [staying] * 2, timeout=300)
                 job.wait_for_more(20)
                 assert not job.has_event("MoveCancelled")
     finally:

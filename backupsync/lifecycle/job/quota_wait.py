@@ -9,7 +9,6 @@ import json
 from typing import Any, Final
 
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import DRAIN_SECONDS
 from backupsync.lifecycle.roles.aggregator import allocate_epoch
 from backupsync.lifecycle.roles.chief import allocate_chief
 from backupsync.lifecycle.roles.membership import fill_ranks, shards_without_room
@@ -19,6 +18,7 @@ from backupsync.lifecycle.roles.sharding.shards import assign_shards
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, is_permanent, without_details
 from backupsync.lifecycle.types import Replica
+from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 from backupsync.lifecycle.types.quota_order import (
     NamespaceJob,
     QuotaWait,

@@ -9,7 +9,7 @@ from typing import Final, Unpack
 from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import DRAIN_SECONDS, check_deadline
+from backupsync.lifecycle.job.completion import check_deadline
 from backupsync.lifecycle.job.suspension import requested_suspension
 from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation, send_desired
@@ -18,6 +18,7 @@ from backupsync.lifecycle.roles.recovery.failures import EXIT_GRACE_SECONDS
 from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ScriptWait
+from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 from backupsync.lifecycle.types.changes import ScriptWaitChanges
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by

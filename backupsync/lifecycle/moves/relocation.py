@@ -9,11 +9,7 @@ from typing import NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.moves.new_pods import (
-    backs_off,
-    describe_blocked_pod,
-    follow,
-)
+from backupsync.lifecycle.moves.new_pods import backs_off, describe_blocked_pod, follow
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
 from backupsync.lifecycle.types.status import RelocationStage

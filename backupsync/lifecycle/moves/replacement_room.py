@@ -9,10 +9,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.moves.new_pods import (
-    blocked_replica,
-    refused_replicas,
-)
+from backupsync.lifecycle.moves.new_pods import blocked_replica, refused_replicas
 from backupsync.lifecycle.roles.membership import replace_worker
 from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
 from backupsync.lifecycle.state.descriptions import name_of

@@ -8,12 +8,7 @@ from collections import Counter
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.moves.new_pods import (
-    describe_blocked_pod,
-    exceeds_quota,
-    follow,
-    observe_pod,
-)
+from backupsync.lifecycle.moves.new_pods import describe_blocked_pod, exceeds_quota, follow, observe_pod
 from backupsync.lifecycle.moves.straggler_remediation import is_paused
 from backupsync.lifecycle.roles.sharding.shard_nodes import (
     best_nodes,

@@ -8,9 +8,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.control_api import SUPERVISOR_WAIT_SECONDS
-from backupsync.lifecycle.moves.new_pods import (
-    job_timing,
-)
+from backupsync.lifecycle.moves.new_pods import job_timing
 from backupsync.lifecycle.roles.ddp.hangs import silence_limit
 from backupsync.lifecycle.roles.ddp.pods import assign_pods, is_alive
 from backupsync.lifecycle.roles.ddp.supervisors import relaying_aggregator, reports

@@ -5,13 +5,9 @@ from typing import Final
 from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import DRAIN_SECONDS, POD_DRAIN_SECONDS, clean_up
+from backupsync.lifecycle.job.completion import POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.job.conditions import forward_warnings
-from backupsync.lifecycle.job.suspension import (
-    end_suspension,
-    finish_suspending,
-    request_suspension,
-)
+from backupsync.lifecycle.job.suspension import end_suspension, finish_suspending, request_suspension
 from backupsync.lifecycle.kinds.ddp.failed_saves import (
     STEPS_MAY_BE_LOST,
     forget_failed_save,
@@ -22,6 +18,7 @@ from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.workers import update_group
 from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import Stop
+from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:

@@ -7,12 +7,7 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.lifecycle.moves.ddp import stragglers
-from backupsync.lifecycle.moves.new_pods import (
-    BEYOND_QUOTA,
-    backs_off,
-    follow,
-    notice_text,
-)
+from backupsync.lifecycle.moves.new_pods import BEYOND_QUOTA, backs_off, follow, notice_text
 from backupsync.lifecycle.moves.relocation import MoveRequest, report_cancellation, reserve_room
 from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses

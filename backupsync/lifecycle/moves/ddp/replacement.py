@@ -3,20 +3,13 @@
 from collections.abc import Collection
 
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.moves.new_pods import (
-    observe_pod,
-)
+from backupsync.lifecycle.moves.new_pods import observe_pod
 from backupsync.lifecycle.roles.ddp import hangs
 from backupsync.lifecycle.roles.ddp.supervisors import reports
 from backupsync.lifecycle.roles.ddp.workers import has_trained, update_group
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replacement
-from backupsync.moves import (
-    Cause,
-    Move,
-    NewPod,
-    Stage,
-)
+from backupsync.moves import Cause, Move, NewPod, Stage
 
 
 def is_supervised(draft: PlanBuilder) -> bool:

@@ -10,9 +10,7 @@ from backupsync import reasons
 from backupsync.formatting import name_workers
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
-from backupsync.lifecycle.moves.new_pods import (
-    follow,
-)
+from backupsync.lifecycle.moves.new_pods import follow
 from backupsync.lifecycle.moves.relocation import MoveRequest, reserve_room
 from backupsync.lifecycle.moves.replacement_room import (
     OVER_QUOTA,
