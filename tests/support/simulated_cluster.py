@@ -19,6 +19,8 @@ from backupsync.control_api import TERMINATED
 from backupsync.lifecycle.types import Rejection, Start
 from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
+from backupsync.lifecycle.types import ReplicaId
+from backupsync.runtime.exit_codes import Exit
 
 CORDON = "node.kubernetes.io/unschedulable"
 STEP_SECONDS = 2.0
@@ -396,7 +398,8 @@ class ProgramJob(OnCluster, MirroredWorld):
 
     def obey(self):
         agg = self.aggregator
-        if agg is not None and (agg.reason == TERMINATED or self.replicas[self.epoch].stopping):
+        pod = self.replicas.get(self.epoch)
+        if agg is not None and (agg.reason == TERMINATED or (pod is not None and pod.stopping)):
             self.saved = agg.iteration
         super().obey()
 
@@ -436,6 +439,11 @@ class DdpJob(OnCluster, SupervisedWorld):
             super().train(iterations)
         interval = int(CHECKPOINT_SECONDS / STEP_SECONDS)
         self.saved_steps += (self._steps() - self.saved_steps) // interval * interval
+
+    def obey(self):
+        if self.aggregator is not None and self.aggregator.reason == TERMINATED:
+            self.exit(ReplicaId("aggregator", 0, self.aggregator.epoch), Exit.RESTART)
+        super().obey()
 
     def boot(self):
         super().boot()

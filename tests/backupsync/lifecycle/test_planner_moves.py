@@ -27,6 +27,7 @@ ROLES = {
     "shard": Role(partial(ProgramJob, 5, 0), lambda job: job.shard(1)),
     "aggregator": Role(partial(ProgramJob, 5, 0), lambda job: job.epoch),
     "DDP worker": Role(partial(DdpJob, 5, 0), lambda job: job.worker(3)),
+    "DDP aggregator": Role(partial(DdpJob, 5, 0), lambda job: job.epoch),
     "old DDP image": Role(partial(OldImageDdpJob, 5, 0), lambda job: job.worker(3)),
 }
 
@@ -121,6 +122,7 @@ MINUTES = {
     ("DDP worker", "slow"): (6, 11, 124, 133, 16),
     ("DDP worker", "threshold"): (8, 13, 368, 368, 18),
     ("DDP worker", "crashes"): (2, 7, EARLY, EARLY, 2),
+    ("DDP aggregator", "notice"): (1, 6, 127, 122, 1),
     ("old DDP image", "notice"): (1, 6, 127, 122, 2),
     ("old DDP image", "slow"): (6, 11, 134, 135, 8),
 }
