@@ -122,5 +122,8 @@ def test_restarts_come_back_once_the_job_gets_past_the_step_at_which_it_kept_cra
         crash(world)
     world.evaluating = False
     world.run_for(60)
-    train(world, 24)
+    for _ in range(5):
+        train(world, 5)
+        world.evict(world.worker(0))
+        world.run_for(100)
     assert world.status.group.restarts == 0

@@ -22,8 +22,11 @@ ITERATION_TOLERANCE: Final = 1
 
 def refund_restarts(draft: PlanBuilder) -> None:
     """Lower the count of restarts by those that the job's training has earned."""
+    crashing_iteration = _crashing_iteration(draft)
+    if crashing_iteration is not None and _iterations_of_attempt(draft) > crashing_iteration:
+        update_group(draft, crashes=())
     group = draft.status.group
-    if not group.restarts or _will_crash_again(draft):
+    if not group.restarts or (crashing_iteration is not None and group.crashes):
         update_group(draft, refund_from=None)
         return
     standstill = standstill_of(draft)
@@ -47,14 +50,14 @@ def _iterations_of_attempt(draft: PlanBuilder) -> int:
     return 0 if group.awaits_start else max(0, draft.iteration - group.iteration)
 
 
-def _will_crash_again(draft: PlanBuilder) -> bool:
-    """Whether the last crashes came after the same number of iterations, which this attempt has not passed.
+def _crashing_iteration(draft: PlanBuilder) -> int | None:
+    """Return the iteration of an attempt by which it will crash, if the last crashes agree on one.
 
     If each hit only one worker, and another one each time, the cause is periodic but not in the script.
     """
     crashes = draft.status.group.crashes
     ranks = {crash.rank for crash in crashes} - {None}
     if len(crashes) < REPEATED_CRASHES or len(ranks) == REPEATED_CRASHES:
-        return False
-    counts = [crash.iterations for crash in crashes]
-    return max(*counts, _iterations_of_attempt(draft)) <= min(counts) + ITERATION_TOLERANCE
+        return None
+    latest = min(crash.iterations for crash in crashes) + ITERATION_TOLERANCE
+    return latest if all(crash.iterations <= latest for crash in crashes) else None
