@@ -50,6 +50,7 @@ nav:
           - advanced/install-options.md
           - advanced/watch-in-grafana.md
           - advanced/node-maintenance.md
+          - advanced/long-jobs.md
           - advanced/restore-a-job.md
           - advanced/suspected-nodes.md
           - advanced/queues.md

@@ -303,6 +303,52 @@ def test_under_a_full_quota_a_worker_leaves_the_node_on_which_it_crashes_with_on
     assert mentions(message(world, "PodsReplaced"), "worker 1", "running out", "exceeded quota: q", "n1")
 
 
+@pytest.mark.parametrize(
+    ("crashes", "minutes", "stays"), [(2, 8, False), (2, 10, True), (3, 100, False), (3, 370, True)]
+)
+def test_only_a_crash_loop_is_a_reason_to_delete_a_pod_first(crashes, minutes, stays):
+    world = training_job(nodes=4, backoffLimit=2 if minutes > 360 else crashes)
+    world.pod_quota = 3
+    for _ in range(crashes):
+        world.crash(1)
+        world.run_for(50)
+        world.now += minutes * 60
+    assert (world.node_of(1) == "n1") == stays
+
+
+@pytest.mark.parametrize(("nodes", "are_replaced"), [(3, False), (6, True)])
+def test_if_all_workers_keep_failing_to_start_they_move_only_where_there_is_room(nodes, are_replaced):
+    world = training_job(nodes=nodes)
+    world.evaluating = True
+    for _ in range(6):
+        for rank in range(3):
+            world.end_ranks(world.worker(rank), 1, format_rank_failure(RankFailure(rank, 1.0, "raised")))
+        world.run_for(200)
+    assert [name > 1 for name in world.pod_names()] == [are_replaced] * 3
+
+
+def test_no_pod_is_deleted_first_if_its_new_pod_was_never_requested():
+    world = training_job(nodes=4, backoffLimit=2)
+    world.crash(1)
+    world.run_for(50)
+    world.crash(1)
+    kill_operator(world)
+    world.now += 40
+    world.settle()
+    assert (world.pod_names(), "not scheduled in time" in message(world, "MoveCancelled")) == ([1] * 3, True)
+
+
+def test_the_one_extra_pod_of_a_queued_job_goes_to_the_worker_that_crashes():
+    world = training_job(nodes=4, program={"resumes": True})
+    world.quota = True
+    world.crash(2)
+    world.settle()
+    world.give_notice(world.worker(0))
+    world.crash(2)
+    world.run_for(50)
+    assert world.pod_names() == [1, 1, 3]
+
+
 def test_no_pod_is_deleted_first_if_the_namespace_is_above_its_quota():
     world = training_job(nodes=4, backoffLimit=2)
     world.pod_quota = 2
@@ -310,17 +356,6 @@ def test_no_pod_is_deleted_first_if_the_namespace_is_above_its_quota():
         world.crash(1)
         world.run_for(100)
     assert (world.pod_names(), world.running_attempts()) == ([1, 1, 1], [3, 3, 3])
-
-
-@pytest.mark.parametrize(("hours", "stays"), [(5.9, False), (6.1, True)])
-def test_only_a_crash_loop_is_a_reason_to_delete_a_pod_first(hours, stays):
-    world = training_job(nodes=4, backoffLimit=2)
-    world.pod_quota = 3
-    for _ in range(2):
-        world.crash(1)
-        world.run_for(100)
-        world.now += hours * 3600
-    assert (world.node_of(1) == "n1") == stays
 
 
 def test_all_pods_are_replaced_if_the_restarted_ranks_never_train():

@@ -9,7 +9,7 @@ from backupsync.control_api import JobOutcome
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
 from backupsync.lifecycle.kinds.ddp.in_place import unanswering_workers, waits_in_old_pod
-from backupsync.lifecycle.kinds.ddp.restart_refunds import REFUND_SECONDS, remember_crash
+from backupsync.lifecycle.kinds.ddp.restart_refunds import REFUND_SECONDS, REPEATED_CRASHES, remember_crash
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
 from backupsync.lifecycle.roles.ddp import hangs
 from backupsync.lifecycle.roles.ddp.supervisors import attempt_id, current_attempts, relaying_aggregator
@@ -25,7 +25,7 @@ from backupsync.lifecycle.roles.gpus import has_unusable_gpu, record_unusable_gp
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.lifecycle.roles.recovery.start_failures import describe_likely_cause
-from backupsync.lifecycle.state.backoff import FailureKind
+from backupsync.lifecycle.state.backoff import RESET_SECONDS, FailureKind
 from backupsync.lifecycle.state.descriptions import (
     SMALLER_SCRIPT_BATCH,
     describe_exit,
@@ -144,17 +144,21 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     are_blocked = first.kind == "crash" or first.hung or (replica is not None and replica.node_lost)
     if are_blocked:
         expect_no_save(draft)
+    crashed = []
     if first.kind == "crash":
-        is_alone = sum(not failure.consequence for failure in all_failures) <= 1
-        remember_crash(draft, first.worker.rank if first.worker is not None and is_alone else None)
+        causes = (first, *(failure for failure in all_failures if failure.rank and not failure.consequence))
+        crashed = sorted({failure.worker.rank for failure in causes if failure.worker is not None})
+        remember_crash(draft, crashed[0] if len(crashed) == 1 else None)
     failing_node = ""
     if first.kind == "crash" and replica is not None:
         failing_node = replica.node if _follows_crash_in_other_pod(draft, replica) else ""
         record_crash(draft, draft.status.members[replica.id.rank], replica)
     outcome = _outcome(draft, first, replica)
     if outcome is None:
-        _restart(draft, first, failing_node)
+        failing, must_leave = _failing_workers(draft, crashed, failing_node)
+        _restart(draft, first)
         update_group(draft, follows_hang=are_blocked)
+        move_during_restart(draft, failing, must_leave=must_leave)
     return outcome
 
 
@@ -167,14 +171,38 @@ def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
     return previous.rank != member.rank or previous.attempt < member.id.attempt
 
 
-def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
+def _failing_workers(
+    draft: PlanBuilder, crashed: list[int], failing_node: str
+) -> tuple[dict[int, str], bool]:
+    """Return why each worker that keeps failing should get a new pod, and whether staying would fail the job.
+
+    Call this before the restart. All workers leave `failing_node`, as each move costs a restart.
+    """
+    group = draft.status.group
+    had_trained = has_trained(draft)
+    left_afterwards = restarts_left(draft) - 1
+    if not had_trained and left_afterwards > FAILED_START_RESERVE:
+        return {}, False
+    if not had_trained and len(crashed) > 1:  # this may be an outage, for which no pod should be given up
+        return dict.fromkeys(crashed, "several workers keep failing before their first step"), False
+    nodes = {rank: worker.node for rank, worker in current_attempts(draft).items()}
+    cause = f"the last two crashes were in different pods on node {failing_node}"
+    failing = {rank: cause for rank, node in nodes.items() if failing_node and node == failing_node}
+    if (rank := group.failed_first) in crashed:
+        failing[rank] = f"worker {rank} has failed first twice in a row{on_node(nodes.get(rank, ''))}"
+    has_failed_thrice = sum(crash.rank in failing for crash in group.crashes) == REPEATED_CRASHES
+    loop_seconds = REFUND_SECONDS if has_failed_thrice else RESET_SECONDS
+    is_crash_loop = group.started_at is not None and draft.now < group.started_at + loop_seconds
+    is_out_of_restarts = left_afterwards <= (CRASH_RESERVE if had_trained else 0)
+    return failing, is_out_of_restarts and (is_crash_loop or not had_trained)
+
+
+def _restart(draft: PlanBuilder, failure: _Failure) -> None:
     """Restart in the pods that have survived."""
     group = draft.status.group
     attempts = current_attempts(draft)
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
     silent.update(failure.silent)
-    had_trained = has_trained(draft)
-    is_crash_loop = group.started_at is not None and draft.now < group.started_at + REFUND_SECONDS
     culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
     standstill = hangs.standstill_of(draft)
     stopped_at = group.exited_at or draft.now
@@ -193,13 +221,6 @@ def _restart(draft: PlanBuilder, failure: _Failure, failing_node: str) -> None:
     update_group(draft, abandoned=tuple(sorted(silent)))
     if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
         update_group(draft, failed_first=culprit)
-    left = restarts_left(draft)
-    if not had_trained and left > FAILED_START_RESERVE:
-        move_during_restart(draft)
-        return
-    failed_twice = culprit if culprit == group.failed_first else None
-    must_leave = is_crash_loop and left <= (CRASH_RESERVE if had_trained else 0)
-    move_during_restart(draft, failed_twice, failing_node, must_leave=must_leave)
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:

@@ -3,6 +3,8 @@
 The new pods themselves find that room. Workers whose image is too old for that use placeholders instead.
 """
 
+from collections.abc import Mapping
+
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.ddp import replacement as replacement_pods
@@ -13,11 +15,10 @@ from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
 from backupsync.lifecycle.roles.ddp.workers import restart_workers, restarts_left, update_group
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
-from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion, without_details
 from backupsync.lifecycle.types import Replacement
-from backupsync.moves import Cause, Move, Stage, TakeOver, Wait, Withdraw
+from backupsync.moves import Cause, Move, NewPod, Stage, TakeOver, Wait, Withdraw
 
 
 def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
@@ -86,46 +87,29 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
 
-def move_during_restart(
-    draft: PlanBuilder, failed_twice: int | None = None, failing_node: str = "", *, must_leave: bool = False
-) -> None:
-    """Use a restart in place to move a worker that fails repeatedly, and those whose nodes have a notice.
+def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_leave: bool) -> None:
+    """Use a restart in place to move the `failing` workers, and those whose nodes have a notice.
 
-    All workers leave `failing_node`, because moving them one by one would cost a restart for each. With
-    `must_leave`, staying would fail the job, so those that fail may give up their pods without a new one.
+    With `must_leave`, staying would fail the job, so the former may give up their pods without a new one.
     """
-    if not draft.status.group.awaits_start:
+    has_other_nodes = draft.observed.pods and not draft.observed.single_node
+    is_last_resort = must_leave and not restarts_left(draft)
+    if not draft.status.group.awaits_start or not (has_other_nodes or is_last_resort):
         return
-    causes = {}
-    failing = []
-    for pod in filter(None, (draft.replicas.get(member.id) for member in draft.status.members)):
-        rank = pod.id.rank
-        if rank == failed_twice:
-            causes[pod] = f"worker {rank} has failed first twice in a row{on_node(pod.node)}"
-        elif failing_node and pod.node == failing_node:
-            causes[pod] = f"the last two crashes were in different pods on node {pod.node}"
-        if pod in causes and must_leave:
-            failing.append(rank)
-        if pod.notice:
-            causes[pod] = notice_text(pod)
-    pods = list(causes)[:BEYOND_QUOTA] if draft.observed.quota else list(causes)
-    if not pods:
-        return
-    move = Replacement(
-        purpose="Restart",
-        cause=" and ".join(dict.fromkeys(causes[pod] for pod in pods)),
-        ranks=tuple(pod.id.rank for pod in pods),
-        must_leave=tuple(failing),
-        nodes=tuple(sorted({pod.node for pod in pods})),
-        avoid=with_crash_nodes((), draft.status),
-        since=draft.now,
-    )
-    if draft.observed.pods and not draft.observed.single_node:
+    pods = {m.rank: draft.replicas[m.id] for m in draft.status.members if m.id in draft.replicas}
+    causes = {rank: cause for rank, cause in failing.items() if rank in pods}
+    causes |= {rank: notice_text(pod) for rank, pod in pods.items() if pod.notice}
+    if ranks := tuple(causes)[: BEYOND_QUOTA if draft.observed.quota else None]:
+        move = Replacement(
+            purpose="Restart",
+            cause=" and ".join(dict.fromkeys(causes[rank] for rank in ranks)),
+            ranks=ranks,
+            must_leave=tuple(failing) if must_leave else (),
+            nodes=tuple(sorted({pods[rank].node for rank in ranks})) if has_other_nodes else (),
+            avoid=with_crash_nodes((), draft.status),
+            since=draft.now,
+        )
         replacement_pods.store(draft, replacement_pods.with_pods(draft, move))
-    elif failing and not restarts_left(draft):
-        for rank in failing:
-            _report_last_resort(draft, move, rank)
-        _give_up_pods(draft, failing)
 
 
 def settle_move_during_restart(draft: PlanBuilder) -> None:
@@ -138,39 +122,49 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
     decisions = [follow(draft, Move(Cause.RESTART, [pod], move.since)) for pod in pods.values()]
     if any(isinstance(decision, Wait) for decision in decisions):
         return
-    # The backend creates no pod after one that was refused.
-    refusal = next((pod.detail for pod in pods.values() if pod.stage is Stage.REFUSED), "")
-    helps_to_delete = fits_after_deletion(refusal) if refusal else not restarts_left(draft)
+    refused = next((pod for pod in pods.values() if pod.stage is Stage.REFUSED), None)
     leaving = []
     for rank, pod in pods.items():
+        # The backend requests no pod after one that was refused.
+        blocked = refused if refused is not None and pod.stage is Stage.REQUESTED else pod
+        obstacle = _describe_obstacle(blocked)
         if pod.stage is Stage.READY:
             leaving.append(rank)
-            message = f"worker {rank} gets a new pod on another node, because {move.cause}"
+            what = "pod" if draft.observed.pods else "process"
+            where = " on another node" if move.nodes else ""
+            message = f"worker {rank} gets a new {what}{where}, because {move.cause}"
             draft.emit_event("Normal", reasons.PODS_REPLACED, message)
-        elif rank in move.must_leave and helps_to_delete:
+        elif rank in move.must_leave and _would_fit_after_deletion(draft, blocked):
             leaving.append(rank)
-            _report_last_resort(draft, move, rank, f", and {_describe_obstacle(refusal)}")
-        else:
             message = (
-                f"worker {rank} keeps its pod, because {_describe_obstacle(refusal)}, although {move.cause}"
+                f"worker {rank}'s pod is deleted before it gets a new one, because the job's restarts are "
+                f"running out, and {obstacle}; {move.cause}"
             )
+            draft.emit_event("Warning", reasons.PODS_REPLACED, message)
+        else:
+            message = f"worker {rank} keeps its pod, because {obstacle}, although {move.cause}"
             draft.emit_event("Normal", reasons.MOVE_CANCELLED, message)
-    _give_up_pods(draft, leaving)
-
-
-def _describe_obstacle(refusal: str) -> str:
-    if EXCEEDED_QUOTA in refusal:
-        return f"there is no quota for one more worker ({without_details(refusal)})"
-    return f"one more pod was rejected ({refusal})" if refusal else "no other node has room"
-
-
-def _report_last_resort(draft: PlanBuilder, move: Replacement, rank: int, obstacle: str = "") -> None:
-    what = "pod is deleted before it gets a new one" if draft.observed.pods else "process is replaced"
-    message = f"worker {rank}'s {what}, because the job's restarts are running out{obstacle}; {move.cause}"
-    draft.emit_event("Warning", reasons.PODS_REPLACED, message)
-
-
-def _give_up_pods(draft: PlanBuilder, ranks: list[int]) -> None:
-    assign_pods(draft, draft.history(0).attempts, leaving=ranks)
-    if draft.status.group.failed_first in ranks:
+    assign_pods(draft, draft.history(0).attempts, leaving=leaving)
+    if draft.status.group.failed_first in leaving:
         update_group(draft, failed_first=None)
+
+
+def _would_fit_after_deletion(draft: PlanBuilder, pod: NewPod) -> bool:
+    """Without room elsewhere, it only gets the same node again, which is worth just the last restart."""
+    if pod.stage is Stage.REFUSED:
+        return fits_after_deletion(pod.detail)
+    return pod.stage is Stage.UNSCHEDULED and not restarts_left(draft)
+
+
+def _describe_obstacle(pod: NewPod) -> str:
+    match pod.stage:
+        case Stage.REFUSED if EXCEEDED_QUOTA in pod.detail:
+            return f"there is no quota for one more worker ({without_details(pod.detail)})"
+        case Stage.REFUSED:
+            return f"its new pod was rejected ({pod.detail})"
+        case Stage.BROKEN:
+            return f"its new pod {pod.detail}"
+        case Stage.UNSCHEDULED:
+            return "no other node has room"
+        case _:
+            return "its new pod was not scheduled in time"
