@@ -95,12 +95,13 @@ def test_on_a_full_cluster_neither_a_crash_nor_a_straggler_gives_a_gpu_away(
     assert not any(pod["spec"].get("nodeName") for pod in rival.pods("worker"))
 
 
-@pytest.mark.allow_warnings(*SLOW_WORKER, "SurgeCancelled", "Forbidden")
+@pytest.mark.allow_warnings(*SLOW_WORKER, "SurgeCancelled", "Forbidden", "WorkersRestarted")
 def test_under_a_full_quota_a_job_keeps_its_slow_pod_until_one_more_fits(
     ns: Namespace, gpu_workers: dict[str, Any]
 ) -> None:
     ns.set_quota({f"requests.{GPU}": "3"})
-    job = training_job(ns, "rationed", worker=gpu_workers, stragglers=REPLACES_QUICKLY, **LOOP)
+    rule = REPLACES_QUICKLY | {"budget": {"perRank": 100, "perJob": 100}}  # each try counts under this rule
+    job = training_job(ns, "rationed", worker=gpu_workers, stragglers=rule, **LOOP)
     pods = uids(job.pods("worker"))
 
     slow_down(job, 0)
