@@ -338,6 +338,16 @@ def test_a_queued_ddp_job_moves_one_slow_worker_at_a_time():
     assert (len(job.events("WorkersRestarted")), job.events("StragglerStillSlow")) == (2, [])
 
 
+@pytest.mark.parametrize(("limit", "restarts"), [(2, 0), (3, 2)])
+def test_a_queued_ddp_job_does_not_spend_its_last_restart_on_moving_several_workers(limit, restarts):
+    job = DdpJob(6, 0, program={"resumes": True}, backoffLimit=limit).start(nodes=8, rule="BreakEven")
+    job.quota = True
+    job.machines["node1"].slowdown = 2
+    job.machines["node2"].slowdown = 2
+    job.advance(3600)
+    assert job.status.group.restarts == restarts
+
+
 def test_a_ddp_job_does_not_fail_if_an_earlier_version_has_given_its_slow_pod_away():
     world = run_ddp(SupervisedWorld(pendingDeadlineSeconds=100).up(), 20)
     draft = PlanBuilder(world.job, world.observe(), world.status, world.now, job_kind(world.job.spec))

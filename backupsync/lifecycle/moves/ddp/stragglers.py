@@ -24,12 +24,14 @@ from backupsync.lifecycle.roles.ddp.supervisors import reports
 from backupsync.lifecycle.roles.ddp.workers import (
     replacement_counts,
     restart_workers,
+    restarts_left,
     update_group,
     why_no_restart,
 )
 from backupsync.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA, fits_after_deletion
+from backupsync.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.lifecycle.types import Replacement
 from backupsync.moves import NewPod, TakeOver, Withdraw
 from backupsync.runtime.exit_codes import Exit
@@ -73,6 +75,12 @@ def _why_not_now(draft: PlanBuilder) -> str:
         return "some workers have already exited"
     if why := why_no_restart(draft, counts=replacement_counts(draft)):
         return why
+    # In a queue, each of them costs a restart, and the job gains nothing before the last one has moved.
+    slow_workers = (
+        len(straggler_ranks(draft.status)) if draft.observed.quota and replacement_counts(draft) else 0
+    )
+    if slow_workers > 1 and slow_workers >= restarts_left(draft):
+        return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
     if reasons.PROGRAM_EDITED in draft.status.remarked:
         return "they would then run the edited script, which may not work"
     if reasons.GRACE_PERIOD_TOO_SHORT in draft.status.remarked and not replacement_pods.is_supervised(draft):
