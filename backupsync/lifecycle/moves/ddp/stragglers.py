@@ -159,7 +159,8 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
     decision = follow(draft, move._replace(obstacle=obstacle))
     if isinstance(decision, Withdraw):
         waits_for = _describe_wait(draft, decision.pod)
-        cancel_replacement(draft, decision.why, has_failed=decision.uses_budget, waits_for=waits_for)
+        why = "a ResourceQuota refuses its new pod" if EXCEEDED_QUOTA in decision.why else decision.why
+        cancel_replacement(draft, why, has_failed=decision.uses_budget, waits_for=waits_for)
     elif isinstance(decision, TakeOver):
         stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
         update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
