@@ -6,7 +6,7 @@ stored, is left to the modules in `lifecycle/moves` and to `stragglers/surges.py
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple
 
@@ -102,47 +102,21 @@ class Move(NamedTuple):
 
 
 class Timing(NamedTuple):
-    """What a job's time limits are derived from."""
+    """What a job's usual time limits are derived from."""
 
     pending_seconds: float
     start_seconds: float
     """How long its workers took to start; 0 if that is unknown."""
 
     @property
+    def starting_seconds(self) -> float:
+        """The time for a pod to find a node, pull its image and run its init containers."""
+        return max(PULL_SECONDS, self.pending_seconds + RUNNING_FACTOR * self.start_seconds)
+
+    @property
     def loading_seconds(self) -> float:
         """The time for a running pod to load the program."""
         return RUNNING_FACTOR * max(self.pending_seconds, self.start_seconds)
-
-
-class Limits(NamedTuple):
-    """The seconds after the beginning of a try by which a pod must have left a stage."""
-
-    without_room: float
-    requested: float
-    starting: float
-    loading: float
-
-
-def _usual_limits(timing: Timing) -> Limits:
-    pending = timing.pending_seconds
-    starting = max(PULL_SECONDS, pending + RUNNING_FACTOR * timing.start_seconds)
-    return Limits(pending, pending, starting, timing.loading_seconds)
-
-
-def _threshold_limits(timing: Timing) -> Limits:
-    return _usual_limits(timing)._replace(starting=timing.pending_seconds)
-
-
-def _optional_limits(timing: Timing) -> Limits:
-    return _usual_limits(timing)._replace(without_room=ROOM_SECONDS)
-
-
-def _restart_limits(_: Timing) -> Limits:
-    return Limits(0.0, SCHEDULING_SECONDS, math.inf, math.inf)
-
-
-def _no_limits(_: Timing) -> Limits:
-    return Limits(math.inf, math.inf, math.inf, math.inf)
 
 
 class Backoff(NamedTuple):
@@ -169,22 +143,29 @@ RESTART_BACKOFF: Final = Backoff(0.5, 60.0, immediate_retries=1)
 class Policy(NamedTuple):
     """How the moves with one cause are treated."""
 
-    limits: Callable[[Timing], Limits]
     backoff: Backoff = Backoff(0.0)
     """Without one, the cause itself decides whether there is another try."""
     yields: bool = True
     """Whether the new pod is withdrawn in favour of a pod that training needs."""
     uses_budget: Literal["never", "if scheduled", "always"] = "never"
     """When a try counts against `stragglers.budget`. One that found no room has cost the job nothing."""
+    without_room_seconds: float | None = None
+    """How long a pod may be refused or unscheduled, if not for `pending_seconds`."""
+    requested_seconds: float | None = None
+    """How long it may wait for the first answer, if not for `pending_seconds`."""
+    extends_start: bool = True
+    """Whether a pod with a node has more than `pending_seconds` to start."""
 
 
 POLICIES: Final = {
-    Cause.TERMINATING: Policy(_no_limits, RESTART_BACKOFF, yields=False),
-    Cause.NOTICE: Policy(_usual_limits, Backoff(NOTICE_RETRY_SECONDS)),
-    Cause.RESTART: Policy(_restart_limits, yields=False),
-    Cause.SLOW: Policy(_usual_limits, Backoff(RETRY_SECONDS), uses_budget="if scheduled"),
-    Cause.SLOW_BY_THRESHOLD: Policy(_threshold_limits, yields=False, uses_budget="always"),
-    Cause.FOLLOWS_WORKER: Policy(_optional_limits),
+    Cause.TERMINATING: Policy(
+        RESTART_BACKOFF, yields=False, without_room_seconds=math.inf, requested_seconds=math.inf
+    ),
+    Cause.NOTICE: Policy(Backoff(NOTICE_RETRY_SECONDS)),
+    Cause.RESTART: Policy(yields=False, without_room_seconds=0.0, requested_seconds=SCHEDULING_SECONDS),
+    Cause.SLOW: Policy(Backoff(RETRY_SECONDS), uses_budget="if scheduled"),
+    Cause.SLOW_BY_THRESHOLD: Policy(yields=False, uses_budget="always", extends_start=False),
+    Cause.FOLLOWS_WORKER: Policy(without_room_seconds=ROOM_SECONDS),
 }
 
 
@@ -224,26 +205,23 @@ def advance(move: Move, timing: Timing, now: float) -> Wait | TakeOver | Withdra
     unready = [pod for pod in move.pods if pod.stage is not Stage.READY]
     if not unready and move.can_take_over:
         return TakeOver()
-    limits = policy.limits(timing)
-    first_due = min(unready or move.pods, key=lambda pod: _deadline(pod, move.since, limits))
-    deadline = _deadline(first_due, move.since, limits)
+    first_due = min(unready or move.pods, key=lambda pod: _deadline(pod, move.since, policy, timing))
+    deadline = _deadline(first_due, move.since, policy, timing)
     if now < deadline:
         return Wait(deadline)
     return _withdraw(policy, _describe_timeout(move.cause, first_due, now - move.since), first_due)
 
 
-def _deadline(pod: NewPod, since: float, limits: Limits) -> float:
-    match pod.stage:
-        case Stage.REQUESTED:
-            return since + limits.requested
-        case Stage.REFUSED | Stage.UNSCHEDULED:
-            return since + limits.without_room
-        case Stage.STARTING:
-            return since + limits.starting
-        case _ if pod.running_since is not None:
-            return pod.running_since + limits.loading
-        case _:
-            return since + max(limits.starting, limits.loading)
+def _deadline(pod: NewPod, since: float, policy: Policy, timing: Timing) -> float:
+    if pod.stage.has_no_node:
+        limit = policy.requested_seconds if pod.stage is Stage.REQUESTED else policy.without_room_seconds
+        return since + (timing.pending_seconds if limit is None else limit)
+    starting_seconds = timing.starting_seconds if policy.extends_start else timing.pending_seconds
+    if pod.stage is Stage.STARTING:
+        return since + starting_seconds
+    if pod.running_since is not None:
+        return pod.running_since + timing.loading_seconds
+    return since + max(starting_seconds, timing.loading_seconds)
 
 
 def _describe_timeout(cause: Cause, pod: NewPod, seconds: float) -> str:

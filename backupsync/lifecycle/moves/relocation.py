@@ -56,10 +56,9 @@ def reserve_room(draft: PlanBuilder, role: Role, request: MoveRequest | None, *,
 
 
 def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
-    """Give up the placeholders of replicas that keep running, and try again after a backoff."""
+    """Give up the placeholders of replicas that keep running. `reserve_room` tries again after a backoff."""
     report_cancellation(draft, relocation.role, why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholders=()), "Backoff")
-    backs_off(draft, Cause.NOTICE, relocation.tries, draft.now)
 
 
 def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
@@ -142,6 +141,7 @@ def _await_placeholders(
         _enter_stage(draft, relocation, "Stopping")
     elif isinstance(decision, Withdraw):
         cancel_relocation(draft, relocation, decision.why)
+        backs_off(draft, request.policy, relocation.tries, draft.now)
     else:
         has_room = all(pod.stage is Stage.READY for pod in pods)
         awaited = "training can be interrupted safely" if has_room else "a placeholder pod has found room"

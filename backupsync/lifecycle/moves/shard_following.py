@@ -47,30 +47,21 @@ def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) ->
         return
     if candidate.joined or draft.is_running(candidate.id):  # it may hold state already
         return
-    if why := _obstacle(draft, shard, candidate, leaving=leaving):
+    pod = observe_pod(draft, candidate.id, "its new pod")
+    obstacle = ""
+    if pod.stage.has_no_node and leaving:
+        obstacle = "it has to leave its own node and cannot wait for that one"
+    elif pod.stage.has_no_node and candidate.target not in workers_per_node(draft):
+        obstacle = "the worker has left that node"
+    elif draft.aggregator is None:  # only the aggregator knows whether it has taken over
+        return
+    blocked = "" if leaving else describe_blocked_pod(draft)
+    decision = follow(draft, Move(Cause.FOLLOWS_WORKER, [pod], shard.moved_at or 0.0, obstacle, blocked))
+    if isinstance(decision, Withdraw):
         draft.remove_shard(candidate)
         draft.set_shard(structs.replace(shard, moved_at=None))  # a necessary move needs no backoff
-        message = f"{name_of(shard.id)} does not move to node {candidate.target}, because {why}"
+        message = f"{name_of(shard.id)} does not move to node {candidate.target}, because {decision.why}"
         draft.emit_event("Normal", reasons.SHARD_MOVE_CANCELLED, message)
-
-
-def _obstacle(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, *, leaving: bool) -> str:
-    pod = draft.replicas.get(candidate.id)
-    if pod is None or not pod.node:
-        if leaving:
-            return "it has to leave its own node and cannot wait for that one"
-        if candidate.target not in workers_per_node(draft):
-            return "the worker has left that node"
-    if draft.aggregator is None:  # only the aggregator knows whether it has taken over
-        return ""
-    move = Move(
-        Cause.FOLLOWS_WORKER,
-        [observe_pod(draft, candidate.id, "its new pod")],
-        shard.moved_at or 0.0,
-        yields_to="" if leaving else describe_blocked_pod(draft),
-    )
-    decision = follow(draft, move)
-    return decision.why if isinstance(decision, Withdraw) else ""
 
 
 def _is_settled(draft: PlanBuilder) -> bool:

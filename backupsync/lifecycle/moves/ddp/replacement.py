@@ -1,7 +1,5 @@
 """The new pods of a DDP job's `Replacement`, which wait beside the old ones until a restart adopts them."""
 
-from collections.abc import Collection
-
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import observe_pod
 from backupsync.lifecycle.roles.ddp import hangs
@@ -53,11 +51,6 @@ def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
         )
         pods.append(existing.get(rank, new))
     return structs.replace(replacement, pods=tuple(pods))
-
-
-def without_pods(replacement: Replacement, ranks: Collection[int]) -> Replacement:
-    """Withdraw the pods of these ranks."""
-    return structs.replace(replacement, pods=tuple(pod for pod in replacement.pods if pod.rank not in ranks))
 
 
 def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:

@@ -208,7 +208,8 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
     if staying.issuperset(pod.rank for pod in replacement.pods) or _stays_as_slow(draft, staying):
         return replacement
     ranks = tuple(rank for rank in replacement.ranks if rank not in staying)
-    return replacement_pods.without_pods(structs.replace(replacement, ranks=ranks), staying)
+    pods = tuple(pod for pod in replacement.pods if pod.rank not in staying)
+    return structs.replace(replacement, ranks=ranks, pods=pods)
 
 
 def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
