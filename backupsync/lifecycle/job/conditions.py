@@ -217,8 +217,9 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     if silent or not briefly_silent(draft):
         alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
         started = f"all {total} workers have started"
-        if cause and agg is not None:
-            started += f" again, but have not completed an iteration yet; cause: {cause}"
+        if cause:
+            progress = "" if agg is None else ", but have not completed an iteration yet"
+            started += f" again{progress}; cause: {cause}"
         message = "; ".join(filter(None, (started, alone, pending_text)))
         draft.condition("Ready", "True", reasons.TRAINING, message)
 
