@@ -140,6 +140,8 @@ def test_under_a_full_quota_a_worker_leaves_the_node_on_which_it_crashes(
 ) -> None:
     good, bad, *_ = map(name_of, ns.api.list("node"))
     ns.set_quota({f"requests.{GPU}": "3"})
+    # A spread in the template could outweigh the new pod's preference for other nodes.
+    gpu_workers["template"]["spec"]["topologySpreadConstraints"] = None
     job = training_job(ns, "unlucky", worker=gpu_workers, runPolicy={"backoffLimit": 4}, **LOOP)
     set_gpus(ns, good, 3)
 
