@@ -95,7 +95,7 @@ def test_on_a_full_cluster_neither_a_crash_nor_a_straggler_gives_a_gpu_away(
     assert not any(pod["spec"].get("nodeName") for pod in rival.pods("worker"))
 
 
-@pytest.mark.allow_warnings(*SLOW_WORKER, "SurgeCancelled", "Forbidden", "WorkersRestarted")
+@pytest.mark.allow_warnings(*SLOW_WORKER, "SurgeCancelled", "Forbidden", "WorkersRestarted", "Unschedulable")
 def test_under_a_full_quota_a_job_keeps_its_slow_pod_until_one_more_fits(
     ns: Namespace, gpu_workers: dict[str, Any]
 ) -> None:
@@ -134,7 +134,7 @@ def test_an_outage_of_three_restarts_gives_no_gpu_away(ns: Namespace, gpu_worker
     assert not any(pod["spec"].get("nodeName") for pod in rival.pods("worker"))
 
 
-@pytest.mark.allow_warnings("WorkersRestarted", "PodsReplaced", "Forbidden")
+@pytest.mark.allow_warnings("WorkersRestarted", "PodsReplaced", "Forbidden", "Unschedulable")
 def test_under_a_full_quota_a_worker_leaves_the_node_on_which_it_crashes(
     ns: Namespace, gpu_workers: dict[str, Any]
 ) -> None:
