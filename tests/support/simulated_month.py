@@ -309,7 +309,7 @@ def main():
             )
         print(
             f"{kind}: trains {statistics.mean(shares):.1%} of the month, at least {min(shares):.1%}; "
-            f"Enforce over Observe {statistics.mean(ratios):.3f}, at most {max(ratios):.3f}"
+            f"Enforce over Observe {statistics.mean(ratios):.3f}, at most {max(ratios):.4f}"
         )
 
 
