@@ -103,10 +103,11 @@ class LifecycleMachine(RuleBasedStateMachine):
     def check_moves(self, before, status):
         """A migration refers to a worker and its surge replica, and exceeds a quota by at most one."""
         members = {(m.rank, m.attempt): m.candidate for m in status.members}
+        earlier = {(move.rank, move.successor) for move in before.moves}
         for move in status.moves:
             assert members[move.rank, move.attempt] is False
             assert not move.successor or members[move.rank, move.successor]
-            if self.world.quota and move.successor and move not in before.moves:
+            if self.world.quota and move.successor and (move.rank, move.successor) not in earlier:
                 assert len(members) <= self.world.job.spec.aggregation.total + 1
 
     @precondition(lambda self: self.pods and self.world.alive())
