@@ -1,6 +1,7 @@
 """Settings for all tests: Hypothesis profiles, no deadlines, and the folders whose extras are missing."""
 
 import gc
+import logging
 import random
 import sys
 from collections.abc import Generator
@@ -35,11 +36,27 @@ MISSING = [folder for folder, module in EXTRAS.items() if find_spec(module) is N
 collect_ignore = MISSING
 
 
+class LogsOnlyDuringTests:
+    """pytest captures nothing between the phases of a test, when a fixture's threads may still be logging."""
+
+    @pytest.hookimpl(wrapper=True, trylast=True)
+    def pytest_runtest_call(self) -> Generator[None, None, None]:
+        logging.disable(logging.NOTSET)
+        try:
+            return (yield)
+        finally:
+            logging.disable(logging.CRITICAL)
+
+    pytest_runtest_setup = pytest_runtest_call
+    pytest_runtest_teardown = pytest_runtest_call
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Ignore the warnings that only some rows of the version matrix get."""
     config.addinivalue_line("filterwarnings", "ignore:Guards may run slower on Python 3.13.0")
     # Old versions of Hypothesis cannot see the references that `gc.freeze()` hides.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
+    config.pluginmanager.register(LogsOnlyDuringTests())
 
 
 @pytest.hookimpl(wrapper=True)
