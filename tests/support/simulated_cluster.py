@@ -16,11 +16,10 @@ from slow_workers import SlowWorkers
 
 from backupsync import reasons
 from backupsync.control_api import TERMINATED
-from backupsync.lifecycle.types import Rejection, Start
+from backupsync.lifecycle.types import Rejection, ReplicaId, Start
+from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers import Samples
 from backupsync.waiting.slow_workers import SlowWorker
-from backupsync.lifecycle.types import ReplicaId
-from backupsync.runtime.exit_codes import Exit
 
 CORDON = "node.kubernetes.io/unschedulable"
 STEP_SECONDS = 2.0
