@@ -308,7 +308,7 @@ class GroupCrash(Struct, frozen=True, kw_only=True):
 
     iterations: int
     """The iterations that the attempt had completed."""
-    rank: int | None
+    rank: int | None = None
     """The worker that has failed; None if several have, or if it is unknown."""
 
 

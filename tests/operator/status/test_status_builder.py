@@ -39,6 +39,7 @@ from backupsync.lifecycle.types import (
     WorkerGroup,
 )
 from backupsync.lifecycle.types.quota_order import QuotaWait
+from backupsync.lifecycle.types.status import GroupCrash
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.reasons import Remark
 from backupsync.status_fields import Hang, Progress
@@ -348,6 +349,12 @@ def test_the_nodes_that_all_new_workers_avoid_are_stored_once():
     memory = JobStatus(members=tuple(members))
     built = status(memory)
     assert (json.dumps(built).count(nodes[0]), memory_of(built)) == (2, memory)
+
+
+def test_a_crash_of_several_workers_is_stored_without_a_null():
+    memory = JobStatus(group=WorkerGroup(crashes=(GroupCrash(iterations=0, rank=None),)))
+    built = status(memory)
+    assert (built["memory"]["group"], memory_of(built)) == ({"crashes": [{"iterations": 0}]}, memory)
 
 
 def test_times_are_rfc_3339_and_the_generation_is_reported():
