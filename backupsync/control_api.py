@@ -281,6 +281,9 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """The trace's size limit in bytes, which is fixed at launch; None before version 5."""
     required: int = 0
     backups: int = 0
+    fewest_workers: int = 0
+    """While `belowQuorum.policy: Redistribute` applies, the live workers that are enough to train. It is 0
+    during the wait for N workers before the first start, and if the workers cannot redistribute."""
     iterations_total: int | None = None
     """Total number of updates, exact or estimated."""
     examples_total: int | None = None

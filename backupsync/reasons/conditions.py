@@ -142,7 +142,7 @@ BELOW_QUORUM = groups.READY.declare(
     "have been live for `belowQuorum.deadlineSeconds`, or at once with `belowQuorum.policy: Fail`.",
     remedy="Find the missing workers in `status.ranks` and the events; the message names pods that could "
     "not start. Workers are replaced automatically unless they cannot be scheduled. With "
-    "`belowQuorum.policy: Shrink`, training would continue with fewer.",
+    "`belowQuorum.policy: Redistribute`, training would continue with fewer.",
     also=[groups.FAILED],
 )
 CRASH_LOOP = groups.READY.declare(
@@ -150,6 +150,13 @@ CRASH_LOOP = groups.READY.declare(
     "Fewer than N workers are live or have joined, because workers keep crashing. The message says which "
     "ones, and how many crashes are allowed before the job fails. The backoff grows with each restart.",
     remedy="`backupsync logs NAME --rank R` usually shows your program's traceback.",
+)
+REDISTRIBUTED = groups.READY.declare(
+    "Redistributed",
+    "Fewer than N workers are live, and they compute all N mini-batches of each update, as "
+    "`belowQuorum.policy: Redistribute` allows. The job trains the same model, but more slowly. The message "
+    "says how many workers are missing, and what that costs.",
+    remedy="If the workers do not return, see [BelowQuorum](#belowquorum).",
 )
 SHRUNK = groups.READY.declare(
     "Shrunk",

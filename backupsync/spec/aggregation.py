@@ -33,6 +33,7 @@ class BelowQuorum(StrEnum):
 
     WAIT = "Wait"
     SHRINK = "Shrink"
+    REDISTRIBUTE = "Redistribute"
     FAIL = "Fail"
 
 
@@ -137,12 +138,14 @@ class QuorumSpec(SpecModel):
     """What the job does while fewer than N workers are live."""
 
     policy: BelowQuorum = BelowQuorum.WAIT
-    """Wait waits for replacements, Shrink continues with the live workers, and Fail fails the job at once."""
+    """Wait waits for replacements. Redistribute divides the N mini-batches of each update among the live
+    workers. Shrink continues with one mini-batch per live worker. Fail fails the job at once."""
     deadline_seconds: float = Field(default=600.0, gt=0)
     """With Wait, the job fails after this many seconds with fewer than N workers, also before training
-    starts. With Shrink, it shrinks after this long, and fails after this long with fewer than `minimum`."""
+    starts. With Redistribute, training starts with fewer after this long, and with Shrink, it shrinks after
+    this long. With either, the job fails after this long with fewer than `minimum`."""
     minimum: int = Field(default=1, ge=1)
-    """With Shrink, the smallest number of workers with which training continues."""
+    """With Redistribute or Shrink, the smallest number of workers with which training continues."""
 
 
 class AggregationSpec(SpecModel):
@@ -232,6 +235,11 @@ class AggregationSpec(SpecModel):
     def keeps_state(self) -> bool:
         """Whether a worker's result depends on its earlier tickets."""
         return self.steps > 1 and self.local_state != "Reset"
+
+    @property
+    def redistributes(self) -> bool:
+        """Whether fewer than N live workers compute all N mini-batches of an update."""
+        return self.below_quorum.policy is BelowQuorum.REDISTRIBUTE
 
     @property
     def chooses(self) -> bool:

@@ -180,6 +180,7 @@ SHARDS_OR_AUTO: Final = Feature("aggregation.shards", On.UNLESS_EQUAL, 1)
 MIRRORS: Final = Feature("aggregation.mirrorShards", On.IF_TRUE)
 ADAPTIVE_WAIT: Final = Feature("aggregation.adaptiveWait", On.IF_TRUE)
 OVERLAP_FORWARD: Final = Feature("aggregation.overlapForward", On.IF_TRUE)
+REDISTRIBUTE: Final = Feature("aggregation.belowQuorum.policy", On.IF_EQUAL, "Redistribute")
 SKIP_POLICY: Final = Feature("aggregation.skipPolicy", On.IF_SET)
 COMPRESSION: Final = Feature("aggregation.wire.compression", On.UNLESS_EQUAL, "None")
 OTHER_DTYPE: Final = Feature("aggregation.wire.dtype", On.UNLESS_EQUAL, "float32")
@@ -321,6 +322,12 @@ RULES: Final = (
         excludes=WITHOUT_MEAN_GRADIENT,
         message="aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async or "
         "localSteps: remove overlapForward, or whichever of these the job sets",
+    ),
+    Rule(
+        REDISTRIBUTE,
+        excludes=WITHOUT_MEAN_GRADIENT,
+        message="aggregation.belowQuorum.policy cannot be Redistribute with program.chief, program.ddp, mode "
+        "Async or localSteps: remove belowQuorum.policy, or whichever of these the job sets",
     ),
     Rule(
         MIN_BATCH_SIZE,

@@ -726,6 +726,13 @@ spec:
                 aggregation.overlapForward cannot be true with program.chief, program.ddp, mode Async
                 or localSteps: remove overlapForward, or whichever of these the job sets
             - rule: >-
+                self.aggregation.belowQuorum.policy != 'Redistribute' || !((has(self.program.chief) &&
+                self.program.chief) || (has(self.program.ddp) && self.program.ddp) || self.aggregation.mode
+                == 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
+              message: >-
+                aggregation.belowQuorum.policy cannot be Redistribute with program.chief, program.ddp,
+                mode Async or localSteps: remove belowQuorum.policy, or whichever of these the job sets
+            - rule: >-
                 !has(self.training) || !has(self.training.minBatchSize) || !(self.aggregation.mode ==
                 'Async' || (has(self.aggregation.localSteps) && self.aggregation.localSteps > 1))
               message: >-
@@ -1542,26 +1549,30 @@ spec:
                     properties:
                       policy:
                         description: >-
-                          Wait waits for replacements, Shrink continues with the live workers, and Fail
-                          fails the job at once.
+                          Wait waits for replacements. Redistribute divides the N mini-batches of each
+                          update among the live workers. Shrink continues with one mini-batch per live
+                          worker. Fail fails the job at once.
                         type: string
                         enum:
                         - Wait
                         - Shrink
+                        - Redistribute
                         - Fail
                         default: Wait
                       deadlineSeconds:
                         description: >-
                           With Wait, the job fails after this many seconds with fewer than N workers,
-                          also before training starts. With Shrink, it shrinks after this long, and fails
-                          after this long with fewer than `minimum`.
+                          also before training starts. With Redistribute, training starts with fewer after
+                          this long, and with Shrink, it shrinks after this long. With either, the job
+                          fails after this long with fewer than `minimum`.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
                         default: 600.0
                       minimum:
                         description: >-
-                          With Shrink, the smallest number of workers with which training continues.
+                          With Redistribute or Shrink, the smallest number of workers with which training
+                          continues.
                         type: integer
                         minimum: 1
                         format: int64
