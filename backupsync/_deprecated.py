@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from backupsync.control_api import MemberStatus
 from backupsync.kube import template_validation
 from backupsync.kube.template_validation import container_of, template_of
+from backupsync.lifecycle.types import MemberIntent, ReplicaId
 from backupsync.moves import cooldown_after
 from backupsync.report.builder import WorkersByIteration
 from backupsync.report.trace_history import History
@@ -51,3 +52,8 @@ def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now:
     """Return the Unix time at which the cooldown of `rank` ends; 0 if it has no recent remediation."""
     times = [past.at for past in recent_remediations(spec, history, now) if rank in past.attempts]
     return max(times) + cooldown_after(spec.cooldown, len(times)) if times else 0.0
+
+
+def id_of(intent: MemberIntent) -> ReplicaId:
+    """Return a worker's replica ID."""
+    return intent.id

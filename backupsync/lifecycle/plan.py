@@ -27,7 +27,6 @@ from backupsync.lifecycle.kinds.job_kinds import job_kind
 from backupsync.lifecycle.moves.relocation import release_placeholders
 from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.roles.server_memory import check_server_memory
 from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
 from backupsync.lifecycle.state.clock_skew import correct_clock_skew
@@ -145,11 +144,11 @@ def _record_seen_replicas(draft: PlanBuilder) -> None:
     members = tuple(
         structs.replace(
             member,
-            seen=member.seen or id_of(member) in seen,
-            joined=member.joined or id_of(member) in joined,
-            joined_start=max(member.joined_start, joined.get(id_of(member), 0)),
+            seen=member.seen or member.id in seen,
+            joined=member.joined or member.id in joined,
+            joined_start=max(member.joined_start, joined.get(member.id, 0)),
             # Only a new pod needs these names, and with a thousand workers they would fill the status.
-            avoid=() if id_of(member) in joined else member.avoid,
+            avoid=() if member.id in joined else member.avoid,
         )
         for member in draft.status.members
     )

@@ -11,7 +11,7 @@ from backupsync.control_api import SHARD_LOST, AggregatorStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
 from backupsync.lifecycle.roles.chief import allocate_chief
-from backupsync.lifecycle.roles.membership import id_of, waits_for_backoff
+from backupsync.lifecycle.roles.membership import waits_for_backoff
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobKey, Role, Start
 
@@ -53,7 +53,7 @@ def start_assigned_replicas(draft: PlanBuilder) -> None:
     if not membership_is_frozen(draft):
         return
     shards = [shard.id for shard in draft.current_shards if not shard.seen]
-    workers = [id_of(member) for member in draft.status.members if not (member.seen or member.candidate)]
+    workers = [member.id for member in draft.status.members if not (member.seen or member.candidate)]
     for replica in (*shards, *workers):
         if not waits_for_backoff(draft, replica):
             draft.add_action(Start(replica, "it was assigned before the aggregator refused the operator"))
@@ -144,7 +144,7 @@ def _why_ddp_may_not_resume(draft: PlanBuilder) -> str:
     if draft.status.group.succeeded or draft.status.group.finished:
         return _FINISHING
     pending = {replica.id for replica in draft.observed.replicas if replica.phase == "Pending"}
-    if all(not member.seen or id_of(member) in pending for member in draft.status.members):
+    if all(not member.seen or member.id in pending for member in draft.status.members):
         return ""
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"

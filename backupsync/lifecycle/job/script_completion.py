@@ -13,7 +13,6 @@ from backupsync.lifecycle.job.completion import check_deadline
 from backupsync.lifecycle.job.suspension import requested_suspension
 from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation, send_desired
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.roles.recovery.failures import EXIT_GRACE_SECONDS
 from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -69,7 +68,7 @@ def _update_script_wait(draft: PlanBuilder, **changes: Unpack[ScriptWaitChanges]
 
 def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -> None:
     """Record that a worker has left its loop, and remove it from the members once its script has exited."""
-    replica = draft.replicas.get(id_of(member))
+    replica = draft.replicas.get(member.id)
     exited = replica is not None and replica.phase == "Exited"
     if replica is not None and exited and replica.exit_code == Exit.SUCCESS:
         draft.replace_member(member)
@@ -85,7 +84,7 @@ def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -
 
 def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica | None) -> None:
     """Keep the first failure. The other scripts continue, since one of them may be saving the result."""
-    who = name_of(id_of(member))
+    who = name_of(member.id)
     state = _script_wait(draft)
     if replica is None or replica.phase != "Exited" or replica.exit is ExitKind.DISRUPTED:
         if replica is None or not replica.disruption:
@@ -123,7 +122,7 @@ def _cause(replica: Replica) -> str:
 
 
 def _is_awaited(draft: PlanBuilder, member: MemberIntent) -> bool:
-    replica = draft.replicas.get(id_of(member))
+    replica = draft.replicas.get(member.id)
     if replica is None or replica.phase != "Running" or replica.node_lost or replica.frozen:
         return False
     if member.after_loop:
@@ -159,7 +158,7 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
     if draft.finished:
         for member in awaited:
             draft.stop(
-                draft.replicas[id_of(member)],
+                draft.replicas[member.id],
                 "the job no longer waits for this worker's code after the training loop",
             )
 
@@ -257,7 +256,7 @@ def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list
     """Report the workers that the job did not wait for."""
     if not members:
         return []
-    first = draft.replicas.get(id_of(members[0]))
+    first = draft.replicas.get(members[0].id)
     how = "was still starting, computing a late gradient, or frozen"
     if first is not None and first.phase == "Exited":
         cause = killed_by(first.exit_code) or f"exit code {first.exit_code}"

@@ -16,7 +16,7 @@ from backupsync.lifecycle.moves.new_pods import (
     observe_pod,
     on_terminating_node,
 )
-from backupsync.lifecycle.roles.membership import id_of, nodes_to_avoid, with_candidate
+from backupsync.lifecycle.roles.membership import nodes_to_avoid, with_candidate
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Migration
@@ -39,7 +39,7 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
     of_rank = {m.attempt: m for m in draft.status.members if m.rank == move.rank}
     if move.attempt not in of_rank:
         return None
-    leaving = on_terminating_node(draft, id_of(of_rank[move.attempt])) is not None
+    leaving = on_terminating_node(draft, of_rank[move.attempt].id) is not None
     if (candidate := of_rank.get(move.successor)) is not None:
         if move.running_since is None and (candidate.joined or draft.is_running(candidate.id)):
             move = structs.replace(move, running_since=draft.now)
@@ -48,7 +48,7 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
             return move
         draft.replace_member(candidate)
         message = (
-            f"the replacement {name_of(id_of(candidate))} is cancelled because {decision.why}; the old "
+            f"the replacement {name_of(candidate.id)} is cancelled because {decision.why}; the old "
             f"worker (attempt {move.attempt}) is kept"
         )
         draft.emit_event("Warning" if leaving else "Normal", reasons.MOVE_CANCELLED, message)
@@ -81,7 +81,7 @@ def _start_migrations(draft: PlanBuilder) -> None:
     started: dict[str, list[int]] = {}
     for member in draft.status.members:
         rank = member.rank
-        replica = on_terminating_node(draft, id_of(member))
+        replica = on_terminating_node(draft, member.id)
         if replica is None or rank in surging:
             continue
         earlier = moves.get(rank)

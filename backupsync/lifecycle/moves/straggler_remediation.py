@@ -16,7 +16,7 @@ from backupsync.lifecycle.moves.replacement_room import (
 )
 from backupsync.lifecycle.moves.straggler_rule import measured_start
 from backupsync.lifecycle.roles.aggregator import briefly_silent
-from backupsync.lifecycle.roles.membership import id_of, with_candidate, with_restart
+from backupsync.lifecycle.roles.membership import with_candidate, with_restart
 from backupsync.lifecycle.roles.recovery.start_failures import has_start_failures
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
@@ -198,7 +198,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
 
 
 def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatus | None) -> MemberView:
-    replica = draft.replicas.get(id_of(member))
+    replica = draft.replicas.get(member.id)
     if member.candidate:
         ready = replica is not None and replica.phase == "Running"
     else:
@@ -253,7 +253,7 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
     ranks = (rank, *remedy.others)
     match remedy.kind:
         case "Restart":
-            replica = draft.replicas.get(id_of(member))
+            replica = draft.replicas.get(member.id)
             starts = member.starts if replica is None else replica.starts
             draft.status = with_restart(draft.status, rank, starts)
         case "Surge":
@@ -265,4 +265,4 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
             for other in draft.status.members:
                 if other.candidate and other.rank in ranks:
                     draft.replace_member(other)
-    draft.note(f"straggler handling for {name_of(id_of(member))}: {remedy.reason}")
+    draft.note(f"straggler handling for {name_of(member.id)}: {remedy.reason}")

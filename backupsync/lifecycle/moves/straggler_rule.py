@@ -4,7 +4,6 @@ from typing import Final
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.roles.pending_pods import SLOW_REASONS
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, RuleChoice, StartTimer
@@ -95,7 +94,7 @@ def _advanced(draft: PlanBuilder, timer: StartTimer) -> StartTimer:
 
 
 def _all_scheduled(draft: PlanBuilder) -> bool:
-    ids = [draft.aggregator_id, *map(id_of, draft.status.members)]
+    ids = [draft.aggregator_id, *(member.id for member in draft.status.members)]
     replicas = [draft.replicas.get(id_) for id_ in ids]
     return all(replica is not None and _is_under_way(replica) for replica in replicas)
 

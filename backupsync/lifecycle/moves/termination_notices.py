@@ -14,7 +14,6 @@ from backupsync.lifecycle.moves.relocation import MoveRequest
 from backupsync.lifecycle.moves.slow_aggregator import handle_slow_aggregator
 from backupsync.lifecycle.roles.aggregator import durable
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica
@@ -71,7 +70,7 @@ def evacuate_ddp_workers(draft: PlanBuilder) -> None:
 
 
 def _workers_to_move(draft: PlanBuilder) -> MoveRequest | None:
-    noticed = (on_terminating_node(draft, id_of(member)) for member in draft.status.members)
+    noticed = (on_terminating_node(draft, member.id) for member in draft.status.members)
     replicas = tuple(replica for replica in noticed if replica is not None)
     if not replicas:
         return None

@@ -9,7 +9,6 @@ from collections import Counter
 from typing import Final
 
 from backupsync import reasons
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
@@ -53,7 +52,7 @@ def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
 def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
     """Whether a rank has used up its retries. An attempt that is running may have found a usable GPU."""
     failures = draft.history(member.rank).gpu_failures
-    return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(id_of(member))
+    return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(member.id)
 
 
 def fail_without_gpu(draft: PlanBuilder, who: str) -> None:
@@ -96,7 +95,7 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
 
 def warn_of_shared_nodes(draft: PlanBuilder) -> None:
     """Warn while GPU workers of a DDP job share a node. Judge only when all of them are scheduled."""
-    workers = [draft.replicas.get(id_of(member)) for member in draft.status.members]
+    workers = [draft.replicas.get(member.id) for member in draft.status.members]
     nodes = Counter(worker.node if worker else "" for worker in workers)
     if not nodes or "" in nodes:
         return

@@ -22,11 +22,6 @@ _FULL_NODE: Final = re.compile(r"Insufficient |Too many pods")
 """The scheduler's messages for a node on which a pod would fit if another one left."""
 
 
-def id_of(intent: MemberIntent) -> ReplicaId:
-    """Return a worker's replica ID."""
-    return intent.id
-
-
 def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) -> JobStatus:
     """Return `status` with a surge replica for `rank`. Raises ValueError if the rank has no worker."""
     intents = [m for m in status.members if m.rank == rank]
@@ -79,7 +74,7 @@ def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
     if not draft.observed.pods:
         return ()
     history = draft.status.stragglers
-    replica = draft.replicas.get(id_of(member))
+    replica = draft.replicas.get(member.id)
     slow = any(record.straggler for record in history.ranks if record.rank == member.rank)
     node = replica.node if replica is not None and slow else ""
     suspected = suspect_nodes(history, draft.observed.suspect_nodes, draft.now)
@@ -92,7 +87,7 @@ def drop_surplus(draft: PlanBuilder) -> None:
     surplus = [m for m in draft.status.members if m.rank >= total]
     for member in surplus:
         draft.replace_member(member)
-        draft.note(f"{name_of(id_of(member))} is no longer needed: workers + backupWorkers is {total}")
+        draft.note(f"{name_of(member.id)} is no longer needed: workers + backupWorkers is {total}")
 
 
 def fill_ranks(draft: PlanBuilder) -> None:
@@ -119,14 +114,13 @@ def promote_candidates(draft: PlanBuilder) -> None:
             promote(draft, old)
         else:
             draft.note(
-                f"{name_of(id_of(candidate))} replaces the old worker once it has delivered its first "
-                "gradient"
+                f"{name_of(candidate.id)} replaces the old worker once it has delivered its first gradient"
             )
 
 
 def promote(draft: PlanBuilder, old: MemberIntent) -> None:
     """Replace a worker whose surge replica has taken over."""
-    successor = id_of(replace_worker(draft, old))
+    successor = replace_worker(draft, old).id
     message = f"{name_of(successor)} has replaced attempt {old.attempt}"
     draft.emit_event("Normal", reasons.CANDIDATE_PROMOTED, message)
 
@@ -156,14 +150,14 @@ def start_missing(draft: PlanBuilder) -> None:
         existing_first = sorted(members, key=lambda m: (m.candidate, m.id not in draft.replicas))
         members = tuple(existing_first[: draft.required_workers])
     for member in members:
-        replica = draft.replicas.get(id_of(member))
+        replica = draft.replicas.get(member.id)
         if replica is not None:
             has_exited_locally = replica.phase == "Exited" and not draft.observed.pods
             restarts_in_place = has_exited_locally and replica.starts < member.starts
             if not restarts_in_place:
                 continue
-        if member.candidate or not waits_for_backoff(draft, id_of(member)):
-            draft.add_action(Start(id_of(member), _start_reason(member)))
+        if member.candidate or not waits_for_backoff(draft, member.id):
+            draft.add_action(Start(member.id, _start_reason(member)))
 
 
 def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
@@ -205,7 +199,7 @@ def aggregator_comes_first(draft: PlanBuilder) -> bool:
 
 def stop_unwanted(draft: PlanBuilder) -> None:
     """Stop replicas that are no longer members. A removed rank waits until the aggregator has released it."""
-    wanted = {id_of(member) for member in draft.status.members}
+    wanted = {member.id for member in draft.status.members}
     for replica in draft.running_replicas("worker"):
         if replica.id in wanted:
             continue

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
-from backupsync.lifecycle.roles.membership import id_of, replace_worker
+from backupsync.lifecycle.roles.membership import replace_worker
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
@@ -255,7 +255,7 @@ def below_quorum(draft: PlanBuilder) -> bool:
         return True
     live = sum(member.state == "Live" for member in agg.members)
     if draft.awaits_chief:  # the aggregator lists no workers yet
-        live = sum(draft.is_running(id_of(m)) for m in draft.status.members if not m.candidate)
+        live = sum(draft.is_running(m.id) for m in draft.status.members if not m.candidate)
     return live < (agg.required or draft.spec.aggregation.workers)
 
 
@@ -307,7 +307,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     if any(r.stopping and not r.node_lost for r in draft.replicas.values()):
         return  # quota is about to become free
     replicas = {replica.id: replica for replica in draft.running_replicas("worker")}
-    holding = [member for member in draft.status.members if id_of(member) in replicas]
+    holding = [member for member in draft.status.members if member.id in replicas]
     came_after_workers = needed[0].role == "shard" and draft.observed.shards_follow_workers
     kept = draft.required_workers if came_after_workers else draft.spec.aggregation.workers
     if len(holding) <= kept:
@@ -316,7 +316,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     if draft.waits_until(due):
         return
     # Prefer a surge replica, then a worker that has not started, then the highest rank.
-    spare = max(holding, key=lambda m: (m.candidate, replicas[id_of(m)].phase == "Pending", m.rank))
+    spare = max(holding, key=lambda m: (m.candidate, replicas[m.id].phase == "Pending", m.rank))
     if spare.candidate:
         draft.replace_member(spare)
     else:
@@ -324,7 +324,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     draft.update_history(spare.rank, retry_at=draft.now)
     whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else f"the {needed[0].role}"
     message = (
-        f"{name_of(id_of(spare))} is stopped so that {whom} fits into the resource quota; the worker starts "
+        f"{name_of(spare.id)} is stopped so that {whom} fits into the resource quota; the worker starts "
         "again when more quota is available"
     )
     draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)

@@ -8,7 +8,6 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.kube import names
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
 from backupsync.lifecycle.types import (
@@ -216,7 +215,7 @@ def rejection_backoff(rejected: int) -> float:
 
 def _split_starts(plan: Plan) -> tuple[list[Start], list[Start]]:
     """Return a plan's regular starts, and those of surge replicas, which run beside the pods they replace."""
-    surging = {id_of(member) for member in plan.status.workers if member.candidate}
+    surging = {member.id for member in plan.status.workers if member.candidate}
     surging |= {shard.id for shard in plan.status.shards if shard.candidate}
     starts = [action for action in plan.actions if isinstance(action, Start)]
     regular = [start for start in starts if start.replica not in surging]

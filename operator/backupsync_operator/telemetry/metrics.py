@@ -12,7 +12,6 @@ from prometheus_client.registry import Collector
 
 from backupsync import reasons
 from backupsync.lifecycle.job.job_time import job_time
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
 from backupsync.spec import BackupSyncJob
@@ -240,7 +239,7 @@ def _stragglers(plan: Plan, observed: Observed | None) -> Iterator[tuple[str, st
     causes = {verdict.rank: verdict.cause for verdict in verdicts}
     replicas = observed.replicas if observed is not None else ()
     nodes = {replica.id: replica.node for replica in replicas}
-    current = {member.rank: id_of(member) for member in plan.status.members if not member.candidate}
+    current = {member.rank: member.id for member in plan.status.members if not member.candidate}
     for rank in straggler_ranks(plan.status):
         node = nodes.get(current[rank], "") if rank in current else ""
         yield str(rank), node, causes.get(rank, "")

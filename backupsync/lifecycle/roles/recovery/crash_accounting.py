@@ -6,7 +6,6 @@ from typing import Final, Literal
 
 from backupsync import reasons
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.roles.membership import id_of
 from backupsync.lifecycle.roles.recovery.crash_nodes import discard_evidence
 from backupsync.lifecycle.state.backoff import count_progress, with_rank
 from backupsync.lifecycle.state.descriptions import (
@@ -154,7 +153,7 @@ def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:
     return any(
         other.rank != member.rank
         and not other.joined
-        and draft.is_running(id_of(other))
+        and draft.is_running(other.id)
         and not draft.history(other.rank).crashes
         for other in draft.status.members
     )

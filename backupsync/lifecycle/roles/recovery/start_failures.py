@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from backupsync import reasons
-from backupsync.lifecycle.roles.membership import id_of, replace_worker
+from backupsync.lifecycle.roles.membership import replace_worker
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.lifecycle.state.backoff import delay_after
@@ -102,7 +102,7 @@ def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     They need not be live, because they outlast an aggregator that is being replaced.
     """
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
-    replicas = filter(None, (draft.replicas.get(id_of(other)) for other in others))
+    replicas = filter(None, (draft.replicas.get(other.id) for other in others))
     ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}
     progress = draft.status.progress
     required = 0 if progress is None else progress.required

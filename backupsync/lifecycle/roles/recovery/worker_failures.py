@@ -5,7 +5,7 @@ from typing import Final
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.gpus import fail_if_too_few_gpus, has_unusable_gpu, record_unusable_gpu
-from backupsync.lifecycle.roles.membership import id_of, promote, replace_worker
+from backupsync.lifecycle.roles.membership import promote, replace_worker
 from backupsync.lifecycle.roles.pending_pods import below_quorum
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_accounting import is_broken
@@ -44,7 +44,7 @@ def record_start_times(draft: PlanBuilder) -> None:
         if member.joined and since is not None:
             draft.update_history(member.rank, start_seconds=draft.now - since)
             since = None
-        elif since is None and not member.joined and draft.is_running(id_of(member)):
+        elif since is None and not member.joined and draft.is_running(member.id):
             since = draft.now
         members.append(structs.replace(member, running_since=since))
     draft.update(members=tuple(members))
@@ -94,8 +94,8 @@ def check_workers(draft: PlanBuilder) -> None:
     while not draft.finished:
         members = draft.status.members
         for member in members:
-            if id_of(member) not in checked:
-                checked.add(id_of(member))
+            if member.id not in checked:
+                checked.add(member.id)
                 _check_worker(draft, member)
             if draft.status.members is not members:
                 # The members changed. Start over, so that a promoted surge replica is handled as a worker.
@@ -105,7 +105,7 @@ def check_workers(draft: PlanBuilder) -> None:
 
 
 def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
-    replica = draft.replicas.get(id_of(member))
+    replica = draft.replicas.get(member.id)
     if replica is None:
         if member.seen:
             _replace(draft, member, *failures.DISAPPEARED)
@@ -205,8 +205,8 @@ def _handle_clean_exit(
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
-    if draft.waits_until(failures.exited_since(draft, id_of(member)) + failures.EXIT_GRACE_SECONDS):
-        draft.note(f"{name_of(id_of(member))} exited with code 0; waiting to see whether the job has ended")
+    if draft.waits_until(failures.exited_since(draft, member.id) + failures.EXIT_GRACE_SECONDS):
+        draft.note(f"{name_of(member.id)} exited with code 0; waiting to see whether the job has ended")
     elif failed_to_start:
         retry_start(draft, member, replica)
     else:
@@ -234,7 +234,7 @@ def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica
         draft.note(f"{name_of(replica.id)} restarted because it was ahead of the new chief")
     elif _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarted as requested")
-    elif failures.record(draft, id_of(member), "restarted in place", describe_exit(replica), "crash"):
+    elif failures.record(draft, member.id, "restarted in place", describe_exit(replica), "crash"):
         who = name_of(replica.id) + on_node(replica.node)
         message = f"{who} was restarted in place after a crash (restart number {replica.starts})"
         draft.emit_event("Warning", reasons.WORKER_CRASHED, message)
@@ -276,7 +276,7 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
         )
     elif failures.record(
         draft,
-        id_of(member),
+        member.id,
         "exited in order to restart, although no restart was requested",
         describe_exit(replica),
         "crash",
@@ -342,7 +342,7 @@ def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, k
         record_crash(draft, member, draft.replicas[member.id])
     if member.candidate:
         _drop_surge_replica(draft, member, detail)
-    elif failures.record(draft, id_of(member), what, detail, kind):
+    elif failures.record(draft, member.id, what, detail, kind):
         failure = failures.describe(draft, member.id, what, kind)
         successor = replace_worker(draft, member)
         pause_seconds = max(0.0, draft.history(member.rank).retry_at - draft.now)
