@@ -4,7 +4,7 @@ The job waits for every worker that has left its loop, and fails if the script f
 (frozen, in a dropped step, never joined) gets a short grace period and is reported. None is replaced.
 """
 
-from typing import Final, Unpack
+from typing import Final
 
 from backupsync import reasons
 from backupsync.formatting import name_workers
@@ -18,7 +18,6 @@ from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ScriptWait
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
-from backupsync.lifecycle.types.changes import ScriptWaitChanges
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
 
@@ -62,17 +61,13 @@ def _script_wait(draft: PlanBuilder) -> ScriptWait:
     return draft.status.scripts
 
 
-def _update_script_wait(draft: PlanBuilder, **changes: Unpack[ScriptWaitChanges]) -> None:
-    draft.update(scripts=structs.replace(_script_wait(draft), **changes))
-
-
 def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -> None:
     """Record that a worker has left its loop, and remove it from the members once its script has exited."""
     replica = draft.replicas.get(member.id)
     exited = replica is not None and replica.phase == "Exited"
     if replica is not None and exited and replica.exit_code == Exit.SUCCESS:
         draft.replace_member(member)
-        _update_script_wait(draft, one_succeeded=True)
+        draft.update(scripts=structs.replace(_script_wait(draft), one_succeeded=True))
     elif not (reported or member.after_loop):
         return
     elif replica is None or exited or replica.node_lost:
@@ -100,7 +95,7 @@ def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica |
     elif replica.exit_code == Exit.BROKEN:
         if not state.empty_loop:
             idle_worker = f"{who}, whose loop ran no step because other workers did all the training"
-            _update_script_wait(draft, empty_loop=f"{idle_worker}: {_cause(replica)}")
+            draft.update(scripts=structs.replace(state, empty_loop=f"{idle_worker}: {_cause(replica)}"))
         return
     else:
         failure = (
@@ -108,7 +103,7 @@ def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica |
             f"the script failed after its training loop on {who}: {_cause(replica)}",
         )
     if state.failure is None:
-        _update_script_wait(draft, failure=failure)
+        draft.update(scripts=structs.replace(state, failure=failure))
         if any(_is_awaited(draft, other) for other in draft.status.members):
             reason, cause = failure
             message = f"the job will fail once the script has exited on the other workers, because {cause}"
@@ -140,9 +135,9 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
     waiting = f"training is complete; the job is waiting for the script on {workers} to exit"
     draft.condition("Ready", "True", reasons.SCRIPT_RUNNING, waiting)
     draft.note(waiting)
-    _update_script_wait(draft, closing_since=None)
+    draft.update(scripts=structs.replace(state, closing_since=None))
     if not state.announced and not draft.waits_until(state.since + _EVENT_DELAY_SECONDS):
-        _update_script_wait(draft, announced=True)
+        draft.update(scripts=structs.replace(_script_wait(draft), announced=True))
         draft.emit_event("Normal", reasons.SCRIPT_RUNNING, waiting)
     if running := [member.rank for member in awaited if member.after_loop]:
         if limit is not None and not draft.waits_until(state.since + limit):
@@ -198,7 +193,7 @@ def _has_final_status(draft: PlanBuilder) -> bool:
     since = _script_wait(draft).closing_since
     if since is None:
         since = draft.now
-        _update_script_wait(draft, closing_since=since)
+        draft.update(scripts=structs.replace(_script_wait(draft), closing_since=since))
         bump_generation(draft)
     send_desired(draft)
     return draft.desired_applied or not draft.waits_until(since + EXIT_GRACE_SECONDS)

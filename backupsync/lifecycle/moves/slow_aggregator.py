@@ -4,7 +4,7 @@ The aggregator judges itself against its own past, so this needs no Prometheus. 
 the move. The aggregator of a local run or of a DDP job reports no timing, and is therefore never slow.
 """
 
-from typing import Final, NamedTuple, Unpack
+from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorTiming, SlowdownCause
@@ -13,8 +13,8 @@ from backupsync.lifecycle.moves.aggregator_move import why_aggregator_stays
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
 from backupsync.lifecycle.state.descriptions import duration
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import AggregatorMove, Replica
-from backupsync.lifecycle.types.changes import SlowAggregatorStateChanges
+from backupsync.lifecycle.types import AggregatorMove, Replica, SlowAggregatorState
+from backupsync.lifecycle.types.changes import takes_fields_of
 from backupsync.moves import BudgetRefusal, budget_refusal
 from backupsync.spec import suggestions
 from backupsync.spec.quantities import cpu_limit_of, parse_quantity
@@ -75,7 +75,8 @@ def move_price(draft: PlanBuilder) -> float:
     return break_even.move_price(configured_seconds, draft.status.start_timer.load_seconds, useless_moves)
 
 
-def _update(draft: PlanBuilder, **changes: Unpack[SlowAggregatorStateChanges]) -> None:
+@takes_fields_of(SlowAggregatorState)
+def _update(draft: PlanBuilder, **changes: Any) -> None:
     draft.update(slow_aggregator=structs.replace(draft.status.slow_aggregator, **changes))
 
 

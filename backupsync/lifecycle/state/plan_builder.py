@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Unpack, get_args
+from typing import Any, Literal, NamedTuple, Unpack, get_args
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED, WAITING_FOR_CHIEF, AggregatorStatus, ChiefStatus
@@ -11,6 +11,7 @@ from backupsync.lifecycle.state.backoff import history_of, with_history
 from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, explain, name_of
 from backupsync.lifecycle.types import (
     Action,
+    AggregatorIntent,
     Delete,
     EmitEvent,
     JobCondition,
@@ -28,7 +29,7 @@ from backupsync.lifecycle.types import (
     Stop,
 )
 from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
-from backupsync.lifecycle.types.changes import AggregatorIntentChanges, JobStatusChanges, RankHistoryChanges
+from backupsync.lifecycle.types.changes import RankHistoryChanges, takes_fields_of
 from backupsync.lifecycle.types.status import ConditionStatus, ConditionType
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec
@@ -285,11 +286,13 @@ class PlanBuilder:
         """Remove the shard with this index and attempt."""
         self.update(shards=tuple(other for other in self.status.shards if other.id != shard.id))
 
-    def update(self, **changes: Unpack[JobStatusChanges]) -> None:
+    @takes_fields_of(JobStatus)
+    def update(self, **changes: Any) -> None:
         """Replace fields of the status."""
         self.status = structs.replace(self.status, **changes)
 
-    def update_aggregator(self, **changes: Unpack[AggregatorIntentChanges]) -> None:
+    @takes_fields_of(AggregatorIntent)
+    def update_aggregator(self, **changes: Any) -> None:
         """Replace fields of the aggregator's stored state."""
         self.update(aggregator=structs.replace(self.status.aggregator, **changes))
 

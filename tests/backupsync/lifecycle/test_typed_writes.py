@@ -4,7 +4,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import get_type_hints, is_typeddict
+from typing import get_type_hints
 
 import pytest
 
@@ -12,7 +12,6 @@ from backupsync import lifecycle
 from backupsync.lifecycle.types import changes, status
 
 PACKAGE = Path(lifecycle.__file__).parent
-CHANGES = {name: value for name, value in vars(changes).items() if is_typeddict(value)}
 MYPY_CONFIGURATION = f"""
 [mypy]
 mypy_path = {PACKAGE.parents[1]}
@@ -24,12 +23,18 @@ follow_imports = silent
 WRITES = """
 from backupsync import reasons
 from backupsync.lifecycle import structs
+from backupsync.lifecycle.roles.ddp.workers import update_group
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 
 def step(draft: PlanBuilder) -> None:
     draft.update(phase="Running", halted_at=None)
     draft.update(phaze="Running")  # call-arg
     draft.update(phase="Walking")  # arg-type
+    draft.update_aggregator(seen=True)
+    draft.update_aggregator(sean=True)  # call-arg
+    update_group(draft, restarts=1)
+    update_group(draft, restart=1)  # call-arg
+    update_group(draft, restarts=None)  # arg-type
     draft.update_history(0, crashes=1)
     draft.update_history(0, crashs=1)  # call-arg
     draft.update_history(0, crashes="1")  # arg-type
@@ -42,18 +47,17 @@ def step(draft: PlanBuilder) -> None:
 """
 
 
-@pytest.mark.parametrize("name", CHANGES)
-def test_the_changes_of_a_struct_have_its_fields_and_their_types(name):
-    fields = get_type_hints(getattr(status, name.removesuffix("Changes")))
-    fields.pop("rank", None)
-    assert get_type_hints(CHANGES[name]) == fields
+def test_the_changes_of_a_history_have_its_fields_and_their_types():
+    fields = get_type_hints(status.RankHistory)
+    del fields["rank"]
+    assert get_type_hints(changes.RankHistoryChanges) == fields
 
 
 def test_no_module_of_the_planner_uses_the_unchecked_replace():
+    checked = re.compile(r"@takes_fields_of\(\w+\)\s+def .*")
     unchecked = re.compile(r"from msgspec import .*\bstructs\b|msgspec\.structs|\*\*\w+: Any")
-    assert [path.name for path in PACKAGE.rglob("*.py") if unchecked.search(path.read_text())] == [
-        "structs.py"
-    ]
+    sources = {path: checked.sub("", path.read_text()) for path in PACKAGE.rglob("*.py")}
+    assert [path.name for path, source in sources.items() if unchecked.search(source)] == ["structs.py"]
 
 
 @pytest.mark.integration

@@ -5,7 +5,7 @@ lowers the count of failures. An interruption, such as an eviction, counts only 
 """
 
 from collections.abc import Collection
-from typing import Final, Unpack
+from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.formatting import format_duration, format_ranks
@@ -16,14 +16,15 @@ from backupsync.lifecycle.roles.ddp.supervisors import grace_seconds, last_attem
 from backupsync.lifecycle.state.backoff import RESET_SECONDS, restart_delay
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Downtime, Replica, Start, WorkerGroup
-from backupsync.lifecycle.types.changes import WorkerGroupChanges
+from backupsync.lifecycle.types.changes import takes_fields_of
 from backupsync.spec import StragglerRule
 
 _CAUSE_LENGTH: Final = 300
 """The characters of a restart's cause that the job's status keeps for the event at its end."""
 
 
-def update_group(draft: PlanBuilder, **changes: Unpack[WorkerGroupChanges]) -> None:
+@takes_fields_of(WorkerGroup)
+def update_group(draft: PlanBuilder, **changes: Any) -> None:
     """Replace fields of the workers' shared state."""
     draft.update(group=structs.replace(draft.status.group, **changes))
 
