@@ -150,11 +150,7 @@ def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
 
 def _unreachable(draft: PlanBuilder, replica: Replica) -> bool:
     """Whether a worker cannot be told to exit, because it has not started or is unreachable."""
-    if replica.phase == "Pending" or replica.node_lost:
-        return True
-    members = () if draft.aggregator is None else draft.aggregator.members
-    pair = (replica.id.rank, replica.id.attempt)
-    return any((m.rank, m.attempt) == pair and m.state == "Lost" for m in members)
+    return replica.phase == "Pending" or replica.node_lost or draft.state_of(replica.id) == "Lost"
 
 
 def _never_joined(draft: PlanBuilder, replica: Replica) -> bool:

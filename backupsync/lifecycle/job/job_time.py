@@ -126,8 +126,6 @@ def _has_gradients(draft: PlanBuilder) -> bool:
     agg = draft.aggregator
     if agg is None:
         return False
-    current = {(member.rank, member.attempt) for member in draft.status.members}
-    delivering = sum(
-        member.commits > 0 and (member.rank, member.attempt) in current for member in agg.members
-    )
+    reports = filter(None, map(draft.report_on, draft.status.members))
+    delivering = sum(report.commits > 0 for report in reports)
     return delivering >= (agg.required or draft.spec.aggregation.workers)

@@ -125,7 +125,7 @@ def _is_awaited(draft: PlanBuilder, member: MemberIntent) -> bool:
     progress = draft.status.progress
     iteration_seconds = 1 / progress.rate if progress is not None and progress.rate > 0 else 0.0
     until = _script_wait(draft).since + DRAIN_SECONDS + _LATE_ITERATIONS * iteration_seconds
-    return (member.rank, member.attempt) not in draft.lost and draft.waits_until(until)
+    return draft.state_of(member) != "Lost" and draft.waits_until(until)
 
 
 def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
@@ -239,7 +239,7 @@ def _kill_remaining(draft: PlanBuilder) -> None:
     """
     deletes = draft.spec.run_policy.clean_pod_policy != "None"
     for replica in draft.running_replicas("worker"):
-        if not draft.observed.pods or (deletes and (replica.id.rank, replica.id.attempt) in draft.lost):
+        if not draft.observed.pods or (deletes and draft.state_of(replica.id) == "Lost"):
             draft.stop(
                 replica,
                 "the job does not wait for this worker's code after the training loop",

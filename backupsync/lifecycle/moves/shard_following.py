@@ -110,9 +110,7 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
 
 def _nodes_of_live_workers(draft: PlanBuilder) -> list[str]:
     """Return the node of each worker that has joined. One that cannot start should draw no shard."""
-    members = () if draft.aggregator is None else draft.aggregator.members
-    live = {(member.rank, member.attempt) for member in members if member.state == "Live"}
-    return [pod.node for pod in draft.running_replicas("worker") if (pod.id.rank, pod.id.attempt) in live]
+    return [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
 
 
 def _start_move(draft: PlanBuilder, shard: ShardIntent, node: str) -> None:

@@ -7,7 +7,6 @@ import statistics
 from typing import Final
 
 from backupsync import reasons
-from backupsync.control_api import MemberStatus
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.replacement_room import (
     describe_more_important_pod,
@@ -164,7 +163,6 @@ def _samples(draft: PlanBuilder) -> Samples:
 def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
     agg = draft.aggregator
     aggregation = draft.spec.aggregation
-    reported = {} if agg is None else {(m.rank, m.attempt): m for m in agg.members}
     iterations_left = None
     if agg is not None and agg.iterations_total is not None:
         iterations_left = max(0, agg.iterations_total - agg.iteration)
@@ -178,9 +176,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
     return JobView(
         workers=workers,
         backups=backups,
-        members=tuple(
-            _worker_view(draft, m, reported.get((m.rank, m.attempt))) for m in draft.status.members
-        ),
+        members=tuple(_worker_view(draft, member) for member in draft.status.members),
         paused=is_paused(draft),
         progress_phase="Evaluating" if phase == "Training" and draft.paused_by_chief else phase,
         silent=agg is None or draft.paused_by_chief,
@@ -197,7 +193,8 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
     )
 
 
-def _worker_view(draft: PlanBuilder, member: MemberIntent, reported: MemberStatus | None) -> MemberView:
+def _worker_view(draft: PlanBuilder, member: MemberIntent) -> MemberView:
+    reported = draft.report_on(member)
     replica = draft.replicas.get(member.id)
     if member.candidate:
         ready = replica is not None and replica.phase == "Running"

@@ -107,6 +107,4 @@ def _is_under_way(replica: Replica) -> bool:
 
 
 def _all_live(draft: PlanBuilder) -> bool:
-    reported = () if draft.aggregator is None else draft.aggregator.members
-    live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
-    return all((member.rank, member.attempt) in live for member in draft.status.members)
+    return all(draft.state_of(member) == "Live" for member in draft.status.members)

@@ -159,10 +159,8 @@ def mark_dismissed(draft: PlanBuilder) -> None:
     if draft.dismissed:
         draft.update(members=tuple(structs.replace(m, dismissed=True) for m in draft.status.members))
         return
-    members = () if draft.aggregator is None else draft.aggregator.members
-    live = {(m.rank, m.attempt) for m in members if m.state in ("Live", "Candidate")}
     for member in draft.status.members:
-        if member.dismissed and (member.rank, member.attempt) in live:
+        if member.dismissed and draft.state_of(member) in ("Live", "Candidate"):
             draft.replace_member(member, structs.replace(member, dismissed=False))
 
 

@@ -103,14 +103,11 @@ def fill_ranks(draft: PlanBuilder) -> None:
 
 def promote_candidates(draft: PlanBuilder) -> None:
     """Promote each surge replica that the aggregator has promoted after its first complete gradient."""
-    agg = draft.aggregator
-    if agg is None:
+    if draft.aggregator is None:
         return
-    state = {(m.rank, m.attempt): m.state for m in agg.members}
     for candidate in [m for m in draft.status.members if m.candidate]:
         old = next(m for m in draft.status.members if m.rank == candidate.rank and not m.candidate)
-        promoted = state.get((candidate.rank, candidate.attempt)) == "Live"
-        if promoted or state.get((old.rank, old.attempt)) == "Fenced":
+        if draft.state_of(candidate) == "Live" or draft.state_of(old) == "Fenced":
             promote(draft, old)
         else:
             draft.note(
@@ -212,7 +209,7 @@ def stop_unwanted(draft: PlanBuilder) -> None:
         else:
             reason = "the job was scaled down" if scaled_away else "a newer worker replaces it"
             # A frozen or disconnected worker would not react to SIGTERM.
-            is_lost = (replica.id.rank, replica.id.attempt) in draft.lost
+            is_lost = draft.state_of(replica.id) == "Lost"
             draft.stop(replica, reason, 0.0 if is_lost else STOP_GRACE_SECONDS)
 
 

@@ -5,7 +5,14 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Unpack, get_args
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED, WAITING_FOR_CHIEF, AggregatorStatus, ChiefStatus
+from backupsync.control_api import (
+    SHARD_LOST,
+    TERMINATED,
+    WAITING_FOR_CHIEF,
+    AggregatorStatus,
+    ChiefStatus,
+    MemberStatus,
+)
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.backoff import history_of, with_history
 from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, SMALLER_BATCH, explain, name_of
@@ -74,8 +81,7 @@ class PlanBuilder:
         self.replicas: dict[ReplicaId, Replica] = {replica.id: replica for replica in observed.replicas}
         self.assessment: Assessment | None = None
         agg_members = () if observed.aggregator is None else observed.aggregator.members
-        self._lost = frozenset((m.rank, m.attempt) for m in agg_members if m.state == "Lost")
-        self._fenced = frozenset((m.rank, m.attempt) for m in agg_members if m.state == "Fenced")
+        self._worker_reports = {(member.rank, member.attempt): member for member in agg_members}
         self._shard_states: dict[ReplicaId, str] = {}
         self._shard_states_source: AggregatorStatus | None = None
         self._actions: list[Action] = []
@@ -173,25 +179,19 @@ class PlanBuilder:
             return final
         return self.aggregator
 
-    @property
-    def lost(self) -> frozenset[tuple[int, int]]:
-        """Rank and attempt of the workers that the current aggregator reports as Lost."""
-        return self._lost if self.aggregator is not None else frozenset()
+    def report_on(self, worker: MemberIntent | ReplicaId) -> MemberStatus | None:
+        """Return what the current aggregator reports about this attempt of a worker, if it lists it."""
+        return None if self.aggregator is None else self._worker_reports.get((worker.rank, worker.attempt))
+
+    def state_of(self, worker: MemberIntent | ReplicaId) -> str:
+        """Return the state in that report, such as Live, Lost or Fenced; empty if there is none."""
+        report = self.report_on(worker)
+        return "" if report is None else report.state
 
     def is_unresponsive(self, member: MemberIntent) -> bool:
         """Whether `member` joined an aggregator earlier, but the current one has no contact with it."""
-        agg = self.aggregator
-        pair = (member.rank, member.attempt)
-        if agg is None:
-            return False
-        if pair in self._lost:
-            return True
-        return member.joined and all((m.rank, m.attempt) != pair for m in agg.members)
-
-    @property
-    def fenced(self) -> frozenset[tuple[int, int]]:
-        """Rank and attempt of the workers that the aggregator has fenced off in favour of a newer attempt."""
-        return self._fenced if self.aggregator is not None else frozenset()
+        is_unlisted = self.aggregator is not None and self.report_on(member) is None
+        return self.state_of(member) == "Lost" or (member.joined and is_unlisted)
 
     @property
     def desired_applied(self) -> bool:

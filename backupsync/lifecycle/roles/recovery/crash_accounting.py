@@ -27,22 +27,20 @@ _NUMBERS: Final = re.compile(r"0x[0-9a-f]+|\d+")
 
 def count_commits(draft: PlanBuilder) -> None:
     """Count the gradients committed since the last reconcile, which eventually reset a rank's crash count."""
-    agg = draft.aggregator
-    commits = {} if agg is None else {(m.rank, m.attempt): m.commits for m in agg.members}
     for member in [m for m in draft.status.members if not m.candidate]:
-        count = commits.get((member.rank, member.attempt))
+        report = draft.report_on(member)
         history = draft.history(member.rank)
         seen = history.commits_seen
-        if count is None or count == seen:
+        if report is None or report.commits == seen:
             continue
-        if count > seen:  # otherwise a new aggregator counts from 0
-            gradients = history.trained_gradients + count - seen
+        if report.commits > seen:  # otherwise a new aggregator counts from 0
+            gradients = history.trained_gradients + report.commits - seen
             if history.pardoned:
                 history = structs.replace(history, crashes=0, pardoned=False)
             history = count_progress(history, draft.now, gradients)
             gradients = gradients if history.crashes else 0
             history = structs.replace(history, gpu_failures=0, start_failures=0, trained_gradients=gradients)
-        draft.status = with_rank(draft.status, structs.replace(history, commits_seen=count))
+        draft.status = with_rank(draft.status, structs.replace(history, commits_seen=report.commits))
 
 
 def report_hung_workers(draft: PlanBuilder) -> None:

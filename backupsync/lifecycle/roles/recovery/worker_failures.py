@@ -78,7 +78,7 @@ def response_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
     """Return the seconds that a worker may be unresponsive while its replica is running."""
     aggregation = draft.spec.aggregation
     timeout = failures.lost_timeout(draft)
-    if (member.rank, member.attempt) not in draft.lost:
+    if draft.state_of(member) != "Lost":
         # It joins a new aggregator only after its micro-batch, but must do so before the quorum deadline.
         before_deadline = _QUORUM_DEADLINE_SHARE * aggregation.below_quorum.deadline_seconds
         timeout = max(timeout, min(aggregation.wire.stall_seconds, before_deadline))
@@ -132,7 +132,7 @@ def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replic
     elif replica.stopping:
         # Replace it now: the new attempt has another name and need not wait for the grace period.
         _replace(draft, member, "is being terminated externally", *failures.describe_disruption(replica))
-    elif not member.candidate and (member.rank, member.attempt) in draft.fenced:
+    elif not member.candidate and draft.state_of(member) == "Fenced":
         _replace(draft, member, *_SUPERSEDED)
     elif not member.candidate and replica.starts > member.starts:
         _handle_restarted(draft, member, replica)
@@ -217,7 +217,7 @@ def _handle_clean_exit(
 def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     if any(m.candidate and m.rank == member.rank for m in draft.status.members):
         promote(draft, member)
-    elif (member.rank, member.attempt) in draft.fenced:
+    elif draft.state_of(member) == "Fenced":
         _replace(draft, member, *_SUPERSEDED)
     else:  # rejected although it is desired, which is a crash only if the aggregator had the desired state
         kind: FailureKind = "crash" if draft.desired_applied else "loss"
