@@ -76,20 +76,17 @@ def describe_missing_gpus(draft: PlanBuilder) -> str:
 def warn_of_idle_gpus(draft: PlanBuilder) -> None:
     """Warn once if a running worker has several GPUs, and the manifest does not say how to use them."""
     gpus = gpus_in(draft.spec.worker.template)
-    others = tuple(remark for remark in draft.status.remarks if remark.reason != reasons.GPUS_IDLE)
-    warned = others != draft.status.remarks
     if draft.spec.worker.processes is not None or gpus < 2:
-        if warned:  # the job was edited while it was suspended
-            draft.update(remarks=others)
+        draft.remove_remark(reasons.GPUS_IDLE)  # the job may have been edited while it was suspended
         return
     pod = next((replica.pod for replica in draft.running_replicas("worker") if replica.pod), None)
-    if pod is not None and not warned:
+    if pod is not None and draft.find_remark(reasons.GPUS_IDLE) is None:
         remark = Remark(
             reasons.GPUS_IDLE,
             f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker",
             suggestions.idle_gpus_remedy(draft.spec),
         )
-        draft.update(remarks=(*others, remark))
+        draft.set_remark(remark)
         draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)
 
 
@@ -100,12 +97,9 @@ def warn_of_shared_nodes(draft: PlanBuilder) -> None:
     if not nodes or "" in nodes:
         return
     [(node, count)] = nodes.most_common(1)
-    others = tuple(
-        remark for remark in draft.status.remarks if remark.reason != reasons.GPU_WORKERS_SHARE_NODE
-    )
     if count == 1 or not gpus_in(draft.spec.worker.template):
-        draft.update(remarks=others)
-    elif others == draft.status.remarks:
+        draft.remove_remark(reasons.GPU_WORKERS_SHARE_NODE)
+    elif draft.find_remark(reasons.GPU_WORKERS_SHARE_NODE) is None:
         remark = Remark(
             reasons.GPU_WORKERS_SHARE_NODE,
             f"{count} workers with GPUs share node {node}, and NCCL connects separate pods through the "
@@ -113,5 +107,5 @@ def warn_of_shared_nodes(draft: PlanBuilder) -> None:
             "run one worker per machine: give it all of the machine's GPUs, and set spec.worker.processes "
             "to Auto",
         )
-        draft.update(remarks=(*others, remark))
+        draft.set_remark(remark)
         draft.emit_event("Warning", remark.reason, remark.message)

@@ -84,10 +84,9 @@ def _remedy(needs: MemoryNeeds) -> str:
 def _set_warning(draft: PlanBuilder, warning: Remark | None) -> None:
     """Keep the warning in the status, and emit an event only if its values are new."""
     remarks = draft.status.remarks
-    others = tuple(remark for remark in remarks if remark.reason != reasons.MEMORY_TOO_LOW)
     if warning is None:
-        draft.update(remarks=others)
+        draft.remove_remark(reasons.MEMORY_TOO_LOW)
     elif warning not in remarks:
-        draft.update(remarks=(*others, warning))
+        draft.set_remark(warning)
         if all(remark.remedy != warning.remedy for remark in remarks):
             draft.emit_event("Warning", warning.reason, warning.message)

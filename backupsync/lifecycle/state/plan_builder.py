@@ -330,6 +330,19 @@ class PlanBuilder:
         """Remove a condition, if it is set."""
         self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
 
+    def find_remark(self, reason: reasons.Reason) -> reasons.Remark | None:
+        """Return the planner's warning with this reason, if the status has one."""
+        return next((remark for remark in self.status.remarks if remark.reason == reason), None)
+
+    def set_remark(self, remark: reasons.Remark) -> None:
+        """Keep a warning in the status, in place of an earlier one with its reason."""
+        self.remove_remark(remark.reason)
+        self.update(remarks=(*self.status.remarks, remark))
+
+    def remove_remark(self, reason: reasons.Reason) -> None:
+        """Remove the warning with this reason, if the status has one."""
+        self.update(remarks=tuple(remark for remark in self.status.remarks if remark.reason != reason))
+
     def note(self, text: str) -> None:
         """Add a line to the explanation."""
         self._explanation.append(text)

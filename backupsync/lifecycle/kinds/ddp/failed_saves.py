@@ -54,11 +54,6 @@ def expect_no_save(draft: PlanBuilder) -> None:
     update_group(draft, unsaved_attempt=draft.history(0).attempts, awaits_save_error=False)
 
 
-def forget_failed_save(draft: PlanBuilder) -> None:
-    """Remove the warning from the status."""
-    draft.update(remarks=tuple(r for r in draft.status.remarks if r.reason != reasons.SAVE_FAILED))
-
-
 def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None:
     attempt = worker.id.attempt
     who = name_of(worker.id)
@@ -108,6 +103,5 @@ def _report(draft: PlanBuilder, failed: _FailedSave) -> None:
     update_group(draft, unsaved_attempt=failed.attempt, awaits_save_error=failed.is_consequence)
     fact = f"{SAVE_FAILED} when it was stopped at iteration {draft.iteration}: {failed.cause}"
     remark = Remark(reasons.SAVE_FAILED, f"{fact.removesuffix('.')}; {STEPS_MAY_BE_LOST}", failed.remedy)
-    forget_failed_save(draft)
-    draft.update(remarks=(*draft.status.remarks, remark))
+    draft.set_remark(remark)
     draft.emit_event("Warning", remark.reason, remark.message)

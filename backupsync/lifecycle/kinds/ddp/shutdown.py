@@ -8,11 +8,7 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.job.completion import POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.job.conditions import forward_warnings
 from backupsync.lifecycle.job.suspension import end_suspension, finish_suspending, request_suspension
-from backupsync.lifecycle.kinds.ddp.failed_saves import (
-    STEPS_MAY_BE_LOST,
-    forget_failed_save,
-    report_overdue_save,
-)
+from backupsync.lifecycle.kinds.ddp.failed_saves import STEPS_MAY_BE_LOST, report_overdue_save
 from backupsync.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.workers import update_group
@@ -141,6 +137,6 @@ def resume(draft: PlanBuilder) -> None:
         return
     if draft.status.halt == "Stopped":
         update_group(draft, restarts=0, interruptions=0, crashes=())
-        forget_failed_save(draft)
+        draft.remove_remark(reasons.SAVE_FAILED)
     end_suspension(draft)
     report_outcome(draft, None)

@@ -48,7 +48,8 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
     hint = describe_likely_cause(draft, detail)
     failure = failures.describe(draft, replica.id, _WHAT, "crash")
-    _remember(draft, f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}", hint)
+    fact = f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}"
+    draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, f"{hint}; if so, restore or correct it"))
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
         history = draft.history(rank)
@@ -73,7 +74,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
 def forget_resolved_failures(draft: PlanBuilder) -> None:
     """Remove the warning from the status once every rank has trained again, or was scaled away."""
     if describe_start_failure(draft) and not has_start_failures(draft):
-        draft.update(remarks=_other_remarks(draft))
+        draft.remove_remark(reasons.WORKER_CANNOT_START)
 
 
 def has_start_failures(draft: PlanBuilder) -> bool:
@@ -107,13 +108,3 @@ def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     progress = draft.status.progress
     required = 0 if progress is None else progress.required
     return len(ranks) >= (required or draft.spec.aggregation.workers)
-
-
-def _remember(draft: PlanBuilder, fact: str, hint: str) -> None:
-    remedy = f"{hint}; if so, restore or correct it"
-    remark = Remark(reasons.WORKER_CANNOT_START, fact, remedy)
-    draft.update(remarks=(*_other_remarks(draft), remark))
-
-
-def _other_remarks(draft: PlanBuilder) -> tuple[Remark, ...]:
-    return tuple(remark for remark in draft.status.remarks if remark.reason != reasons.WORKER_CANNOT_START)
