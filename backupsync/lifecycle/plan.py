@@ -52,7 +52,9 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
         return _ignore(draft)
 
     # 1. Record what was observed.
-    _record_observations(draft)
+    _record_active_time(draft)
+    _record_aggregator_status(draft)
+    _record_seen_replicas(draft)
     check_server_memory(draft)
     observe_key(draft)
     choose_rule(draft)
@@ -109,13 +111,6 @@ def _ignore(draft: PlanBuilder) -> Plan:
     draft.condition("Accepted", "False", reasons.MANAGED_BY, message)
     draft.note(message)
     return draft.plan()
-
-
-def _record_observations(draft: PlanBuilder) -> None:
-    """Record the time, the aggregator's status and the observed replicas in the status."""
-    _record_active_time(draft)
-    _record_aggregator_status(draft)
-    _record_seen_replicas(draft)
 
 
 def _record_active_time(draft: PlanBuilder) -> None:

@@ -317,16 +317,12 @@ def job_events(
             f"metrics windows, but detecting a straggler takes {needed}; shorten stragglers.window (the "
             "period over which workers are compared)"
         )
-        yield (
-            reasons.TOO_SHORT_TO_JUDGE,
-            Event(kind="Normal", reason=reasons.TOO_SHORT_TO_JUDGE, message=message),
-        )
+        event = Event(kind="Normal", reason=reasons.TOO_SHORT_TO_JUDGE, message=message)
+        yield event.reason, event
     if job.starving and spec.mode is not StragglerMode.OBSERVE:
         message = (
             "the workers on this machine compete for CPU, so slow workers are reported but not restarted "
             "or replaced; run fewer workers, or give them fewer threads"
         )
-        yield (
-            reasons.CPU_OVERSUBSCRIBED,
-            Event(kind="Warning", reason=reasons.CPU_OVERSUBSCRIBED, message=message),
-        )
+        event = Event(kind="Warning", reason=reasons.CPU_OVERSUBSCRIBED, message=message)
+        yield event.reason, event

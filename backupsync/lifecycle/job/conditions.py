@@ -19,6 +19,7 @@ from backupsync.lifecycle.roles.pending_pods import (
 from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
 from backupsync.lifecycle.roles.sharding.shard_redundancy import set_shards_redundant
 from backupsync.lifecycle.state.backoff import RESET_RULE
+from backupsync.lifecycle.state.descriptions import on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import is_permanent
 from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection
@@ -186,8 +187,7 @@ def set_ready_with_aggregator(draft: PlanBuilder) -> None:
 
 def _set_not_responding(draft: PlanBuilder) -> None:
     replica = draft.replicas[draft.aggregator_id]
-    where = f" on node {replica.node}" if replica.node else ""
-    message = f"the aggregator{where} has stopped responding"
+    message = f"the aggregator{on_node(replica.node)} has stopped responding"
     if replica.ready:
         draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, f"{message}; {_UNREACHABLE}")
     else:

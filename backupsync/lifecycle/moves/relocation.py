@@ -10,6 +10,7 @@ from typing import NamedTuple
 from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.moves.new_pods import backs_off, describe_blocked_pod, follow
+from backupsync.lifecycle.roles.recovery.failures import node_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Placeholder, Relocation, Replica, ReplicaId, Role
 from backupsync.lifecycle.types.status import RelocationStage
@@ -90,17 +91,13 @@ def _follow_replacement(draft: PlanBuilder, relocation: Relocation) -> None:
     role = relocation.role
     current = _intended_ids(draft, role)
     replaced = any(id_.attempt != relocation.attempt for id_ in current)
-    scheduled = all(draft.is_running(id_) or _has_node(draft, id_) for id_ in current)
+    scheduled = all(draft.is_running(id_) or node_of(draft, id_) for id_ in current)
     is_complete = relocation.stage == "Starting" and scheduled
     is_obsolete = replaced and relocation.stage in ("Backoff", "Starting")
     if not current or is_complete or is_obsolete:
         _store(draft, role, None)
     elif replaced and relocation.stage == "Reserving":  # as in a drain; the successors still need the room
         _enter_stage(draft, relocation, "Stopping")
-
-
-def _has_node(draft: PlanBuilder, id_: ReplicaId) -> bool:
-    return id_ in draft.replicas and bool(draft.replicas[id_].node)
 
 
 def _has_stopped_replicas(draft: PlanBuilder) -> bool:

@@ -122,7 +122,7 @@ def _has_failed_candidate(draft: PlanBuilder) -> bool:
 def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
     """Whether another worker has just tried in vain to leave this rank's node. That one tries again."""
     history = draft.status.stragglers
-    pods = filter(None, (draft.replicas.get(m.id) for m in draft.status.members if not m.candidate))
+    pods = draft.replicas_of(m for m in draft.status.members if not m.candidate)
     node = next((f.node for f in history.break_even.follow_ups if f.rank == rank), "")
     attempts = {pod.id.rank: pod.id.attempt for pod in pods if pod.node == node}
     returned = {r.rank for r in history.ranks if r.useless_moves and r.places == (node,)}
@@ -137,8 +137,8 @@ def _dependable_ranks(draft: PlanBuilder) -> set[int]:
     progress = draft.status.progress
     reported = () if progress is None else progress.members
     live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
-    pods = (draft.replicas.get(m.id) for m in draft.status.members if (m.rank, m.attempt) in live)
-    return {pod.id.rank for pod in pods if pod is not None and pod.node_ready and not pod.notice}
+    pods = draft.replicas_of(m for m in draft.status.members if (m.rank, m.attempt) in live)
+    return {pod.id.rank for pod in pods if pod.node_ready and not pod.notice}
 
 
 def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:

@@ -17,10 +17,11 @@ from backupsync.lifecycle.moves.new_pods import (
     observe_pod,
 )
 from backupsync.lifecycle.moves.shard_following import cancel_if_stuck
-from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_enforcing, is_paused
+from backupsync.lifecycle.roles.recovery.failures import node_of
 from backupsync.lifecycle.roles.sharding.shard_failures import cancel_move
 from backupsync.lifecycle.roles.sharding.shards import allocate_shard, candidate_for
-from backupsync.lifecycle.state.descriptions import duration, name_of
+from backupsync.lifecycle.state.descriptions import duration, name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import ShardIntent
 from backupsync.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw, budget_refusal
@@ -103,8 +104,7 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
         return _Reason(Cause.NOTICE, f"node {replica.node} is unreachable")
     if replica.notice:
         return _Reason(Cause.NOTICE, notice_text(replica))
-    enforced = draft.spec.stragglers.mode is StragglerMode.ENFORCE and not is_paused(draft)
-    return _Reason(Cause.SLOW, "it is slow") if enforced and shard.told else None
+    return _Reason(Cause.SLOW, "it is slow") if is_enforcing(draft) and shard.told else None
 
 
 def _may_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
@@ -175,9 +175,8 @@ def _report_slow(draft: PlanBuilder) -> None:
             if shard.told:
                 draft.set_shard(structs.replace(shard, told=()))
             continue
-        replica = draft.replicas.get(shard.id)
         delay = delays[shard.index, shard.attempt]
-        who = name_of(shard.id) + (f" on node {replica.node}" if replica and replica.node else "")
+        who = name_of(shard.id) + on_node(node_of(draft, shard.id))
         server = servers.get(shard.index, shard.index)
         if server != shard.index:
             effect = f"{who} is slow, so shard {server} serves its part of the model"

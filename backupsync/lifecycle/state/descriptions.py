@@ -260,8 +260,8 @@ def _describe_limits(
     )
     slack = f"at most {backups} of the workers are" if backups else "no worker is"
     patience = settings.patience
-    with_slack = _latency(settings, seconds, slack=True)
-    without_slack = _latency(settings, seconds, slack=False)
+    with_slack = duration(detection_latency(settings, seconds, slack=True))
+    without_slack = duration(detection_latency(settings, seconds, slack=False))
     from_start = duration(windows_needed(settings, backups) * window_length(settings, seconds))
     yield (
         f"stragglers: a worker that becomes slow is detected within {with_slack} (the current metrics window "
@@ -315,7 +315,3 @@ def duration(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.3g} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
-
-
-def _latency(settings: StragglerSpec, seconds: float, *, slack: bool) -> str:
-    return duration(detection_latency(settings, seconds, slack))

@@ -1,6 +1,6 @@
 """The builder that collects a plan's status, actions and explanation during one call of `plan`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Unpack, get_args
 
@@ -223,6 +223,10 @@ class PlanBuilder:
         """Return the replicas of `role` that have not exited, ordered by rank and attempt."""
         alive = (r for r in self.replicas.values() if r.id.role == role and r.phase != "Exited")
         return sorted(alive, key=lambda replica: replica.id)
+
+    def replicas_of(self, workers: Iterable[MemberIntent]) -> list[Replica]:
+        """Return the replicas of these workers, as far as they exist."""
+        return [self.replicas[worker.id] for worker in workers if worker.id in self.replicas]
 
     def is_running(self, id_: ReplicaId) -> bool:
         """Whether the replica has started and not exited."""

@@ -247,8 +247,7 @@ def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
 
 
 def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
-    pod = draft.replicas.get(draft.status.members[worker.rank].id)
-    return name_of(worker) + on_node("" if pod is None else pod.node)
+    return name_of(worker) + on_node(failures.node_of(draft, draft.status.members[worker.rank].id))
 
 
 def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:

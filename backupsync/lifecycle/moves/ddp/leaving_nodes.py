@@ -96,7 +96,7 @@ def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_
     is_last_resort = must_leave and not restarts_left(draft)
     if not draft.status.group.awaits_start or not (has_other_nodes or is_last_resort):
         return
-    pods = {m.rank: draft.replicas[m.id] for m in draft.status.members if m.id in draft.replicas}
+    pods = {pod.id.rank: pod for pod in draft.replicas_of(draft.status.members)}
     causes = {rank: cause for rank, cause in failing.items() if rank in pods}
     causes |= {rank: notice_text(pod) for rank, pod in pods.items() if pod.notice}
     if ranks := tuple(causes)[: BEYOND_QUOTA if draft.observed.quota else None]:

@@ -94,10 +94,8 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     if remedy.facts:
         cause = f"{remedy.facts}, so mode Enforce replaces it"
     ranks = tuple(sorted({remedy.rank, *remedy.others}))
-    pods = (draft.replicas.get(member.id) for member in draft.status.members if member.rank in ranks)
-    nodes = (
-        () if draft.observed.single_node else tuple(sorted({pod.node for pod in pods if pod and pod.node}))
-    )
+    pods = draft.replicas_of(member for member in draft.status.members if member.rank in ranks)
+    nodes = () if draft.observed.single_node else tuple(sorted({pod.node for pod in pods if pod.node}))
     avoid = with_crash_nodes(remedy.avoid, draft.status)
     replacement = Replacement(
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
@@ -185,13 +183,11 @@ def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
 def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
     """Return the node of a new pod if moving there would gain nothing, or an empty string."""
     useless = useless_nodes(draft.status.stragglers, _current_nodes(draft), draft.now)
-    pods = filter(None, (draft.replicas.get(pod.id) for pod in replacement.pods))
-    return next((pod.node for pod in pods if pod.node in useless), "")
+    return next((pod.node for pod in draft.replicas_of(replacement.pods) if pod.node in useless), "")
 
 
 def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
-    pods = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
-    return {pod.id.rank: pod.node for pod in pods}
+    return {pod.id.rank: pod.node for pod in draft.replicas_of(draft.status.members)}
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
@@ -253,7 +249,7 @@ def move_with_placeholders(draft: PlanBuilder, replacement: Replacement) -> None
         )
         cancel_replacement(draft, why)
         return
-    pods = tuple(filter(None, (draft.replicas.get(member.id) for member in draft.status.members)))
+    pods = tuple(draft.replicas_of(draft.status.members))
     request = MoveRequest(
         pods, replacement.cause, cause_of(draft.status.straggler_rule.rule), replacement.nodes
     )

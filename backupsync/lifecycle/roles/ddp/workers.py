@@ -85,7 +85,7 @@ def has_trained(draft: PlanBuilder) -> bool:
         return True
     if draft.is_running(draft.aggregator_id):
         return False
-    workers = filter(None, (draft.replicas.get(member.id) for member in draft.status.members))
+    workers = draft.replicas_of(draft.status.members)
     started = [worker.created for worker in workers if worker.phase != "Pending" and worker.created]
     return bool(started) and draft.now - max(*started, group.started_at or 0.0) >= RESET_SECONDS
 

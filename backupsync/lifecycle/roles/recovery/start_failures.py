@@ -103,7 +103,7 @@ def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     They need not be live, because they outlast an aggregator that is being replaced.
     """
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
-    replicas = filter(None, (draft.replicas.get(other.id) for other in others))
+    replicas = draft.replicas_of(others)
     ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}
     progress = draft.status.progress
     required = 0 if progress is None else progress.required
