@@ -12,9 +12,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from backupsync.busy_threads import ThreadLoad
 
-PROTOCOL: Final = 13
+PROTOCOL: Final = 14
 """The preferred protocol version."""
-SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, PROTOCOL)
+SUPPORTED_PROTOCOLS: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, PROTOCOL)
 """All supported versions, oldest first. HELLO carries the one that a worker has chosen."""
 WEIGHTS: Final = 3
 """First version in which a program can set a gradient's weight."""
@@ -61,6 +61,8 @@ EXAMPLE_RANGES: Final = 11
 """First version in which a worker reports its dataset's length, and can be told a ticket's examples."""
 THREADS: Final = 13
 """First version in which a worker reports how busy its program's other threads are."""
+SHARES: Final = 14
+"""First version in which a worker can accumulate several batches into one gradient."""
 
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
@@ -575,7 +577,11 @@ class Assign(Message, tag="assign", frozen=True):
     state: dict[str, bytes] | UnsetType = UNSET
     """The state that the chief has published with them, if any. Since version 8."""
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
-    """The examples of `ticket` and `next_ticket`, if a resume has changed them. Since version 11."""
+    """The examples of `ticket` and `next_ticket`, if a resume has changed them. Since version 11. It also has
+    those of each of the `batches` that is not a whole mini-batch."""
+    batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
+    """While workers are missing, the tickets to accumulate into one gradient, of which `ticket` is the first.
+    Since version 14."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):

@@ -195,6 +195,8 @@ def train(session: Session, program: Program) -> None:
         except Exception as error:
             if session.steps.may_have_read_early:  # perhaps from the NaN in a parameter that had not arrived
                 session.steps.repeat_without_overlap()
+            elif session.steps.give_up_share(error):
+                continue
             elif not session.steps.leave_out_if_too_short(error, partial(program.loss, model)):
                 raise
 

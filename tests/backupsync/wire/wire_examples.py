@@ -167,6 +167,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "verdict/accepted": Verdict(iteration=7, ticket=42, outcome=Outcome.ACCEPTED, place=2),
     "verdict/dropped": Verdict(iteration=7, ticket=42, outcome=Outcome.DROPPED, reason=Reason.LATE),
     "assign/ranges": Assign(2, 7, 42, 43, False, ranges={42: ((8, 16), (40, 64)), 43: ((64, 96),)}),
+    "assign/batches": Assign(2, 7, 42, None, False, ranges={43: ((64, 90),)}, batches=(42, 43)),
     "stale": Stale(iteration=7),
     "evaluate": Evaluate(iteration=50, averaged=True),
     "abort-evaluation": AbortEvaluation(iteration=50),

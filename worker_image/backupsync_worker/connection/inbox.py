@@ -131,7 +131,8 @@ class Inbox:
         if (verdict.iteration, verdict.ticket) == self._committed:
             self._committed = None
             self.last_commit_failed = verdict.outcome is not Outcome.ACCEPTED
-        if verdict.outcome is Outcome.REFUSED:
+        was_begun = (verdict.iteration, verdict.ticket) == self._begun_ticket
+        if verdict.outcome is Outcome.REFUSED or (verdict.outcome is Outcome.DROPPED and was_begun):
             self.allow_reassignment()
 
     def begin(self) -> Assign:

@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
-from backupsync.batch_ranges import BatchRange, ExampleRanges
+from backupsync.batch_ranges import BatchRange, ExampleRanges, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
@@ -217,14 +217,17 @@ class Batches:
             first = max(0, used - size)
         return epoch, slice(first, min(first + size, used))
 
-    def get(self, ticket: int, next_ticket: int | None = None) -> list[MicroBatch]:
+    def get(self, ticket: int, next_ticket: int | None = None, first: int | None = None) -> list[MicroBatch]:
         """Return the mini-batch of `ticket` on the device, and prefetch that of `next_ticket`.
 
+        If it continues a gradient of several mini-batches, `first` is the ticket of that gradient.
         Raises EndOfData at the end of a stream, and whatever the dataset raises.
         """
         number = ticket
         if self._shard is not None:
-            number, next_ticket = self._shard.take(ticket)
+            number, next_ticket = self._shard.take(
+                ticket if first is None else first, continues=first is not None
+            )
         self._latest = number
         with fork_rng():
             while (collated := self._collated(number, next_ticket)) is None:
@@ -305,7 +308,8 @@ class Batches:
     def _collated(self, number: int, next_number: int | None) -> list[Collated] | None:
         """Return a mini-batch's micro-batches: [] at the end of a stream, None if it is not reached yet."""
         if self.batches_per_epoch is not None:
-            self._start_epoch(self._locate(number)[0])
+            epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
+            self._start_epoch(epoch)
         if not self._loader.workers:
             return self._collator(number, [self._read(task) for task in self._tasks(number)])
         futures = self._pending.pop(number, None) or self._submit(number)

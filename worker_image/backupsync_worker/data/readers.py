@@ -120,10 +120,13 @@ class ShardPosition:
         self._total = total
         self._next: int | None = 0 if unread else None
         self._repeats: list[int] = []
-        self._number_of_ticket: dict[int, int] = {}
+        self._numbers_of_ticket: dict[int, list[int]] = {}
 
-    def take(self, ticket: int) -> tuple[int, int]:
-        """Return the number of the mini-batch for `ticket`, and the one that will come next."""
+    def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
+        """Return the number of the mini-batch for `ticket`, and the one that will come next.
+
+        With `continues`, it is a further mini-batch of the gradient that `ticket` has begun.
+        """
         if self._next is None:
             # A replacement can only estimate its predecessor's position.
             self._next = max(0, ticket // self._total - _TICKETS_AHEAD)
@@ -132,16 +135,19 @@ class ShardPosition:
         else:
             number = self._next
             self._next += 1
-        earlier = list(self._number_of_ticket.items())[-(_REMEMBERED_TICKETS - 1) :]
-        self._number_of_ticket = dict(earlier)
-        self._number_of_ticket[ticket] = number
+        if continues:
+            self._numbers_of_ticket.setdefault(ticket, []).append(number)
+        else:
+            earlier = list(self._numbers_of_ticket.items())[-(_REMEMBERED_TICKETS - 1) :]
+            self._numbers_of_ticket = dict(earlier)
+            self._numbers_of_ticket[ticket] = [number]
         next_number = self._repeats[0] if self._repeats else self._next
         return number, next_number
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Repeat the mini-batches of these tickets."""
-        numbers = [self._number_of_ticket.pop(ticket, None) for ticket in tickets]
-        self._repeats += [number for number in numbers if number is not None]
+        for ticket in tickets:
+            self._repeats += self._numbers_of_ticket.pop(ticket, ())
 
 
 class StreamExamples(list[Any]):

@@ -95,8 +95,14 @@ class Accumulation:
         self._left_out = 0
         """The number of examples that are not part of the mean."""
         self.why_left_out: Skip | None = None
+        self._seed = seed
+        self._stream = stream
         self._flat.prepare()
-        seed_everything(seed, "compute", ticket, *stream)
+        self.seed_for(ticket)
+
+    def seed_for(self, ticket: int) -> None:
+        """Seed the random generators for computing a ticket's mini-batch."""
+        seed_everything(self._seed, "compute", ticket, *self._stream)
 
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward on a micro-batch's mean loss times `weight`; the `last` one sends the chunks.

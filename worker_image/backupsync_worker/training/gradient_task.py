@@ -58,6 +58,16 @@ JOB_ERRORS = (BackupSyncError, RestartRequired, Abandon, Stopped, ConnectionLost
 """The exceptions that do not come from the program's own forward or backward pass."""
 
 
+def size_in_mini_batches(spec: JobSpec, assign: Assign) -> float:
+    """Return an assignment's size over `batchSize`. `minBatchSize` and missing workers can change it."""
+    if not assign.batches:
+        return spec.share_of(assign.ticket)
+    ranges = assign.ranges or {}
+    examples = sum(stop - start for ticket in assign.batches for start, stop in ranges.get(ticket, ()))
+    usual = sum(spec.share_of(ticket) for ticket in assign.batches if ticket not in ranges)
+    return usual + examples / spec.training.batch_size
+
+
 class TaskPhase(Enum):
     """How far a task is. It begins as COMPUTING, and each of the other phases ends it."""
 
@@ -78,6 +88,9 @@ class GradientTask:
 
     It checks for messages before each micro-batch and between chunks. It abandons the ticket if the worker
     has to stop, or if the gradient would be late and the ticket is not marked `to_the_end`.
+
+    While other workers are missing, the task may be a share: several batches that are read one at a time,
+    and weighted by their examples. `ticket`, `batches`, `count` and `pushed` are about the current one.
     """
 
     def __init__(
@@ -111,8 +124,7 @@ class GradientTask:
         self._injected = injected
         self._training = spec.training
         self._steps = spec.aggregation.steps
-        self._batch_share = spec.share_of(assign.ticket)
-        """The mini-batch's size as a fraction of a full one, which `minBatchSize` can make less than 1."""
+        self._batch_share = size_in_mini_batches(spec, assign)
         self._micro_batches_per_step = spec.training.accumulate
         """The micro-batches of one mini-batch, over all processes of the worker."""
         self._accumulation: Accumulation | None = None
@@ -124,6 +136,49 @@ class GradientTask:
         """The number of micro-batches whose data the program has requested."""
         self._pushed = 0
         self._restore_random_state: Callable[[], None] | None = None
+        self._tickets = assign.batches or (assign.ticket,)
+        self._finished_batches = 0
+
+    @property
+    def is_share(self) -> bool:
+        """Whether it is anything else than one whole mini-batch, because other workers are missing."""
+        return bool(self.assign.batches)
+
+    @property
+    def ticket(self) -> int:
+        """The ticket of the current batch."""
+        return self._tickets[self._finished_batches]
+
+    @property
+    def next_ticket(self) -> int | None:
+        """The ticket to prefetch."""
+        return self.assign.next_ticket if self._is_last_batch else self._tickets[self._finished_batches + 1]
+
+    @property
+    def is_first_batch(self) -> bool:
+        """Whether the current batch begins the gradient."""
+        return not self._finished_batches
+
+    @property
+    def _is_last_batch(self) -> bool:
+        return self._finished_batches == len(self._tickets) - 1
+
+    @property
+    def has_pushed(self) -> bool:
+        """Whether any micro-batch has been pushed."""
+        return self._pushed > 0 or not self.is_first_batch
+
+    def begin_next_batch(self) -> bool:
+        """Release a batch of a share whose micro-batches are all pushed; return whether there was one."""
+        if self._pushed < self.count or self._is_last_batch:
+            return False
+        assert self._accumulation is not None
+        self._finished_batches += 1
+        self.batches = None
+        self._taken = 0
+        self._pushed = 0
+        self._accumulation.seed_for(self.ticket)
+        return True
 
     @property
     def has_ended(self) -> bool:
@@ -160,7 +215,8 @@ class GradientTask:
     def is_short(self) -> bool:
         """Whether a micro-batch has fewer examples than usual, and not because of `minBatchSize`."""
         full_size = self._training.batch_size // self._micro_batches_per_step
-        return self._batch_share == 1 and any(batch.examples < full_size for batch in self.batches or ())
+        is_full_size = self._batch_share == 1 and not self.is_share
+        return is_full_size and any(batch.examples < full_size for batch in self.batches or ())
 
     def announce_start(self) -> None:
         """Tell the aggregator that the mini-batch is loaded. An injected pause counts as a stalled loader."""
@@ -282,6 +338,8 @@ class GradientTask:
             logged.pushed(examples)
         else:
             logged.pushed(weight)
+        if self.is_share and weight is None:  # a stream's number of examples is known only at the end
+            weight = examples
         return self._guarded(lambda: self._push(loss, weight, done_with_parameters))
 
     def is_needed(self) -> bool:
@@ -316,8 +374,9 @@ class GradientTask:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1
-        last = self._pushed == self.count
-        if self.began_with_overlap and self._pushed == 1 and weight != 0 and skip_unless_finite(loss):
+        last = self._pushed == self.count and self._is_last_batch
+        is_first = self._pushed == 1 and self.is_first_batch
+        if self.began_with_overlap and is_first and weight != 0 and skip_unless_finite(loss):
             self._repeat()
         if self.estimate is not None and self.estimate.is_due(self._pushed, self.count):
             self._announce_finish(self.estimate)
@@ -514,11 +573,16 @@ class GradientTask:
         self._give_up(self._abandon_message())
 
     def leave_out(self, why: str) -> None:
-        """Give up a short mini-batch that the program cannot use, even if its backward pass has failed."""
+        """Give up a short mini-batch or a share that the program cannot use, even if backward has failed."""
         self.phase = TaskPhase.ABANDONED
         self.error = None
         self._member.inbox.allow_reassignment()
         self._give_up(Abandoned(self.assign.iteration, self.assign.ticket, unreadable=why))
+
+    def end_with_data(self) -> None:
+        """Give up a task for which the data has ended."""
+        self._member.inbox.allow_reassignment()
+        self._give_up(Exhausted(self.assign.iteration, self.assign.ticket))
 
     def _give_up(self, message: Abandoned | Exhausted) -> None:
         self._discard()

@@ -84,6 +84,9 @@ class StepRunner:
     def begin_step(self) -> Iteration | None:
         """Wait for the next micro-batch, load its parameters and enter autocast; None once the job ends."""
         task = self._task if self._ticket_continues else self._next_task()
+        while task is not None and not self._loop.continue_task(task):
+            self._send_ready(custom_loop=self._changes.custom_loop)
+            task = self._next_task()
         if task is None:
             return None
         self._restore_random_state = save_rng_state() if task.is_short else None
@@ -92,9 +95,9 @@ class StepRunner:
             self._loop.overlap.guard(self._overlap_guard)
         self._task = task
         self._ticket_continues = False
-        self._logged.begin_pass(first=not task.pushed)
-        ticket = task.assign.ticket
-        index = batch_index(ticket) if self._spec.training.min_batch_size else ticket
+        self._logged.begin_pass(first=not task.has_pushed)
+        names_range = self._spec.training.min_batch_size or task.is_share
+        index = batch_index(task.ticket) if names_range else task.ticket
         self.step = Iteration(task.assign.iteration, index, task.pushed, task.data_epoch)
         return self.step
 
@@ -169,7 +172,7 @@ class StepRunner:
         task = self._task
         if task is None or task.has_ended:
             return False
-        return task.began_with_overlap and not task.pushed
+        return task.began_with_overlap and not task.has_pushed
 
     def repeat_without_overlap(self) -> None:
         """Give up the current step, whose ticket then comes again."""
@@ -182,6 +185,19 @@ class StepRunner:
         """Whether the newest ticket has an epoch's short last mini-batch, and is unfinished or has failed."""
         task = self._task
         return task is not None and task.is_short and task.phase in (TaskPhase.COMPUTING, TaskPhase.FAILED)
+
+    def give_up_share(self, error: Exception) -> bool:
+        """Give up the ticket if it is a share, whose form may have caused `error`; return whether it is."""
+        task = self.current_task("give_up_share")
+        if not task.is_share or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
+            return False
+        self.leave_step()
+        if not self._loop.give_up_share(task, error):
+            return False
+        self._logged.flush()
+        self._logged.pushed(None)
+        self._send_ready(custom_loop=False)
+        return True
 
     def leave_out_if_too_short(self, error: Exception, loss_of: Callable[[Any], Any]) -> bool:
         """Give up the ticket if the size of its mini-batch has caused `error`; return whether it has."""
@@ -279,7 +295,7 @@ class StepRunner:
         self.leave_step()
         if not self._loop.finishing:
             self._changes.check_after_push()  # catches writes between two loops
-            if self._task is not None and not self._task.has_ended and self._task.pushed:
+            if self._task is not None and not self._task.has_ended and self._task.has_pushed:
                 self._task.resume()
                 return self._task
         self._abandon()

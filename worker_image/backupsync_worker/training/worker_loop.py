@@ -2,6 +2,7 @@
 
 import logging
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -46,7 +47,7 @@ from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerState
 from backupsync_worker.training.evaluation import Evaluator, Interrupted
 from backupsync_worker.training.forward_overlap import ForwardOverlap
-from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, TaskPhase
+from backupsync_worker.training.gradient_task import JOB_ERRORS, GradientTask, TaskPhase, size_in_mini_batches
 from backupsync_worker.training.local_steps_task import LocalStepsTask
 from backupsync_worker.training.slowness_injection import SlownessInjector
 from backupsync_worker.training.step_progress import DiscardedSizes, FinishEstimate
@@ -228,22 +229,28 @@ class WorkerLoop:
         if self._batches is None:
             raise ProgramError("batch(): there is no dataset; pass one to attach() or to batch()")
         self._member.enter("data")
-        if self._spec.aggregation.requeues(every_example=True):
-            self._batches.lost(self._member.unapplied)
-        if self._discarded_sizes is not None:
-            last_ticket, last_size = self._last_batch
-            self._discarded_sizes.add(last_size, dropped=last_ticket in self._member.unapplied)
-        self._member.unapplied.clear()
+        if task.is_first_batch:
+            self._note_unapplied(self._batches)
         self._batches.set_ranges(task.assign.ranges or {})
+        first = None if task.is_first_batch else task.assign.ticket
         with task.watch.measure("data"), shared_loader_seed():
-            task.batches = self._batches.get(task.assign.ticket, task.assign.next_ticket)
+            task.batches = self._batches.get(task.ticket, task.next_ticket, first)
         task.source = self._batches
         task.announce_start()
         if (
             self._discarded_sizes is not None and self.batches_per_epoch
         ):  # a stream's mini-batches are requeued
-            self._last_batch = task.assign.ticket, task.size
+            self._last_batch = task.assign.ticket, 0 if task.is_share else task.size
         self._member.enter("compute")
+
+    def _note_unapplied(self, batches: Batches) -> None:
+        """Learn which of this worker's gradients were not applied."""
+        if self._spec.aggregation.requeues(every_example=True):
+            batches.lost(self._member.unapplied)
+        if self._discarded_sizes is not None:
+            last_ticket, last_size = self._last_batch
+            self._discarded_sizes.add(last_size, dropped=last_ticket in self._member.unapplied)
+        self._member.unapplied.clear()
 
     def close(self) -> None:
         """Stop the loader processes."""
@@ -395,9 +402,10 @@ class WorkerLoop:
     def _begin(self, assign: Assign) -> GradientTask | None:
         """Read the ticket's mini-batch and prepare the model. Returns None if there is no data."""
         self._seen_iteration = assign.iteration
-        injected = self._injector.begin(assign.iteration, assign.ticket, self._spec.share_of(assign.ticket))
+        size = size_in_mini_batches(self._spec, assign)
+        injected = self._injector.begin(assign.iteration, assign.ticket, size)
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
-        if self._spec.aggregation.adaptive_wait and self._member.protocol >= OVERLAP:
+        if self._spec.aggregation.adaptive_wait and self._member.protocol >= OVERLAP and not task.is_share:
             task.estimate = self._estimate
         if self.overlap is not None:
             self.overlap.begin(task)  # before the read, because the dataset or collate may use the model
@@ -406,6 +414,12 @@ class WorkerLoop:
         self.setup.begin(task)
         return task
 
+    def continue_task(self, task: GradientTask) -> bool:
+        """Read the next batch of a share if it is due. Return False if the task had to be given up."""
+        if not task.begin_next_batch() or self._dataset is None:
+            return True
+        return task.is_needed() and self.read(task)
+
     def read(self, task: GradientTask) -> bool:
         """Read the task's mini-batch. If that cannot be done, give the ticket back and return False."""
         assign = task.assign
@@ -413,8 +427,10 @@ class WorkerLoop:
             with nullcontext() if self.overlap is None else self.overlap.guard_reading():
                 self.fetch(task)
         except EndOfData:
-            _log.info("the dataset has no more data at mini-batch %d", batch_index(assign.ticket))
-            if not task.has_ended:
+            _log.info("the dataset has no more data at mini-batch %d", batch_index(task.ticket))
+            if task.is_share:
+                task.end_with_data()
+            elif not task.has_ended:
                 self._member.send(Exhausted(assign.iteration, assign.ticket))
             return False
         except Exception as error:
@@ -423,11 +439,13 @@ class WorkerLoop:
             if task.phase is TaskPhase.FAILED:
                 raise
             can_read_again = self.batches_per_epoch is not None  # a stream cannot be read again
-            if task.began_with_overlap and can_read_again:
+            if task.began_with_overlap and can_read_again and task.is_first_batch:
                 task.repeat()  # the cause may be the NaN in a parameter that had not arrived
                 self._member.ready(at_once=True)
                 return False
-            short = None if self._collate is None else self.short_batch(error)
+            if can_read_again and self.give_up_share(task, error):
+                return False
+            short = None if self._collate is None or task.is_share else self.short_batch(error)
             if short is not None and any(map(short.fails_only_if_short, short.parts)):
                 self._skip(assign, error, short.explain(error))
                 return False
@@ -436,6 +454,23 @@ class WorkerLoop:
             self._skip(assign, error, f"{type(error).__name__}: {error}")
             return False
         return not task.has_ended
+
+    def give_up_share(self, task: GradientTask, error: Exception) -> bool:
+        """Give a share back that has raised `error`; return whether this was done.
+
+        The aggregator then assigns its mini-batches one by one, which shows whether one is at fault.
+        """
+        if not task.is_share or isinstance(error, JOB_ERRORS):
+            return False
+        message = f"{type(error).__name__}: {error}"
+        _log.warning(
+            "the examples of missing workers are tried again in single mini-batches, after %s",
+            message,
+            exc_info=trim_traceback(error),
+        )
+        traceback.clear_frames(error.__traceback__)  # they hold the failed pass's activations
+        task.leave_out(message[:_MAX_REASON_LENGTH])
+        return True
 
     def before_tolerating(self, error: Exception) -> None:
         """Return only if training may continue after this error in the current mini-batch."""
