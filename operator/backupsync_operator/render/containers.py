@@ -143,6 +143,9 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         metrics_port=names.METRICS_PORT,
         threads=threads,
     )
+    if context.job.spec.aggregation.redistributes:
+        # Only the aggregator reads the policy, and a worker with an older image would refuse this value.
+        del launch.manifest["spec"]["aggregation"]["belowQuorum"]["policy"]
     if project.runs_upload(context, replica.role):
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
     if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
