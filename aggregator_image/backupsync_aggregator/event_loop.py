@@ -39,7 +39,8 @@ _TICK_SECONDS: Final = 0.05
 _INSTANT: Final = 0.001
 """A poll that took longer than this has blocked, so the socket was empty until it returned."""
 _SILENT_HEARTBEATS: Final = 2
-"""`adaptiveWait` stops waiting for a worker that has sent nothing for this many heartbeats."""
+"""`adaptiveWait` and the policy Redistribute stop waiting for a worker that has sent nothing for this many
+heartbeats."""
 _BURST: Final = 256
 """Messages handled in a row before deadlines are checked."""
 _BURST_SECONDS: Final = 1.0
@@ -87,6 +88,7 @@ class EventLoop:
         self._desired = desired
         self._events: deque[Event] = deque()
         self._feeding = False
+        self._silent: frozenset[MemberId] = frozenset()
         self._ended_at: float | None = None
         self._stopping = False
         self._preemption = PreemptionSchedule()
@@ -365,8 +367,11 @@ class EventLoop:
         if check_timeouts:
             self._lose_unresponsive(now)
         silent_before = now - _SILENT_HEARTBEATS * parts.wire.heartbeat_seconds
-        peers = parts.peers if check_timeouts and self._round.deadline is not None else ()
-        self.feed(Tick(frozenset(peer.member for peer in peers if peer.seen < silent_before)))
+        needs_silent = self._round.deadline is not None or self._round.fewest_workers > 0
+        peers = parts.peers if needs_silent else ()
+        silent = frozenset(peer.member for peer in peers if peer.seen < silent_before)
+        self._silent = silent if check_timeouts else silent & self._silent
+        self.feed(Tick(self._silent))
         parts.publisher.publish(self._round, now)
 
     def _lose_unresponsive(self, now: float) -> None:

@@ -248,7 +248,7 @@ class StatusPublisher:
         remarks = self._remarks.now(round_, now, self.settings, over=executor.finished is not None)
         remarks += self._sources.scripts.startup_warnings(joined=bool(round_.members or self._sources.peers))
         chief = self._sources.chief.status() if self._sources.chief else None
-        should_advance = phase == "Training" and not reason
+        should_advance = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
         return AggregatorStatus(
             job=self._identity.name,
             uid=self._identity.uid,
@@ -262,6 +262,7 @@ class StatusPublisher:
             trace_limit=self._identity.trace_limit,
             required=round_.required,
             backups=round_.backups,
+            fewest_workers=round_.fewest_workers,
             iteration=round_.iteration,
             iterations_total=round_.iterations_total,
             examples=round_.examples,

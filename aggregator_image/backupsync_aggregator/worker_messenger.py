@@ -81,6 +81,7 @@ class Messenger:
             chief=self._chief if reads_state else UNSET,
             state=self._state if reads_state else UNSET,
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
+            batches=effect.batches or UNSET,
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive

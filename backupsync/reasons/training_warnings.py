@@ -47,7 +47,8 @@ SMALL_BATCH_FAILED = groups.TRAINING_WARNINGS.declare(
     "SmallBatchFailed",
     "The program failed in a mini-batch that `minBatchSize` had made smaller. The job repeats a few examples "
     "and uses full mini-batches until it is resumed. If the same examples fail in a full mini-batch too, the "
-    "size is not the cause, and balancing continues.",
+    "size is not the cause, and balancing continues. The same applies to the smaller batches of "
+    "`belowQuorum.policy: Redistribute`.",
     remedy="Raise `training.minBatchSize`, or remove it. BatchNorm needs at least two examples in each "
     "micro-batch, so at least twice `accumulate` times `worker.processes`.",
 )
@@ -122,6 +123,14 @@ NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
     "Nearly every gradient was clipped, so the step size no longer depends on the loss, and the effective "
     "learning rate is lower.",
     remedy="Raise `training.clipNorm` or `clipMeanNorm`, unless this is intended.",
+)
+NOT_REDISTRIBUTED = groups.TRAINING_WARNINGS.declare(
+    "NotRedistributed",
+    "With `belowQuorum.policy: Redistribute`, the live workers cannot take over the mini-batches of the "
+    "missing ones as usual. If the script reads its own data, or a worker has an older image, the job waits "
+    "for them. If the program fails to accumulate several batches, the workers send one gradient for each.",
+    remedy="The message says which it is. Pass the dataset to `attach()`, update the workers' image, or "
+    "raise `training.accumulate` to save memory.",
 )
 UPDATES_SHRUNK = groups.TRAINING_WARNINGS.declare(
     "UpdatesShrunk",

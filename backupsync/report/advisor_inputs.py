@@ -160,7 +160,7 @@ class StepStatsCollector:
                 self._longest_seconds, (line.compute_seconds or 0.0) + (line.data_seconds or 0.0)
             )
         is_uncensored = line.to_the_end or not self._abandons or self.workers == self.machines
-        if not (self._is_warm and line.busy_seconds and line.reason in (None, "late")):
+        if line.batches or not (self._is_warm and line.busy_seconds and line.reason in (None, "late")):
             return
         if not is_uncensored:
             self._censored.setdefault(line.rank, deque(maxlen=_MIN_ITERATIONS)).append(line.busy_seconds)

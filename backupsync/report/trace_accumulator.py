@@ -13,6 +13,7 @@ from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.run_warnings import RunContext, RunCounters
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.trace import (
+    REDISTRIBUTED_NOTE,
     Ended,
     Evaluation,
     Gradient,
@@ -90,8 +91,16 @@ def _difference(gradients: list[Gradient]) -> float | None:
     return sum(dropped) / len(dropped) - sum(accepted) / len(accepted) if accepted else None
 
 
-def _index(gradient: Gradient) -> int:
-    return batch_index(gradient.ticket) if gradient.share else gradient.ticket
+def _pieces(gradient: Gradient) -> list[tuple[int, float]]:
+    """Return the index of each mini-batch that a gradient has examples of, and their share of a full one."""
+    if not gradient.share:
+        return [(gradient.ticket, 1)]
+    pieces = gradient.pieces or [(gradient.ticket, gradient.share)]
+    return [(batch_index(ticket), share) for ticket, share in pieces]
+
+
+def _indices(gradients: Iterable[Gradient]) -> list[int]:
+    return [index for gradient in gradients for index, _ in _pieces(gradient)]
 
 
 class DecidedTickets:
@@ -107,13 +116,15 @@ class DecidedTickets:
 
     def add(self, gradients: list[Gradient], sums: Totals) -> None:
         """Record the outcomes of these gradients."""
-        decided = [_index(gradient) for gradient in gradients if gradient.reason != "ended"]
+        decided = _indices(gradient for gradient in gradients if gradient.reason != "ended")
         if self._has_gaps:
             new_numbers = max(sums.highest, *decided, -1) - sums.highest
             newly_decided = len(set(decided) - self._decided)
             sums.unfinished += new_numbers - newly_decided
-        elif len(decided) < len(gradients):
-            self._unfinished.update(_index(gradient) for gradient in gradients if gradient.reason == "ended")
+        else:
+            self._unfinished.update(
+                _indices(gradient for gradient in gradients if gradient.reason == "ended")
+            )
         self._decided.update(decided)
         sums.highest = max(sums.highest, *decided, -1)
         if len(self._decided) > _REMEMBERED_TICKETS:
@@ -122,9 +133,10 @@ class DecidedTickets:
             }
         if length := sums.batches_per_epoch or self._length:
             applied = [
-                (_index(gradient) // length, gradient.share or 1)
+                (index // length, share)
                 for gradient in gradients
                 if gradient.outcome == "accepted"
+                for index, share in _pieces(gradient)
             ]
             last_epoch = max((epoch for epoch, _ in applied), default=-1)
             sums.passes += [0] * (last_epoch + 1 - len(sums.passes))
@@ -313,5 +325,5 @@ class Accumulator:
 
 
 def _point(last: Iteration, count: int, values: dict[str, tuple[float, int]]) -> Point:
-    needed = min(last.accepted, last.required)
+    needed = last.required if last.note == REDISTRIBUTED_NOTE else min(last.accepted, last.required)
     return Point(count, last.at, last.iteration + 1, last.examples, needed, values)

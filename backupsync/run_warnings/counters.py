@@ -273,7 +273,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 # Waiting gains one gradient, and delays the `count` accepted ones by this share of a step.
                 delay = max(0.0, line.busy_seconds / longest_accepted - 1)
                 self.wait_gains.add(max(0.0, 1 - count * delay))
-        elif line.reason == "not-finite":
+        elif line.reason == "not-finite" and not line.batches:  # a share's mini-batches are tried again
             outcomes.not_finite += 1
         else:
             outcomes.refused += 1

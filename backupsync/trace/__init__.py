@@ -26,6 +26,7 @@ from backupsync.trace.files import (
     read_trace,
 )
 from backupsync.trace.records import (
+    REDISTRIBUTED_NOTE,
     SUMMED_VERSION,
     TRACE_VERSION,
     Delay,
@@ -52,6 +53,7 @@ from backupsync.trace.records import (
 
 __all__ = [
     "READABLE",
+    "REDISTRIBUTED_NOTE",
     "SUMMED_VERSION",
     "TRACE_VERSION",
     "Delay",

@@ -13,6 +13,8 @@ TRACE_VERSION = 2
 """The version of a new trace."""
 SUMMED_VERSION = 3
 """The version of a trace that has a summary."""
+REDISTRIBUTED_NOTE = "Redistributed"
+"""The `note` of an update whose N mini-batches were computed by fewer workers."""
 
 
 class _Line(Struct, frozen=True, kw_only=True, tag_field="kind", forbid_unknown_fields=True):
@@ -90,10 +92,16 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     """In a job that balances its batches, the worker's current batch size; in a DDP job, that of its passes
     on average. A single mini-batch may differ, as at the end of an epoch."""
     share: float | UnsetType = UNSET
-    """In such a job, the size of this mini-batch over the size that it would have without balancing."""
+    """In such a job, the size of this mini-batch over the size that it would have without balancing. With
+    `batches`, their size in full mini-batches."""
     ranges: tuple[tuple[int, int], ...] | UnsetType = UNSET
     """After a line `regrouped`, the examples that it read in place of those of its ticket. Each range is a
     start and a stop, in examples since the start of the first shuffled epoch."""
+    batches: tuple[tuple[int, tuple[tuple[int, int], ...]], ...] | UnsetType = UNSET
+    """While workers are missing, the batches that it accumulated, unless that was one whole mini-batch. Each
+    has its ticket, of which `ticket` is the first, and its `ranges`, or none for its usual examples."""
+    pieces: tuple[tuple[int, float], ...] | UnsetType = UNSET
+    """The same examples by the ticket of their mini-batch, each with their size in full mini-batches."""
     scale: float = 1.0
     """Factor by which norm clipping scaled it."""
     loss: float | None = None
@@ -143,8 +151,8 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     required: int
     """The current N."""
     accepted: int
-    """Number of gradients averaged: N, unless `note` explains why there were fewer. In a DDP job and with
-    `adaptiveWait`, up to N + b."""
+    """Number of gradients averaged: N, unless `note` explains why there was another number. In a DDP job
+    and with `adaptiveWait`, up to N + b."""
     live: int
     """Number of live workers."""
     seconds: float
@@ -162,7 +170,7 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     learning_rate: float | None = None
     """Learning rate of the first parameter group."""
     note: str | None = None
-    """EndOfData | Shrunk | Resized | None."""
+    """EndOfData | Redistributed | Shrunk | Resized | None."""
     scale: float | UnsetType = UNSET
     """Factor by which the mean gradient was clipped; omitted if it was not."""
     logged: dict[str, float] | UnsetType = UNSET

@@ -100,9 +100,9 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
     """By worker, whether balancing has made its latest batch smaller."""
 
     def add_gradient(self, line: Gradient) -> None:
-        """Note a step, unless it was cut short."""
+        """Note a step, unless it was cut short, or included the work of a missing worker."""
         seconds = (line.compute_seconds or 0.0) + (line.data_seconds or 0.0)
-        if line.reason not in (None, "late") or not 0 < seconds < math.inf:
+        if line.batches or line.reason not in (None, "late") or not 0 < seconds < math.inf:
             return
         self.steps[line.rank] = [*self.steps.get(line.rank, ()), seconds][-LONG_WINDOW:]
         if line.share:

@@ -259,7 +259,7 @@ class Dispatcher:
         if self._executor.reconnect_to_shards(peer, message):
             if self._holding.pop(peer, None) is not None:
                 peer.held.clear()
-            self._feed(events.MemberJoined(peer.member, peer.hello.start, lost_shard=True))
+            self._feed(peer.joined(lost_shard=True))
 
     def _gradients(self, peer: Peer) -> GradientReceiver:
         """Return the store's gradients. Raises Rejected if the worker may not train yet."""

@@ -282,7 +282,7 @@ class Handshake:
     def _enter(self, peer: Peer) -> None:
         peer.in_round = True
         peer.schema = None
-        self._callbacks.feed(events.MemberJoined(peer.member, peer.hello.start))
+        self._callbacks.feed(peer.joined())
         if (ready := peer.ready) is not None and not peer.lost:
             self._callbacks.feed(
                 events.MemberReady(peer.member, ready.holds, ready.batches_per_epoch, ready.dataset_length)

@@ -7,11 +7,11 @@ from typing import NamedTuple
 import zmq
 
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import Hello, ParameterOrder, Ready
+from backupsync.wire.messages import SHARES, Hello, ParameterOrder, Ready
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import MemberId, MemberJoined
 
 
 class Lease(NamedTuple):
@@ -75,6 +75,10 @@ class Peer:
             self.leases.clear()
         else:
             del self.leases[:-1]
+
+    def joined(self, *, lost_shard: bool = False) -> MemberJoined:
+        """Return the event with which it joins the round."""
+        return MemberJoined(self.member, self.hello.start, lost_shard, self.hello.protocol >= SHARES)
 
     def beat(self, progress: int) -> None:
         """Record a heartbeat, which any thread of the worker may send."""

@@ -87,7 +87,7 @@ def on_progress(state: State, event: events.Progress) -> None:
 
 def note_answer(state: State, worker: WorkerState, assignment: Assignment) -> None:
     """Note how long a ticket that has been committed or abandoned went without an announcement."""
-    if state.spec.aggregation.adaptive_wait:
+    if state.spec.aggregation.adaptive_wait and assignment.unusual_share is None:
         until = state.now if assignment.announced is None else assignment.announced
         seconds = until - assignment.since
         worker.seconds_to_announce = (*worker.seconds_to_announce, seconds)[-_RECENT_TICKETS:]
@@ -164,6 +164,9 @@ def waits(state: State) -> bool:
 def note_late_workers(state: State) -> None:
     """Update each worker's record of lateness when an iteration completes."""
     if not state.spec.aggregation.adaptive_wait or not state.arrivals:
+        return
+    if state.global_batch is not None:  # every worker was waited for
+        state.previous_arrival = None
         return
     state.previous_arrival = _nth_arrival(state)
     quorum_at, step_seconds = _quorum_reached(state)

@@ -1,7 +1,15 @@
 """Assigns tickets to workers, and takes back the tickets of workers that have left."""
 
+from backupsync.batch_ranges import ExampleRanges
 from backupsync.wire.messages import Outcome, Reason
-from backupsync_aggregator.round import adaptive_wait, batch_sizes, evaluation_scheduler, small_batches
+from backupsync_aggregator.round import (
+    adaptive_wait,
+    batch_sizes,
+    evaluation_scheduler,
+    redistribution,
+    share_failures,
+    small_batches,
+)
 from backupsync_aggregator.round.effects import AssignTicket, SendOutcome
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.tickets import runs_to_the_end
@@ -32,38 +40,81 @@ def assign_waiting(state: State) -> None:
 
 def offer(state: State, worker: WorkerState) -> None:
     """Assign the worker a ticket of the current iteration, if it may compute and one is available."""
+    if state.global_batch is not None:
+        _offer_share(state, worker)
+        return
     if not may_compute(state, worker):
         return
     has_no_reservation = worker.reserved is None
     ticket = _take(state, worker)
     if ticket is None:
         return
-    state.roster.waiting.pop(worker.member, None)
     if not worker.exhausted and state.quorum.left_in_pass is None:
         ahead = _count_ahead(state, worker, has_no_reservation=has_no_reservation)
         worker.reserved = state.tickets.reserve(worker.member.rank, ahead)
     to_the_end = runs_to_the_end(state.spec.training.seed, ticket) or batch_sizes.needs_measurement(worker)
-    worker.assignment = Assignment(state.iteration, ticket, state.now, state.iteration_began, to_the_end)
+    assignment = Assignment(state.iteration, ticket, state.now, state.iteration_began, to_the_end)
+    _assign(state, worker, assignment, worker.reserved, state.ranges_of(ticket, worker.reserved))
+
+
+def _offer_share(state: State, worker: WorkerState) -> None:
+    """Assign the worker its share of the global batch, if it has one."""
+    assert state.global_batch is not None
+    share = redistribution.next_share(state, worker) if _is_available(state, worker) else None
+    if share is None:
+        return
+    following = (state.global_batch.next_batches or {}).get(worker.member) if worker.takes_shares else None
+    batches = share.batches if following is None else (following, *share.batches)
+    ranges = {batch.ticket: batch.ranges for batch in batches if batch.ranges}
+    # The share of a silent worker may be late after all, and its time would be no usual step time.
+    to_the_end = runs_to_the_end(state.spec.training.seed, share.ticket) and not state.global_batch.replaced
+    assignment = Assignment(
+        state.iteration,
+        share.ticket,
+        state.now,
+        state.iteration_began,
+        to_the_end,
+        requeued=True,
+        share=share,
+    )
+    _assign(state, worker, assignment, None if following is None else following.ticket, ranges)
+
+
+def _assign(
+    state: State,
+    worker: WorkerState,
+    assignment: Assignment,
+    next_ticket: int | None,
+    ranges: dict[int, ExampleRanges],
+) -> None:
+    state.roster.waiting.pop(worker.member, None)
+    worker.assignment = assignment
     send_parameters = worker.holds != state.iteration
     worker.holds = state.iteration
+    share = assignment.unusual_share
     state.emit(
         AssignTicket(
             worker.member,
             state.iteration,
-            ticket,
-            worker.reserved,
-            to_the_end,
+            assignment.ticket,
+            next_ticket,
+            assignment.to_the_end,
             send_parameters,
             state.quorum.nominal,
             loss=state.mean_loss,
-            ranges=state.ranges_of(ticket, worker.reserved) or None,
+            ranges=ranges or None,
+            batches=() if share is None else tuple(batch.ticket for batch in share.batches),
         )
     )
 
 
 def _count_ahead(state: State, worker: WorkerState, *, has_no_reservation: bool) -> int:
-    """Count the tickets to leave for others. With a chief and b = 0, a lost worker changes no step's data."""
-    if state.whole_passes and not state.quorum.backups and (has_no_reservation or state.tickets.returned):
+    """Count the tickets to leave for others.
+
+    With b = 0, and a chief or the policy Redistribute, a lost worker changes no step's data.
+    """
+    keeps_order = (state.whole_passes or state.spec.aggregation.redistributes) and not state.quorum.backups
+    if keeps_order and (has_no_reservation or state.tickets.returned):
         return _count_without_ticket(state, worker) + max(0, state.quorum.goal - state.reachable())
     return _count_without_ticket(state, worker) if has_no_reservation else 0
 
@@ -82,6 +133,16 @@ def _count_without_ticket(state: State, worker: WorkerState) -> int:
 def may_compute(state: State, worker: WorkerState) -> bool:
     """Whether the worker may be assigned a ticket of the current iteration."""
     return (
+        _is_available(state, worker)
+        and not state.has_contributed(worker.member.rank)
+        and _needs_another_rank(state, worker)
+        and not adaptive_wait.is_too_late_to_start(state)
+    )
+
+
+def _is_available(state: State, worker: WorkerState) -> bool:
+    """Whether the job trains, and the worker is idle."""
+    return (
         state.begun
         and state.conclusion is None
         and state.suspending_since is None
@@ -90,9 +151,6 @@ def may_compute(state: State, worker: WorkerState) -> bool:
         and worker.live
         and worker.assignment is None
         and not worker.evaluating
-        and not state.has_contributed(worker.member.rank)
-        and _needs_another_rank(state, worker)
-        and not adaptive_wait.is_too_late_to_start(state)
     )
 
 
@@ -111,7 +169,9 @@ def _needs_another_rank(state: State, worker: WorkerState) -> bool:
 
 def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") -> None:
     """Take back the tickets of a worker that has left (for the reason `why`) or was dismissed."""
-    release_reserved(state, worker)
+    state.release_reserved(worker)
+    state.unresponsive.discard(worker.member)
+    redistribution.replan_without(state, worker)
     assignment = worker.assignment
     if assignment is None:
         return
@@ -120,11 +180,8 @@ def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") ->
     if notify:
         if not assignment.requeued:
             state.tickets.give_back(assignment.ticket)
-    elif not small_batches.on_worker_lost(state, assignment, why):
-        retried = state.tickets.record_loss(assignment.ticket, requeued=assignment.requeued)
-        if not retried:
-            state.skipped_tickets.append(assignment.ticket)
-            state.record(skipped_batch_line(state, assignment.ticket, why))
+    elif (lost := share_failures.on_worker_lost(state, assignment, why)) is not None:
+        _count_loss(state, lost, why)
     state.needs_assignment = True
     if notify:
         state.emit(
@@ -139,6 +196,15 @@ def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") ->
     state.record(gradient_line(state, worker, assignment, Outcome.DROPPED, reason=Reason.NOT_LIVE))
 
 
+def _count_loss(state: State, assignment: Assignment, why: str) -> None:
+    """Requeue the ticket of a lost worker, or skip it after too many tries."""
+    if small_batches.on_worker_lost(state, assignment, why):
+        return
+    if not state.tickets.record_loss(assignment.ticket, requeued=assignment.requeued):
+        state.skipped_tickets.append(assignment.ticket)
+        state.record(skipped_batch_line(state, assignment.ticket, why))
+
+
 def requeue_late(state: State) -> None:
     """Requeue the tickets of workers that are late for the iteration that has just completed.
 
@@ -150,14 +216,6 @@ def requeue_late(state: State) -> None:
         if worker.assignment is not None and not worker.assignment.requeued:
             state.drop_ticket(worker.assignment.ticket, worker)
             worker.assignment = worker.assignment._replace(requeued=True)
-
-
-def release_reserved(state: State, worker: WorkerState) -> None:
-    """Take back the ticket that was reserved for the worker."""
-    if worker.reserved is not None:
-        state.tickets.give_back(worker.reserved)
-        worker.reserved = None
-        state.needs_assignment = True
 
 
 def _take(state: State, worker: WorkerState) -> int | None:

@@ -10,7 +10,7 @@ from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round.job_length import warn_once
 from backupsync_aggregator.round.sized_tickets import SizedTickets
 from backupsync_aggregator.round.state import State
-from backupsync_aggregator.round.worker_state import LATE_STEPS, WorkerState
+from backupsync_aggregator.round.worker_state import LATE_STEPS, Assignment, WorkerState
 
 
 def needs_measurement(worker: WorkerState) -> bool:
@@ -19,15 +19,34 @@ def needs_measurement(worker: WorkerState) -> bool:
     return speed.model is not None and worker.last_outcome == Outcome.DROPPED and len(speed.late) < LATE_STEPS
 
 
-def measure(state: State, worker: WorkerState, commit: Commit, *, late: bool) -> None:
-    """Note the time of a complete step, unless its mini-batch had another size than the worker's."""
+def measure(state: State, worker: WorkerState, assignment: Assignment, commit: Commit, *, late: bool) -> None:
+    """Note the time of a complete step, unless its mini-batch had another size than the worker's.
+
+    The time of a share is converted to the worker's size, so that shares keep following the speeds.
+    """
     speed = worker.speed
-    if speed.model is not None and commit.examples == speed.model.batch_size * state.spec.batch_sizes.step:
-        speed.seconds = commit.timing.compute + commit.timing.data
-        if late:
-            speed.late = (*speed.late, speed.seconds)[-LATE_STEPS:]
-        else:
-            speed.late = ()
+    model = speed.model
+    if model is None:
+        return
+    step = state.spec.batch_sizes.step
+    seconds = commit.timing.compute + commit.timing.data
+    if assignment.share is not None:
+        limits = _limits(state)
+        sizes = [-(-batch.size // step) for batch in assignment.share.batches]
+        seconds *= model.time(model.batch_size, limits) / sum(model.time(size, limits) for size in sizes)
+    elif commit.examples != model.batch_size * step:
+        return
+    speed.seconds = seconds
+    if late:
+        speed.late = (*speed.late, seconds)[-LATE_STEPS:]
+    else:
+        speed.late = ()
+
+
+def _limits(state: State) -> balancing.Limits:
+    sizes = state.spec.batch_sizes
+    full_size = sizes[-1] // sizes.step
+    return balancing.Limits(full_size, sizes[0] // sizes.step, full_size, state.quorum.backups)
 
 
 def rebalance(state: State) -> None:
@@ -46,8 +65,7 @@ def rebalance(state: State) -> None:
         seconds = min(speed.late) if len(speed.late) == LATE_STEPS else speed.seconds
         if seconds:
             measured[rank] = balancing.Measurement(previous[rank].batch_size, seconds)
-    limits = balancing.Limits(full_size, sizes[0] // sizes.step, full_size, state.quorum.backups)
-    models = balancing.rebalance(previous, measured, limits)
+    models = balancing.rebalance(previous, measured, _limits(state))
     for rank, speed in speeds.items():
         speed.model = models[rank]
         speed.seconds = None

@@ -5,7 +5,6 @@ from dataclasses import replace
 from backupsync import reasons
 from backupsync.spec import JobSpec
 from backupsync_aggregator.round import events
-from backupsync_aggregator.round.assignment import release_reserved
 from backupsync_aggregator.round.gradient_outcomes import end_untrained
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.state import Origin, State
@@ -88,7 +87,7 @@ def _end_step_with_pass(state: State) -> None:
         }
         for worker in state.roster.workers.values():
             if worker.member not in prefetched:
-                release_reserved(state, worker)
+                state.release_reserved(worker)
         state.roster.waiting = (
             prefetched | waiting
         )  # those that have prefetched a remaining ticket come first

@@ -73,7 +73,7 @@ class Remainder:
 
     def examples_of(self, batch: BatchRange, batching: Batching) -> ExampleRanges:
         """Return the examples of a range that the remainder covers."""
-        return _slice(self.examples, batch.start - self.first * batching.ticket_size, batch.size)
+        return slice_ranges(self.examples, batch.start - self.first * batching.ticket_size, batch.size)
 
     def filled(self, batching: Batching) -> Self:
         """Fill a short last mini-batch with the epoch's first examples, as `DistributedSampler` does."""
@@ -107,7 +107,7 @@ def regroup(position: TicketPosition, before: Batching, after: Batching) -> Tick
     """Return the position at which tickets cut by `after` read exactly the examples that are left."""
     assert after.length is not None
     epochs, left = _examples_left(position, before)
-    left = _slice(left, 0, after.count_used(_count(left)))
+    left = slice_ranges(left, 0, after.count_used(_count(left)))
     end = epochs * after.per_epoch
     first = end - after.count_tickets(_count(left))
     usual = _usual_examples(BatchRange(first * after.ticket_size, after.length), after)
@@ -135,17 +135,22 @@ def _examples_left(position: TicketPosition, batching: Batching) -> tuple[int, E
         epoch, place = divmod(start, batching.per_epoch * batching.ticket_size)
         epochs = epoch + 1
         left = [(epoch * length + place, epochs * length)]
-    for batch in map(batching.range_of, position.returned):
-        if remainder is not None and remainder.covers(batch, batching):
-            left += remainder.examples_of(batch, batching)
-        else:
-            left += _usual_examples(batch, batching)
-    merged = _merge(left)
+    for ticket in position.returned:
+        left += examples_of(ticket, batching, remainder)
+    merged = join_ranges(left)
     # Tickets are reserved in advance, also from an epoch of which nothing is finished yet.
     while merged and merged[-1][0] <= (epochs - 1) * length and merged[-1][1] == epochs * length:
         epochs -= 1
-        merged = _slice(merged, 0, _count(merged) - length)
+        merged = slice_ranges(merged, 0, _count(merged) - length)
     return epochs, merged
+
+
+def examples_of(ticket: int, batching: Batching, remainder: Remainder | None) -> ExampleRanges:
+    """Return a ticket's examples, in a dataset with a length."""
+    batch = batching.range_of(ticket)
+    if remainder is not None and remainder.covers(batch, batching):
+        return remainder.examples_of(batch, batching)
+    return _usual_examples(batch, batching)
 
 
 def _usual_examples(batch: BatchRange, batching: Batching) -> ExampleRanges:
@@ -160,7 +165,7 @@ def _count(ranges: ExampleRanges) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def _slice(ranges: ExampleRanges, skip: int, count: int) -> ExampleRanges:
+def slice_ranges(ranges: ExampleRanges, skip: int, count: int) -> ExampleRanges:
     """Return up to `count` of these examples, after the first `skip`."""
     sliced = []
     for start, stop in ranges:
@@ -172,7 +177,7 @@ def _slice(ranges: ExampleRanges, skip: int, count: int) -> ExampleRanges:
     return tuple(sliced)
 
 
-def _merge(ranges: Iterable[tuple[int, int]]) -> ExampleRanges:
+def join_ranges(ranges: Iterable[tuple[int, int]]) -> ExampleRanges:
     """Sort the ranges, and join those that touch."""
     merged: list[tuple[int, int]] = []
     for start, stop in sorted(ranges):

@@ -1,6 +1,6 @@
 """The effects that a round returns for the executor to run in order, as plain data."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -31,7 +31,9 @@ class AssignTicket:
     loss: float | None = None
     """With a chief, the mean loss of the previous iteration."""
     ranges: Mapping[int, ExampleRanges] | None = None
-    """The examples of `ticket` and `next_ticket`, for each that does not read its usual ones."""
+    """The examples of `ticket`, `next_ticket` and `batches`, for each that does not read its usual ones."""
+    batches: tuple[int, ...] = ()
+    """For a share that is not one whole mini-batch, the tickets of its batches. The first is `ticket`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,15 @@ class Contribution:
     """Its weight in the mean, if the program set one; otherwise `examples` is used."""
     skipped: bool = False
     """With a chief: it counts as one of the N, but has no usable gradient."""
+    tickets: tuple[int, ...] = ()
+    """For a share that is not one whole mini-batch, the mini-batches from which it has examples."""
+
+
+def tickets_in(contributions: Sequence[Contribution]) -> tuple[int, ...]:
+    """Return the mini-batches from which these gradients have examples."""
+    if not any(part.tickets for part in contributions):
+        return tuple(part.ticket for part in contributions)
+    return tuple(dict.fromkeys(ticket for part in contributions for ticket in part.tickets or (part.ticket,)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +100,16 @@ class Apply:
     prepared: bool = False
     """Whether `Prepare` has succeeded for it."""
     extra: int = 0
-    """The number of contributions after the N-th."""
+    """The number of mini-batches after the N-th."""
+
+    @property
+    def tickets(self) -> tuple[int, ...]:
+        """Its mini-batches: one for each contribution, unless they were redistributed."""
+        return tickets_in(self.contributions)
 
     def missing(self, spec: JobSpec) -> float:
         """Return the number of full mini-batches by which `minBatchSize` has made the update smaller."""
-        return sum(1 - spec.share_of(part.ticket) for part in self.contributions)
+        return sum(1 - spec.share_of(ticket) for ticket in self.tickets)
 
 
 @dataclass(frozen=True, slots=True)

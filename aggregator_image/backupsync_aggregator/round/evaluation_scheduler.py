@@ -49,8 +49,12 @@ def saved(state: State) -> SavedEvaluations:
 
 
 def _needs_pause(state: State) -> bool:
-    """Whether training must wait. A missing backup may never join, so results that matter do not need it."""
-    return not has_spare_worker(state) and (_has_no_backups(state) or bool(state.spec.watched))
+    """Whether training must wait. A missing backup may never join, so results that matter do not need it.
+
+    Neither does a job with the policy Redistribute, which may train for days without a spare worker.
+    """
+    cannot_wait = _has_no_backups(state) or bool(state.spec.watched) or state.quorum.redistributes
+    return cannot_wait and not has_spare_worker(state)
 
 
 def _has_no_backups(state: State) -> bool:

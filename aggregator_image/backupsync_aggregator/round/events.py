@@ -53,6 +53,8 @@ class MemberJoined:
     start: int
     lost_shard: bool = False
     """Only its connections to the shards are new, so its mini-batch is not suspected of crashing it."""
+    takes_shares: bool = False
+    """Whether it can accumulate several batches into one gradient, which an older worker cannot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +105,7 @@ class Prepared:
     """The answer to `Prepare`. The update can be applied unless a failover has left gradients incomplete."""
 
     incomplete: frozenset[MemberId] = frozenset()
+    """The workers with such a gradient. If one has sent several, none of them counts."""
     resending: frozenset[MemberId] = frozenset()
     """The workers that have been asked to send the missing part again."""
 
@@ -217,7 +220,7 @@ class Tick:
     """Time has passed, so deadlines must be checked."""
 
     silent: frozenset[MemberId] = frozenset()
-    """The workers that have missed a heartbeat."""
+    """The workers that have missed two heartbeats."""
 
 
 Event = (

@@ -52,15 +52,18 @@ def on_resent(state: State, event: events.GradientResent) -> None:
 
 def _take_back(state: State, accepted: Acceptance, *, resending: bool) -> None:
     worker, assignment, commit, _ = accepted
-    del state.accepted_ranks[worker.member.rank]
-    del state.arrivals[worker.member]
-    state.losses.pop(worker.member, None)
+    state.accepted_ranks.pop(worker.member.rank, None)
+    state.arrivals.pop(worker.member, None)
+    state.losses.pop((worker.member, assignment.ticket), None)
     worker.accepted -= 1
+    if state.global_batch is not None and assignment.share is not None:
+        state.global_batch.take_back(assignment.share.pieces)
     if resending and worker.live:
         worker.assignment = assignment._replace(commit=commit)
         return
     worker.count_dropped()
-    state.tickets.give_back(assignment.ticket)
+    if not assignment.requeued:
+        state.tickets.give_back(assignment.ticket)
     state.record(
         gradient_line(state, worker, assignment, Outcome.DROPPED, reason=Reason.INCOMPLETE, commit=commit)
     )

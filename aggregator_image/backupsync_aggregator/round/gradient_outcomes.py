@@ -7,8 +7,15 @@ from msgspec import UnsetType, structs
 
 from backupsync import reasons
 from backupsync.wire.messages import Commit, Outcome, Reason
-from backupsync_aggregator.round import adaptive_wait, batch_sizes, events, small_batches
-from backupsync_aggregator.round.assignment import offer, release_reserved
+from backupsync_aggregator.round import (
+    adaptive_wait,
+    batch_sizes,
+    events,
+    redistribution,
+    share_failures,
+    small_batches,
+)
+from backupsync_aggregator.round.assignment import offer
 from backupsync_aggregator.round.effects import Contribution, SendOutcome
 from backupsync_aggregator.round.job_length import check_batch_size, warn_once
 from backupsync_aggregator.round.membership import promote
@@ -38,7 +45,7 @@ def on_committed(state: State, event: events.Committed) -> None:
         return
     age_reason = _why_too_old(state, assignment)
     fault = _find_fault(state, event)
-    batch_sizes.measure(state, worker, event.commit, late=age_reason is not None)
+    batch_sizes.measure(state, worker, assignment, event.commit, late=age_reason is not None)
     skip_cause = _skip_cause(state, event.commit, fault)
     if skip_cause is not None:
         fault = None
@@ -50,7 +57,7 @@ def on_committed(state: State, event: events.Committed) -> None:
         _drop(state, worker, assignment, event.commit, age_reason)
     elif fault is not None:
         _refuse(state, worker, assignment, event.commit, fault)
-    elif state.has_contributed(worker.member.rank):
+    elif state.global_batch is None and state.has_contributed(worker.member.rank):
         _drop(state, worker, assignment, event.commit, Reason.DUPLICATE_RANK)
     elif skip_cause is not None:
         _skip(state, worker, assignment, event, skip_cause)
@@ -73,9 +80,12 @@ def on_abandoned(state: State, event: events.BatchAbandoned) -> None:
     adaptive_wait.note_answer(state, worker, assignment)
     if event.unreadable:
         _count_unreadable(state, worker, assignment, event.unreadable)
+    elif assignment.share is not None:
+        worker.count_dropped()
+        share_failures.on_given_up(state, worker, assignment, repeats=event.repeat)
     elif event.repeat and not assignment.requeued:
         worker.count_dropped()
-        release_reserved(state, worker)
+        state.release_reserved(worker)
         worker.reserved = assignment.ticket
     elif state.is_async or assignment.iteration == state.iteration:
         _take_back(state, worker, assignment)
@@ -96,13 +106,20 @@ def on_exhausted(state: State, event: events.DataExhausted) -> None:
     if assignment is None or not assignment.is_for(event.iteration, event.ticket):
         return
     worker.assignment = None
-    worker.ends_at = assignment.ticket if worker.ends_at is None else min(assignment.ticket, worker.ends_at)
-    state.exhausted_seen = True
-    if not assignment.requeued:
-        state.tickets.give_back(assignment.ticket)
-    release_reserved(state, worker)
     state.needs_assignment = True
     state.roster.waiting[worker.member] = worker  # it can still evaluate
+    released = share_failures.on_failed(state, assignment)
+    if assignment.unusual_share is not None:  # its data may end at any of the batches
+        worker.count_dropped()
+        state.record(gradient_line(state, worker, assignment, Outcome.DROPPED, reason=Reason.ABANDONED))
+        return
+    worker.ends_at = assignment.ticket if worker.ends_at is None else min(assignment.ticket, worker.ends_at)
+    state.exhausted_seen = True
+    if released is not None and not released.requeued:
+        state.tickets.give_back(assignment.ticket)
+    state.release_reserved(worker)
+    redistribution.replan_without(state, worker)
+    state.needs_check = state.needs_check or state.global_batch is not None
     index = state.tickets.index(assignment.ticket)
     state.note_member(worker, "exhausted", f"the worker's dataset ends before mini-batch {index}")
 
@@ -122,7 +139,12 @@ def _answered_assignment(state: State, worker: WorkerState, commit: Commit) -> A
 
 
 def _why_too_old(state: State, assignment: Assignment) -> Reason | None:
-    """Return why the gradient is too old: an earlier iteration, or in Async beyond `maxStaleness`."""
+    """Return why the gradient is too old: an earlier iteration, or in Async beyond `maxStaleness`.
+
+    While workers are missing, it is also late if another gradient had one of its examples first.
+    """
+    if state.global_batch is not None:
+        return None if state.needs(assignment) else Reason.LATE
     staleness = state.iteration - assignment.iteration
     if not state.is_async:
         return Reason.LATE if staleness else None
@@ -189,19 +211,31 @@ def _accept(
     member = worker.member
     place = len(state.contributions)
     weight = weight_of(commit)
+    share = assignment.unusual_share
     state.contributions.append(
         Contribution(
-            member, commit.ticket, place, commit.examples, commit.scale, commit.iteration, weight, skipped
+            member,
+            commit.ticket,
+            place,
+            commit.examples,
+            commit.scale,
+            commit.iteration,
+            weight,
+            skipped,
+            tickets=() if share is None else share.tickets,
         )
     )
     state.accepted_ranks[worker.member.rank] = worker.member
     state.arrivals[member] = state.now, assignment
     if math.isfinite(commit.loss):
         loss_weight = commit.examples if weight is None else weight
-        state.losses[member] = (commit.loss, loss_weight)
-    check_batch_size(state, commit)
-    small_batches.on_accepted(state, assignment.ticket)
-    state.tickets.done(assignment.ticket)
+        state.losses[member, commit.ticket] = (commit.loss, loss_weight)
+    if assignment.share is not None:
+        redistribution.on_accepted(state, worker, assignment.share)
+    if share is None:
+        check_batch_size(state, commit)
+        small_batches.on_accepted(state, assignment.ticket)
+        state.tickets.done(assignment.ticket)
     worker.accepted += 1
     worker.last_outcome = Outcome.ACCEPTED.value
     state.emit(
@@ -224,6 +258,7 @@ def _drop(state: State, worker: WorkerState, assignment: Assignment, commit: Com
 
 def _count_dropped(state: State, worker: WorkerState, assignment: Assignment) -> None:
     worker.count_dropped()
+    share_failures.on_returned(state, assignment)
     if not assignment.requeued:
         state.drop_ticket(assignment.ticket, worker)
     state.needs_assignment = state.needs_assignment or state.tickets.scarce
@@ -234,17 +269,19 @@ def _take_back(state: State, worker: WorkerState, assignment: Assignment) -> Non
     worker.count_dropped()
     state.tickets.give_back(assignment.ticket)
     state.needs_assignment = state.needs_assignment or state.tickets.scarce
+    state.needs_check = state.needs_check or state.global_batch is not None
 
 
 def _count_unreadable(state: State, worker: WorkerState, assignment: Assignment, why: str) -> None:
     """Requeue an unreadable mini-batch, or skip it after too many tries."""
     worker.count_dropped()
     state.needs_assignment = True
-    if small_batches.on_unreadable(state, assignment, why):
+    failed = share_failures.on_failed(state, assignment, why)
+    if failed is None or small_batches.on_unreadable(state, failed, why):
         return
-    ticket = assignment.ticket
+    ticket = failed.ticket
     rank = worker.member.rank
-    retried = state.tickets.unreadable(ticket, rank, state.roster.live, requeued=assignment.requeued)
+    retried = state.tickets.unreadable(ticket, rank, state.roster.live, requeued=failed.requeued)
     if not retried:
         state.skipped_tickets.append(ticket)
         state.record(skipped_batch_line(state, ticket, why))
@@ -256,15 +293,20 @@ def _refuse(
     """Refuse the gradient and assign a new ticket at once, so that N live workers always make progress."""
     worker.refused += 1
     worker.last_outcome = Outcome.REFUSED.value
-    if reason is Reason.INCOMPLETE:
+    is_skipped = False
+    if reason is not Reason.INCOMPLETE:
+        is_skipped = share_failures.on_failed(state, assignment) is not None
+    elif assignment.share is None:
         state.drop_ticket(assignment.ticket, worker)
     else:
+        share_failures.on_returned(state, assignment)
+    if is_skipped:
         state.tickets.done(assignment.ticket)  # the mini-batch itself may be the cause
     state.emit(
         SendOutcome(worker.member, assignment.iteration, assignment.ticket, Outcome.REFUSED, reason=reason)
     )
     state.record(gradient_line(state, worker, assignment, Outcome.REFUSED, reason=reason, commit=commit))
-    if reason is Reason.NOT_FINITE:
+    if reason is Reason.NOT_FINITE and is_skipped:
         state.non_finite_tickets.append(assignment.ticket)
         state.non_finite_streak += 1
         if state.non_finite_streak >= state.spec.aggregation.non_finite_limit:

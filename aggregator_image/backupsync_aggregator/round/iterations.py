@@ -3,9 +3,15 @@
 from backupsync import reasons
 from backupsync.formatting import format_count
 from backupsync.trace import Resized
-from backupsync_aggregator.round import adaptive_wait, batch_sizes, evaluation_scheduler
+from backupsync_aggregator.round import (
+    adaptive_wait,
+    batch_sizes,
+    evaluation_scheduler,
+    redistribution,
+    share_failures,
+)
 from backupsync_aggregator.round.assignment import requeue_late
-from backupsync_aggregator.round.effects import Apply, NotifyStale
+from backupsync_aggregator.round.effects import Apply, NotifyStale, tickets_in
 from backupsync_aggregator.round.quorum import QuorumChange
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.termination import end
@@ -15,6 +21,8 @@ from backupsync_aggregator.round.worker_state import WorkerState
 
 def is_complete(state: State) -> bool:
     """Whether the current iteration has enough gradients, and waits for no more."""
+    if state.global_batch is not None:
+        return state.conclusion is None and state.global_batch.is_complete
     enough = state.begun and state.conclusion is None and len(state.contributions) >= state.quorum.goal
     return enough and not adaptive_wait.waits(state)
 
@@ -22,7 +30,7 @@ def is_complete(state: State) -> bool:
 def complete(state: State) -> None:
     """Emit the update, notify the late workers and advance to the next iteration."""
     contributions = tuple(state.contributions)
-    extra = max(0, len(contributions) - state.quorum.nominal)
+    extra = max(0, len(tickets_in(contributions)) - state.quorum.nominal)
     state.record_accepted()
     update = Apply(state.iteration, contributions, state.examples, prepared=state.prepares, extra=extra)
     state.emit(update)
@@ -34,6 +42,11 @@ def complete(state: State) -> None:
             state.emit(NotifyStale(worker.member, state.iteration))
     requeue_late(state)
     adaptive_wait.note_late_workers(state)
+    if state.global_batch is not None:
+        share_failures.learn_limits(state, state.global_batch)
+        for ticket in state.global_batch.lengths:
+            state.tickets.done(ticket)
+        state.global_batch = None
     state.extra_batches += extra - update.missing(state.spec)
     state.iteration += 1
     state.examples += sum(contribution.examples for contribution in contributions)
@@ -63,11 +76,13 @@ def start_training(state: State) -> None:
 def check(state: State) -> None:
     """Check the quorum, the deadlines and suspension."""
     state.set_target()
+    redistribution.update_quorum(state)
     if not state.begun:
         _check_start(state)
     if state.conclusion is not None or (state.awaits_chief and not state.begun):
         return
-    state.quorum.relax(len(state.contributions), state.reachable())
+    if state.global_batch is None:
+        state.quorum.relax(len(state.contributions), state.reachable())
     change = state.quorum.watch(state.present(), len(state.contributions), state.now)
     if change is QuorumChange.FAIL:
         _end_below_quorum(state)
@@ -78,6 +93,7 @@ def check(state: State) -> None:
             start_training(state)
     if state.conclusion is None:
         evaluation_scheduler.check(state)
+        redistribution.check(state)
 
 
 def _check_start(state: State) -> None:
@@ -104,6 +120,8 @@ def check_suspension(state: State) -> None:
         worker.member.rank for worker in state.computing() if not state.has_contributed(worker.member.rank)
     }
     unreachable = len(state.contributions) + len(pending_ranks) < state.quorum.goal
+    if state.global_batch is not None:
+        unreachable = not redistribution.can_complete_without_assignments(state, state.global_batch)
     grace = state.desire.suspend_grace_seconds or state.spec.run_policy.suspend_grace_seconds
     grace_is_over = state.now - state.suspending_since >= grace
     if unreachable or grace_is_over:
@@ -116,7 +134,7 @@ def end_of_data(state: State) -> bool:
     Once no live worker can contribute, the current iteration completes with fewer than N gradients. If it has
     none, the job ends.
     """
-    if state.tickets.available and not state.exhausted_seen:
+    if state.global_batch is not None or (state.tickets.available and not state.exhausted_seen):
         return False
     if not state.begun or state.conclusion is not None or state.suspending_since is not None:
         return False
@@ -130,7 +148,7 @@ def end_of_data(state: State) -> bool:
         )
         if computes or _has_data(state, worker, reserved):
             return False
-    has_quorum = state.present() >= state.quorum.needed  # if N is about to fall, the lower N is enough
+    has_quorum = state.present() >= state.quorum.full  # if N is about to fall, the lower N is enough
     if not reserved and not state.tickets.available:
         data_has_ended = True
     elif workers:
@@ -164,7 +182,8 @@ def _between_iterations(state: State) -> None:
     state.quorum.open()
     batch_sizes.rebalance(state)
     evaluation_scheduler.request_if_due(state)
-    state.needs_check = state.needs_check or state.quorum.is_short(state.roster.live)
+    is_short = state.quorum.is_short(state.roster.live - len(state.unresponsive))
+    state.needs_check = state.needs_check or is_short
     state.needs_assignment = True
 
 
@@ -217,6 +236,9 @@ def _end_below_quorum(state: State) -> None:
             f" after the job waited {policy.deadline_seconds:g} s for the others "
             f"(belowQuorum.deadlineSeconds, with policy {policy.policy.value})"
         )
+    if problem := redistribution.obstacle(state):
+        cause, remedy = problem
+        message += f"; their mini-batches were not redistributed, because {cause}; {remedy}"
     end(state, "Failed", reasons.BELOW_QUORUM, message)
 
 

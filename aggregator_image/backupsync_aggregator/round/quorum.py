@@ -28,6 +28,8 @@ class Quorum:
         self._desired_backups = backups
         self.shrunk: int | None = None
         """The reduced N under the Shrink policy."""
+        self.redistributes = False
+        """Whether the Redistribute policy applies, so that `belowQuorum.minimum` workers are enough."""
         self.begun = False
         self.goal = 0
         """Gradients that the current iteration needs."""
@@ -54,6 +56,16 @@ class Quorum:
 
     @property
     def needed(self) -> int:
+        """Live workers below which the job cannot train."""
+        return self.fewest if self.redistributes else self.full
+
+    @property
+    def fewest(self) -> int:
+        """Live workers that are enough for the policies Shrink and Redistribute."""
+        return min(self._policy.minimum, self.full)
+
+    @property
+    def full(self) -> int:
         """Live workers below which `belowQuorum` applies: N before training starts, then `required`."""
         if not self.begun:
             return self.workers if self.shrunk is None else self.shrunk
@@ -120,7 +132,7 @@ class Quorum:
     def watch(self, live: int, accepted: int, now: float) -> QuorumChange:
         """Check the number of live workers against the `belowQuorum` policy."""
         shrinks = self._policy.policy is BelowQuorum.SHRINK
-        minimum = min(self._policy.minimum, self.needed)
+        minimum = self.fewest
         self._minimum_since = _since(self._minimum_since, live < minimum, now)
         self._below_since = _since(self._below_since, live < self.needed, now)
         if self._below_since is None:
@@ -142,7 +154,7 @@ class Quorum:
 
     def is_short(self, live: int) -> bool:
         """Whether the policy must be checked because too few workers are live."""
-        return live < self.needed or self._below_since is not None
+        return live < max(self.full, self.goal) or self._below_since is not None
 
     def time_left(self, now: float) -> float | None:
         """Return the seconds until the policy's deadline, or None while enough workers are live."""

@@ -26,6 +26,7 @@ from backupsync_aggregator.round.effects import (
     Finish,
     Record,
     SendOutcome,
+    tickets_in,
 )
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.gradient_outcomes import weight_of
@@ -37,6 +38,7 @@ class ReplayRound:
 
     # A replay drops no gradient and allocates no ticket.
     backups = next_ticket = next_offset = finished_batches = 0
+    fewest_workers = 0
     returned: tuple[int, ...] = ()
     deadline = None
 
@@ -62,7 +64,8 @@ class ReplayRound:
         self._workers: dict[int, WorkerState] = {}
         self._waiting: set[int] = set()
         self._computing: dict[int, Gradient] = {}
-        self._done: dict[int, Contribution] = {}
+        self._done: dict[int, dict[int, Contribution]] = {}
+        """The recomputed gradients that are not applied yet, by rank and ticket."""
         self._effects: list[Effect] = []
         self._finish: Finish | None = None
         self._now = now
@@ -215,8 +218,15 @@ class ReplayRound:
         worker.commits += 1
         place = expected.place or 0
         weight = weight_of(commit)
-        self._done[rank] = Contribution(
-            event.member, commit.ticket, place, commit.examples, commit.scale, commit.iteration, weight
+        self._done.setdefault(rank, {})[commit.ticket] = Contribution(
+            event.member,
+            commit.ticket,
+            place,
+            commit.examples,
+            commit.scale,
+            commit.iteration,
+            weight,
+            tickets=tuple(dict.fromkeys(ticket for ticket, _ in expected.pieces or ())),
         )
         outcome = SendOutcome(event.member, commit.iteration, commit.ticket, Outcome.ACCEPTED, place)
         line = msgspec.structs.replace(expected, at=self._now)
@@ -227,7 +237,10 @@ class ReplayRound:
         assigned = False
         for rank in sorted(self._waiting):
             todo = self._todo.get(rank)
-            if not todo or todo[0].iteration != self.iteration or rank in self._done:
+            if not todo or todo[0].iteration != self.iteration:
+                continue
+            # A rank has several gradients in one update only if it took over from a lost worker.
+            if self._done.get(rank) and self._lines[self.iteration].note is None:
                 continue
             gradient = todo.popleft()
             worker = self._workers[rank]
@@ -240,6 +253,7 @@ class ReplayRound:
             )
             worker.holds = self.iteration
             protocol = gradient.protocol or 0
+            batches = gradient.batches or ((gradient.ticket, gradient.ranges or ()),)
             self._effects.append(
                 AssignTicket(
                     worker.member,
@@ -251,7 +265,8 @@ class ReplayRound:
                     workers=workers,
                     shared_blocks=protocol < TENSOR_BLOCKS,
                     linear_levels=protocol < COMPANDED,
-                    ranges={gradient.ticket: gradient.ranges} if gradient.ranges else None,
+                    ranges={ticket: ranges for ticket, ranges in batches if ranges} or None,
+                    batches=tuple(ticket for ticket, _ in gradient.batches or ()),
                 )
             )
             assigned = True
@@ -269,12 +284,12 @@ class ReplayRound:
         if not all_assigned or not all(map(self._is_recomputed, update)):
             return False
         parts = [
-            self._done.pop(gradient.rank)
+            self._done[gradient.rank].pop(gradient.ticket)
             for gradient in sorted(update, key=lambda gradient: gradient.place or 0)
         ]
         normalize = self._lines[self.iteration].normalized is True
         shared_blocks = not any(gradient.protocol for gradient in update)
-        extra = max(0, len(parts) - self._lines[self.iteration].required)
+        extra = max(0, len(tickets_in(parts)) - self._lines[self.iteration].required)
         self._effects.append(
             Apply(self.iteration, tuple(parts), self.examples, normalize, shared_blocks, extra=extra)
         )
@@ -288,8 +303,7 @@ class ReplayRound:
         return True
 
     def _is_recomputed(self, gradient: Gradient) -> bool:
-        contribution = self._done.get(gradient.rank)
-        return contribution is not None and contribution.ticket == gradient.ticket
+        return gradient.ticket in self._done.get(gradient.rank, ())
 
     def _fail(self, reason: reasons.Reason, message: str) -> None:
         self._end("Failed", reason, message)

@@ -14,7 +14,9 @@ from backupsync_aggregator.round.data_position import Batching, Remainder, Ticke
 from backupsync_aggregator.round.effects import Contribution, Effect, Finish, Record
 from backupsync_aggregator.round.evaluation_state import EvaluationState, SavedEvaluations
 from backupsync_aggregator.round.events import DesiredState, MemberId
+from backupsync_aggregator.round.global_batch import GlobalBatch, ProgramLimits
 from backupsync_aggregator.round.quorum import Quorum
+from backupsync_aggregator.round.shares import Share
 from backupsync_aggregator.round.sized_tickets import SizedTickets
 from backupsync_aggregator.round.tickets import TicketAllocator
 from backupsync_aggregator.round.worker_state import Assignment, Roster, WorkerState
@@ -83,6 +85,7 @@ class State:
         # The job
         self.spec = spec
         self.origin = origin
+        self.created_at = now
         self.is_async = spec.aggregation.mode is Mode.ASYNC
         self.prepares = False
         """Whether shards can fail over, so that an iteration completes only once its mean is safe."""
@@ -142,8 +145,8 @@ class State:
         """When each of them was accepted, and its assignment."""
         self.accepted_ranks: dict[int, MemberId] = {}
         """The worker that contributed for each rank."""
-        self.losses: dict[MemberId, tuple[float, float]] = {}
-        """(loss, weight) of each accepted gradient with a finite loss."""
+        self.losses: dict[tuple[MemberId, int], tuple[float, float]] = {}
+        """(loss, weight) of each accepted gradient with a finite loss, by its worker and ticket."""
         self.unrecorded: list[Acceptance] = []
         """The accepted gradients that a failover can still take back, by place."""
 
@@ -151,11 +154,18 @@ class State:
         self.deadline: float | None = None
         """While the iteration has N gradients and waits for more, when it stops waiting."""
         self.silent: frozenset[MemberId] = frozenset()
-        """The workers that have missed a heartbeat, and are not waited for."""
+        """The workers that have missed two heartbeats, and are not waited for."""
         self.announcements = 0
         """How many finishes have been announced in the current iteration."""
         self.previous_arrival: tuple[float, Assignment] | None = None
         """With `adaptiveWait`, the N-th entry of `arrivals` in the previous iteration."""
+
+        # Redistribute
+        self.global_batch: GlobalBatch | None = None
+        """Set from the moment at which the current iteration has too few workers, until it completes."""
+        self.unresponsive: set[MemberId] = set()
+        """The live workers that count as missing, because they are silent."""
+        self.program_limits = ProgramLimits()
 
         # Evaluation and early stopping
         self.evaluations = EvaluationState(spec.training.evaluation, origin.evaluations)
@@ -237,6 +247,24 @@ class State:
         """Requeue or discard a ticket that the worker was late with."""
         self.tickets.dropped(ticket, worker.member.rank, self.roster.live, by_slow_worker=worker.is_slow)
 
+    def release_reserved(self, worker: WorkerState) -> None:
+        """Take back the ticket that was reserved for the worker."""
+        if worker.reserved is not None:
+            self.tickets.give_back(worker.reserved)
+            worker.reserved = None
+            self.needs_assignment = True
+
+    def share_of(self, worker: WorkerState) -> Share | None:
+        """Return the share of the current iteration that the worker is computing."""
+        assignment = worker.assignment
+        return assignment.share if assignment is not None and assignment.iteration == self.iteration else None
+
+    def needs(self, assignment: Assignment) -> bool:
+        """Whether the assignment has a share of the global batch that no accepted gradient overlaps."""
+        if self.global_batch is None or assignment.share is None or assignment.iteration != self.iteration:
+            return False
+        return self.global_batch.needs(assignment.share.pieces)
+
     def ranges_of(self, *tickets: int | None) -> dict[int, ExampleRanges]:
         """Return the examples of those tickets that read the remainder instead of their usual ones."""
         remainder = self.remainder
@@ -297,7 +325,10 @@ class State:
             worker.assignment for worker in self.roster.workers.values() if worker.assignment is not None
         ]
         held += [assignment.ticket for assignment in assigned if not assignment.requeued]
-        held += [contribution.ticket for contribution in self.contributions]
+        if self.global_batch is None:
+            held += [contribution.ticket for contribution in self.contributions]
+        else:
+            held += self.global_batch.lengths
         return tuple(sorted((*self.tickets.returned, *held)))
 
 

@@ -25,6 +25,7 @@ from backupsync_aggregator.round import (
     iterations,
     job_length,
     membership,
+    redistribution,
     resuming,
     termination,
 )
@@ -65,6 +66,8 @@ class Round:
         state.now = now
         state.deadline = None
         state.effects = []
+        if state.unresponsive and isinstance(event, events.Committed | events.BatchAbandoned):
+            redistribution.note_message(state, event.member)
         _HANDLERS[type(event)](state, event)
         _settle(state)
         return state.effects
@@ -105,6 +108,12 @@ class Round:
     def backups(self) -> int:
         """The current number of backup workers."""
         return self._state.quorum.backups
+
+    @property
+    def fewest_workers(self) -> int:
+        """See `AggregatorStatus.fewest_workers`."""
+        quorum = self._state.quorum
+        return quorum.fewest if quorum.redistributes else 0
 
     @property
     def chosen(self) -> tuple[int, ...]:
@@ -229,6 +238,10 @@ class Round:
                 if state.quorum.excused
                 else f"the job waits {seconds_left:.0f} s more for the others"
             )
+            if problem := redistribution.obstacle(state):
+                until += f"; their mini-batches are not redistributed, because {problem[0]}"
+            elif state.spec.aggregation.redistributes and not state.quorum.redistributes:
+                until = "the job waits for the others, and then starts without them"
             return reason, f"{live} of {needed} required workers are live; {until}"
         if state.suspending_since is not None:
             return reasons.SUSPENDING, "waiting for the current iteration to complete"
@@ -242,6 +255,8 @@ class Round:
                 reasons.SHRUNK,
                 f"each update averages only {state.quorum.required} gradients until more workers are live",
             )
+        if state.quorum.redistributes and state.begun and 0 < live <= state.present() < state.quorum.full:
+            return reasons.REDISTRIBUTED, redistribution.describe(state)
         return reasons.NONE, ""
 
 
@@ -268,6 +283,7 @@ def _settle(state: State) -> None:
 def _on_ready(state: State, event: events.MemberReady) -> None:
     worker = state.roster.get(event.member)
     if worker is not None:
+        state.needs_check = state.needs_check or not state.position_checked
         resuming.on_ready(state, event)
         job_length.check_data_length(state, worker, event.batches_per_epoch)
         assignment.on_ready(state, worker, event.holds)
@@ -284,6 +300,7 @@ def _on_split_chosen(state: State, event: events.SplitChosen) -> None:
 def _on_tick(state: State, event: events.Tick) -> None:
     state.needs_check = True
     state.silent = event.silent
+    redistribution.note_silent(state, event.silent)
     if state.spec.aggregation.adaptive_wait:  # an idle worker starts once another one is overdue
         state.needs_assignment = True
 

@@ -7,9 +7,12 @@ and no ticket can be accepted twice. Requeued tickets are assigned first, so tha
 import bisect
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
+
+_ANY_RANK: Final = -1
+"""Stands for no worker in particular, so that a new ticket has the full size."""
 
 
 def runs_to_the_end(seed: int, ticket: int) -> bool:
@@ -113,8 +116,18 @@ class TicketAllocator:
         self.scarce = self.scarce or end is None
         return None
 
+    def take_lowest(self, end: int | None = None) -> int | None:
+        """Return the lowest ticket below `end`, whichever worker will compute it, or None."""
+        if self._returned and (end is None or self._returned[0] < end):
+            return self._returned.pop(0)
+        return self._create(_ANY_RANK) if end is None and self.has_new else None
+
+    def has_tried(self, ticket: int, rank: int) -> bool:
+        """Whether the rank was late with a requeued ticket, or could not read it."""
+        return rank in self._late.get(ticket, ())
+
     def _suits(self, ticket: int, rank: int) -> bool:
-        return rank not in self._late.get(ticket, ())
+        return not self.has_tried(ticket, rank)
 
     def _create(self, rank: int) -> int:  # noqa: ARG002
         self.next += 1
@@ -148,9 +161,7 @@ class TicketAllocator:
         A ticket is skipped after more than `maxRequeues` losses, so that a mini-batch that crashes its worker
         cannot crash all of them. `requeued` means that the ticket was already requeued.
         """
-        losses = self._losses.get(ticket, 0) + 1
-        self._losses[ticket] = losses
-        if losses <= self._max_requeues:
+        if self.count_loss(ticket) <= self._max_requeues:
             if not requeued:
                 self.give_back(ticket)
             return True
@@ -160,6 +171,11 @@ class TicketAllocator:
             self._returned.remove(ticket)
         self.done(ticket)
         return False
+
+    def count_loss(self, ticket: int) -> int:
+        """Count a worker that was lost while it computed examples of `ticket`; return how many were."""
+        self._losses[ticket] = self._losses.get(ticket, 0) + 1
+        return self._losses[ticket]
 
     def is_last_try(self, ticket: int) -> bool:
         """Whether one more loss would skip the ticket."""

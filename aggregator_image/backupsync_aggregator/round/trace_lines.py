@@ -2,13 +2,14 @@
 
 import math
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, structs
 
 from backupsync import reasons
-from backupsync.trace import Gradient, Iteration, LeftOut, Noticed
+from backupsync.trace import REDISTRIBUTED_NOTE, Gradient, Iteration, LeftOut, Noticed
 from backupsync.wire.messages import Commit, Outcome, Reason, Timing
 from backupsync_aggregator.round.effects import Contribution
 from backupsync_aggregator.round.events import DISCONNECTED
+from backupsync_aggregator.round.shares import Share
 from backupsync_aggregator.round.sized_tickets import SizedTickets
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
@@ -28,7 +29,7 @@ def gradient_line(
     """Build the line for an assignment's outcome; `commit` is None if the gradient was never committed."""
     rank, attempt = worker.member
     timing = commit.timing if commit is not None else timing
-    return Gradient(
+    line = Gradient(
         at=state.now,
         iteration=assignment.iteration,
         rank=rank,
@@ -56,6 +57,22 @@ def gradient_line(
         injected_seconds=None if timing is None or not timing.injected else timing.injected,
         to_the_end=assignment.to_the_end,
         threads=UNSET if commit is None else commit.threads,
+    )
+    share = assignment.unusual_share
+    return line if share is None else _with_share(state, line, share)
+
+
+def _with_share(state: State, line: Gradient, share: Share) -> Gradient:
+    fractions = tuple(
+        (piece.ticket, state.spec.share_of(piece.ticket) * piece.size / piece.length)
+        for piece in share.pieces
+    )
+    return structs.replace(
+        line,
+        share=sum(fraction for _, fraction in fractions),
+        ranges=UNSET,
+        batches=tuple((batch.ticket, batch.ranges) for batch in share.batches),
+        pieces=fractions,
     )
 
 
@@ -98,6 +115,9 @@ def iteration_line(state: State, contributions: tuple[Contribution, ...]) -> Ite
     """Build the line for the current update; call it before the state advances."""
     accepted = len(contributions)
     required = state.quorum.nominal
+    note = state.quorum.note if accepted < required else None
+    if state.global_batch is not None:
+        note = REDISTRIBUTED_NOTE if len(state.global_batch.lengths) >= state.quorum.goal else "EndOfData"
     total_weight = sum(weight for _, weight in state.losses.values())
     weighted_loss = sum(loss * weight for loss, weight in state.losses.values())
     return Iteration(
@@ -109,5 +129,5 @@ def iteration_line(state: State, contributions: tuple[Contribution, ...]) -> Ite
         seconds=state.now - state.iteration_began,
         examples=state.examples + sum(contribution.examples for contribution in contributions),
         loss=weighted_loss / total_weight if total_weight else None,
-        note=state.quorum.note if accepted < required else None,
+        note=note,
     )

@@ -8,6 +8,7 @@ from backupsync import balancing
 from backupsync.control_api import DesiredMember
 from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.shares import Share
 
 LATE_STEPS: Final = 2
 """With `minBatchSize`, the steps of a late worker that are timed. A single one may have been a stall."""
@@ -26,7 +27,9 @@ class Assignment(NamedTuple):
     """When its iteration started."""
     to_the_end: bool
     requeued: bool = False
-    """Whether the ticket was already requeued because its iteration completed without it."""
+    """Whether it no longer holds its ticket: the iteration completed without it, or it has a `share`."""
+    share: Share | None = None
+    """Its part of the `GlobalBatch`, in an iteration that has fewer than N workers."""
     commit: Commit | None = None
     """Its COMMIT, while the worker sends part of an accepted gradient again."""
     loaded: float | None = None
@@ -37,6 +40,11 @@ class Assignment(NamedTuple):
     """When the worker expects to finish."""
     announced: float | None = None
     """When it said so."""
+
+    @property
+    def unusual_share(self) -> Share | None:
+        """Its share, unless that is one whole mini-batch, which workers and the trace treat as any other."""
+        return None if self.share is None or self.share.is_one_mini_batch else self.share
 
     def is_for(self, iteration: int, ticket: int) -> bool:
         """Whether a message with this iteration and ticket is about this assignment."""
@@ -86,6 +94,9 @@ class WorkerState:
     start: int = 0
     live: bool = False
     fenced: bool = False
+    takes_shares: bool = False
+    """Whether its version of BackupSync can compute a `Share`."""
+    silence_ignored_until: float = 0.0
     holds: int = -1
     """Iteration of the parameters it has."""
     assignment: Assignment | None = None

@@ -101,6 +101,7 @@ class InProcessStore(OptimizerStore):
             shared_blocks=update.shared_blocks,
             extra=update.extra,
             missing=update.missing(self.spec),
+            mini_batches=len(update.tickets),
         )
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 

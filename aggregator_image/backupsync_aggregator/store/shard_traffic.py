@@ -200,6 +200,7 @@ class ShardedGradients(IncomingGradients):
         self._timings = parts.timings
         self._serials = count()
         self._transfers: dict[int, _Transfer] = {}
+        self._newest_serials: dict[MemberId, int] = {}
         self._holders: dict[bytes, frozenset[int]] = {}
         self._resending: dict[MemberId, IncomingGradient] = {}
         """Gradients that were accepted, and of which a part must reach a new primary."""
@@ -214,6 +215,7 @@ class ShardedGradients(IncomingGradients):
         super().expect(member, iteration, ticket, memory)
         serial = next(self._serials)
         self._receiving[member].serial = serial
+        self._newest_serials[member] = serial
         self._transfers[serial] = _Transfer(member, self._workers.number_of(member), iteration)
         return serial
 
@@ -249,22 +251,32 @@ class ShardedGradients(IncomingGradients):
         parts = sorted(
             (part for part in update.contributions if not part.skipped), key=lambda part: part.place
         )
-        held = {part.member: self.held(part.member, part.ticket) for part in parts}
+        held = [(part.member, self.held(part.member, part.ticket)) for part in parts]
         while True:
-            incomplete = [member for member, gradient in held.items() if not self._is_usable(gradient)]
+            incomplete = frozenset(member for member, gradient in held if not self._is_usable(gradient))
             if incomplete:
                 break
             with suppress(PartMoved):  # after a failover, check the gradients again
                 if parts:
                     average(tuple(map(self._term, parts)))
                 return Prepared()
-        for member in incomplete:
-            held[member].accepted = False
-            if self._workers.is_open(member, self._transfers[held[member].serial].connection):
-                self._resending[member] = held[member]
+        resending = incomplete - {
+            member for member, gradient in held if not self._can_resend(member, gradient)
+        }
+        for member, gradient in held:
+            if member not in incomplete:
+                continue
+            gradient.accepted = False
+            if member in resending:
+                self._resending[member] = gradient
             else:
-                self.release(member, held[member].ticket)
-        return Prepared(frozenset(incomplete), frozenset(self._resending))
+                self.release(member, gradient.ticket)
+        return Prepared(incomplete, resending)
+
+    def _can_resend(self, member: MemberId, gradient: IncomingGradient) -> bool:
+        """Whether the worker still has the gradient, which it forgets with its next ticket."""
+        is_newest = self._newest_serials.get(member) == gradient.serial
+        return is_newest and self._workers.is_open(member, self._transfers[gradient.serial].connection)
 
     def take_resent(self) -> GradientResent | None:
         """Return the event for a gradient that is complete again, or that is late by now."""
@@ -319,6 +331,7 @@ class ShardedGradients(IncomingGradients):
     def leave(self, member: MemberId) -> None:
         """End a worker's connection and discard its partial gradient; committed ones await their outcome."""
         self._discard(self._receiving.pop(member, None))
+        self._newest_serials.pop(member, None)
         if (gradient := self._resending.pop(member, None)) is not None:
             self.release(member, gradient.ticket)
         self._workers.disconnect(member)

@@ -131,7 +131,14 @@ class ShardedStore(OptimizerStore):
             self._probe = _NoiseProbe(model.updates, gradients)
         sizes = [gradient.examples for gradient in gradients]
         plan = plan_update(
-            self.spec, self.rate, sizes, update.examples_before, norm, update.extra, update.missing(self.spec)
+            self.spec,
+            self.rate,
+            sizes,
+            update.examples_before,
+            norm,
+            update.extra,
+            update.missing(self.spec),
+            len(update.tickets),
         )
         for position, value in written.items():
             entry = model.schema.trainable[position]

@@ -170,6 +170,7 @@ class ModelState:
         shared_blocks: bool = False,
         extra: int = 0,
         missing: float = 0,
+        mini_batches: int | None = None,
     ) -> UpdateResult:
         """Average `gradients` in the given order, take one optimizer step, and publish the result.
 
@@ -183,7 +184,7 @@ class ModelState:
         norm = math.sqrt(self.squared_norm(mean, threads)) if needed else None
         noise = record_noise(self.rate, gradients, norm)
         sizes = [gradient.examples for gradient in gradients]
-        plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra, missing)
+        plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra, missing, mini_batches)
         self.step(mean, plan, written, threads, rescaled=rescaled, shared_blocks=shared_blocks)
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 

@@ -64,14 +64,19 @@ def plan_update(
     norm: float | None,
     extra: int = 0,
     missing: float = 0,
+    mini_batches: int | None = None,
 ) -> UpdatePlan:
-    """Plan the update from gradients with these batch `sizes`, and advance the schedule past it."""
+    """Plan the update from gradients with these batch `sizes`, and advance the schedule past it.
+
+    The learning rate follows the number of `mini_batches`, which is one per gradient by default.
+    """
+    count = mini_batches or len(sizes)
     if spec.aggregation.steps > 1:  # the workers have applied the schedule and clipped
         plan = UpdatePlan(Rates(rate.local()[-1]).base)
     else:
-        rates = rate.at(examples_before, len(sizes) - extra)
+        rates = rate.at(examples_before, count - extra)
         largest = spec.training.clip_mean_norm
         scale = 1.0 if largest is None or norm is None else min(1.0, largest / (norm + _EPSILON))
         plan = UpdatePlan(rates.base, rates.groups, scale)
-    rate.applied(len(sizes), sizes, extra, missing)
+    rate.applied(count, sizes, extra, missing)
     return plan

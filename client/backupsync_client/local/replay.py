@@ -282,6 +282,11 @@ def _accepted(history: History) -> list[Gradient]:
     return [gradient for gradient in history.gradients if gradient.outcome == "accepted"]
 
 
+def _is_balanced(gradient: Gradient) -> bool:
+    """Whether its job had `minBatchSize`. The share of a missing worker also has another size."""
+    return bool(gradient.batch_size or (gradient.share and not gradient.batches))
+
+
 def _warm_start(job: BackupSyncJob, traced: BackupSyncJob) -> dict[str, Any] | None:
     """Return the warm-start source: the manifest's path, in case it has moved, or else the traced one."""
     given = job.spec.checkpoint.from_
@@ -304,7 +309,7 @@ def _replay_job(job: BackupSyncJob, history: History) -> BackupSyncJob:
         weights = job.spec.training.init_from  # the manifest may give their new location
     spec["training"]["initFrom"] = weights
     spec["training"]["threads"] = history.header.threads
-    if any(gradient.share for gradient in history.gradients):  # a resume may have removed the field
+    if any(map(_is_balanced, history.gradients)):  # a resume may have removed the field
         spec["training"]["minBatchSize"] = job.spec.batch_sizes.step
     spec["training"] |= {"evaluation": {}, "stopWhen": None}
     if spec["aggregation"]["mode"] == "BackupSync":
