@@ -11,7 +11,18 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType, structs
 
-from backupsync.trace import Delay, Ended, Evaluation, Gradient, Iteration, Line, Membership, Traffic, Waiting
+from backupsync.trace import (
+    REDISTRIBUTED_NOTE,
+    Delay,
+    Ended,
+    Evaluation,
+    Gradient,
+    Iteration,
+    Line,
+    Membership,
+    Traffic,
+    Waiting,
+)
 from backupsync.waiting.attribution import WaitAnalyzer
 from backupsync.waiting.occupied_backups import Arrivals
 from backupsync.waiting.steps import Step
@@ -119,7 +130,15 @@ class GradientWaits:
             and late.rank not in steps
             and late.attempt == self._attempts[late.rank]
         }
-        is_comparable = bool(steps) and len(steps) + len(dropped) > 1 and self._warm.issuperset(steps)
+        if update.note == REDISTRIBUTED_NOTE and not any(line.batch_size for line in self._accepted):
+            steps = _with_equal_shares(steps)
+        has_one_step_each = len(steps) == len(self._accepted)  # not if a lost worker's step was repeated
+        is_comparable = (
+            bool(steps)
+            and has_one_step_each
+            and len(steps) + len(dropped) > 1
+            and self._warm.issuperset(steps)
+        )
         is_line_due = False
         if is_comparable and update.at >= self._paused_until:
             is_line_due = self._add(update, steps, dropped)
@@ -218,6 +237,23 @@ def _step(line: Gradient) -> Step:
         throttling=throttled,
         threads=line.threads or (),
     )
+
+
+def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:
+    """Scale each step to the largest share, because taking more of the missing workers' work is no fault."""
+    largest = max(step.batch_size for step in steps.values())
+    equal = {}
+    for rank, step in steps.items():
+        factor = largest / step.batch_size
+        equal[rank] = step._replace(
+            compute=step.compute * factor,
+            data=step.part("data") * factor,
+            size=step.size * factor,
+            contention=step.contention * factor,
+            throttling=step.throttling * factor,
+            batch_size=1.0,
+        )
+    return equal
 
 
 def _part_of(busy_seconds: float, reported: float | UnsetType | None) -> float:

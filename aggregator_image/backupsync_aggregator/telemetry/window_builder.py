@@ -47,7 +47,7 @@ class WindowBuilder:
         self._tallies: dict[MemberId, WorkerTally] = {}
         self._waiting: dict[MemberId, float] = {}
         """Each worker's join time, until the first iteration completes."""
-        self._accepted: list[tuple[MemberId, float]] = []
+        self._accepted: dict[MemberId, float] = {}
         """The accepted workers of the current iteration by place, each with its share of a full batch."""
         self._arrived: dict[int, int] = {}
         """The arrivals so far in each recent iteration whose arrival order is still known."""
@@ -92,7 +92,7 @@ class WindowBuilder:
     def _gradient(self, line: Gradient) -> None:
         member = MemberId(line.rank, line.attempt)
         if line.outcome == Outcome.ACCEPTED:
-            self._accepted.append((member, line.share or 1))
+            self._accepted.setdefault(member, line.share or 1)
         if not self._is_async:
             self._arrival(line)
         tally = self._tallies.get(member)
@@ -123,7 +123,7 @@ class WindowBuilder:
         if self._began is None:
             self._begin(line.at - line.seconds)
         needed = min(line.accepted, line.required)  # a DDP job also accepts gradients after the N-th
-        for place, (member, share) in enumerate(self._accepted):
+        for place, (member, share) in enumerate(self._accepted.items()):
             tally = self._tallies.get(member)
             if tally is not None and tally.first is not None and tally.first <= self._done:
                 tally.accepted += 1
