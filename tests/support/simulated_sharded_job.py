@@ -59,6 +59,9 @@ class Tensors(nn.Module):
 class Program:
     """What the workers run."""
 
+    dataset = None
+    """If there is one, `loss` reads its batch from `ShardedJob.steps`."""
+
     def model(self, rank: int) -> nn.Module:
         return Tensors(rank)
 
@@ -291,7 +294,11 @@ class ShardedJob:
             loop = WorkerLoop(launch, spec, member, flat, Evaluator(flat, evaluate, spec), None)
             steps = StepRunner(spec, member, flat, loop, LoggedValues(member.notice, metrics.logged))
             stack.callback(steps.leave_step)
-            member.join(ModelInfo(flat.schema, flat.initial, lambda: None, flat.frozen()))
+            if self.program.dataset is None:
+                member.join(ModelInfo(flat.schema, flat.initial, lambda: None, flat.frozen()))
+            else:
+                loop.use(self.program.dataset)
+                member.join(loop.model_info())
             try:
                 self._train(steps, model, launch.rank)
             except ShardsUnreachable as error:

@@ -5,6 +5,8 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from msgspec import UNSET, UnsetType
+
 from backupsync.control_api import DesiredMember
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line
@@ -129,8 +131,11 @@ class Job:
         candidates: Iterable[int | tuple[int, int]] = (),
         origin: Origin | None = None,
         desire: events.DesiredState | None = None,
+        dataset_length: int | UnsetType | None = UNSET,
         **how: Any,
     ) -> None:
+        """`dataset_length` is what the workers report: None for a stream, and UNSET for their own loader."""
+        self.dataset_length = dataset_length
         self.spec = spec_of(workers=workers, backups=backups, **how)
         self.origin = origin or Origin()
         wanted = [member(m) for m in (range(workers + backups) if members is None else members)]
@@ -178,21 +183,21 @@ class Job:
         self.now += seconds
         return self
 
-    def tick(self, seconds: float = 0.0) -> Effects:
+    def tick(self, seconds: float = 0.0, silent: Iterable[int | tuple[int, int]] = ()) -> Effects:
         self.now += seconds
-        return self.on(events.Tick())
+        return self.on(events.Tick(frozenset(map(member, silent))))
 
-    def join(self, who: int | tuple[int, int], start: int = 0) -> Effects:
-        return self.on(events.MemberJoined(member(who), start))
+    def join(self, who: int | tuple[int, int], start: int = 0, *, is_older: bool = False) -> Effects:
+        return self.on(events.MemberJoined(member(who), start, takes_shares=not is_older))
 
     def leave(self, who: int | tuple[int, int]) -> Effects:
         return self.on(events.MemberLeft(member(who), "connection lost"))
 
     def ready(self, who: int | tuple[int, int], holds: int | None = None) -> Effects:
         last = self.assignments.get(member(who))
-        return self.on(
-            events.MemberReady(member(who), (last.iteration if last else -1) if holds is None else holds)
-        )
+        if holds is None:
+            holds = last.iteration if last else -1
+        return self.on(events.MemberReady(member(who), holds, dataset_length=self.dataset_length))
 
     def enter(self, *who: int | tuple[int, int]) -> Effects:
         """Let workers join and become ready."""

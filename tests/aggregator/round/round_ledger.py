@@ -24,6 +24,7 @@ class Ledger:
     def __init__(self, spec: JobSpec, origin: Origin, desire: DesiredState) -> None:
         self._async = spec.aggregation.mode is Mode.ASYNC
         self._adaptive = spec.aggregation.adaptive_wait
+        self._redistributes = spec.aggregation.redistributes
         self._epoch = origin.epoch
         self.iteration = origin.iteration
         self.examples = origin.examples
@@ -36,6 +37,8 @@ class Ledger:
         """Accepted in the running iteration: member, ticket, iteration of its parameters."""
         self.spent: set[int] = set()
         """Tickets whose gradient was applied."""
+        self._tickets: tuple[int, ...] = ()
+        """Those of the latest update."""
         self.lost: set[int] = set()
         """Tickets whose gradient was dropped or refused."""
         self.finished = False
@@ -80,10 +83,12 @@ class Ledger:
         assigned_tickets = {
             a.ticket for a in self.open.values() if self._async or a.iteration == self.iteration
         }
-        assert assign.ticket not in assigned_tickets, (
+        # A silent worker's examples are assigned again.
+        assert assign.ticket not in assigned_tickets or self._redistributes, (
             "a ticket is assigned to at most one worker that can be on time"
         )
         assert assign.ticket not in self.spent, "an applied mini-batch must not be reassigned"
+        assert self._redistributes or not assign.batches
         self.assigned[assign.ticket] += 1
         self.open[assign.member] = assign
 
@@ -100,8 +105,6 @@ class Ledger:
             assert (event.commit.epoch, event.commit.attempt) == (self._epoch, sent.member.attempt)
             assert self._async or sent.iteration == self.iteration, "a stale gradient was accepted"
             assert sent.place == len(self.accepted)
-            ranks = {member.rank for member, _, _ in self.accepted}
-            assert sent.member.rank not in ranks, "two gradients of one rank in an iteration"
             self.accepted.append((sent.member, sent.ticket, sent.iteration))
 
     def _applied(self, apply: Apply) -> None:
@@ -110,7 +113,7 @@ class Ledger:
         assert [c.place for c in apply.contributions] == list(range(len(apply.contributions)))
         assert [(c.member, c.ticket, c.iteration) for c in apply.contributions] == self.accepted
         assert apply.contributions, "an update without gradients"
-        self.spent.update(c.ticket for c in apply.contributions)
+        self._tickets = apply.tickets
         self.examples += sum(c.examples for c in apply.contributions)
 
     def _recorded(self, effect: Record, outcomes: list[SendOutcome]) -> None:
@@ -138,7 +141,7 @@ class Ledger:
         if line.outcome == Outcome.ACCEPTED.value:
             assert line.applied_at == self.iteration
         else:
-            self.lost.add(line.ticket)
+            self.lost.update(ticket for ticket, _ in line.pieces or [(line.ticket, 1)])
         assign = self.open.pop(member)
         assert (assign.iteration, assign.ticket) == (line.iteration, line.ticket)
 
@@ -146,8 +149,17 @@ class Ledger:
         assert line.iteration == self.iteration
         assert line.accepted == len(self.accepted)
         assert line.examples == self.examples
+        ranks = {member.rank for member, _, _ in self.accepted}
+        may_be_redistributed = self._redistributes and line.note in ("Redistributed", "EndOfData")
+        assert len(ranks) == line.accepted or may_be_redistributed, (
+            "two gradients of one rank in an iteration"
+        )
+        self.spent.update(self._tickets)
         if self._async:
             assert (line.required, line.accepted) == (1, 1)
+        elif line.note == "Redistributed":
+            assert self._redistributes
+            assert len(self._tickets) >= line.required, "an update has N mini-batches"
         else:
             assert line.required in self.required, "N must be the last announced value"
             assert line.accepted <= line.required or self._adaptive

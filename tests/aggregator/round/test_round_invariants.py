@@ -1,8 +1,8 @@
 """The round's invariants and liveness under arbitrary events in arbitrary order.
 
-The ledger checks after every event: at most one gradient per rank and iteration, none stale or partial,
-exactly N unless the trace records why, one outcome per ticket, no ticket assigned twice, and no effect after
-the end. The round must also always be able to make progress.
+The ledger checks after every event: at most one gradient per rank and iteration unless it is redistributed,
+none stale or partial, exactly N mini-batches unless the trace records why, one outcome per ticket, no ticket
+assigned twice, and no effect after the end. The round must also always be able to make progress.
 """
 
 from collections import Counter
@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from hypothesis_examples import examples
+from msgspec import UNSET
 
 from backupsync_aggregator.round import MemberId, Origin, events
 
@@ -28,7 +29,7 @@ class HostileWorld(RuleBasedStateMachine):
         mode=st.sampled_from(["BackupSync", "BackupSync", "Sync", "Async"]),
         workers=st.integers(1, 4),
         backups=st.integers(0, 2),
-        policy=st.sampled_from(["Wait", "Shrink", "Fail"]),
+        policy=st.sampled_from(["Wait", "Shrink", "Fail", "Redistribute", "Redistribute"]),
         requeue=st.sampled_from(["Discard", "Requeue", None]),
         ends=st.sampled_from([{"iterations": 12}, {"examples": 90}, {"epochs": 1}, {"iterations": 1000}]),
         batches=st.one_of(st.none(), st.integers(0, 40)),
@@ -41,6 +42,7 @@ class HostileWorld(RuleBasedStateMachine):
         self, mode, workers, backups, policy, requeue, ends, batches, evaluates, origin, everyone, waits
     ):
         backups = backups if mode == "BackupSync" else 0
+        policy = "Wait" if (mode, policy) == ("Async", "Redistribute") else policy
         aggregation = {
             "belowQuorum": {"policy": policy, "deadlineSeconds": 20},
             "droppedBatches": requeue,
@@ -57,6 +59,7 @@ class HostileWorld(RuleBasedStateMachine):
             aggregation=aggregation,
             training={**ends, "evaluation": evaluation},
             origin=origin,
+            dataset_length=(4 * batches - 1 if batches else None) if policy == "Redistribute" else UNSET,
         )
         self.attempts = Counter(dict.fromkeys(range(10), 1))
         self.wanted = {MemberId(rank, 1): False for rank in range(workers + backups)}
@@ -134,6 +137,13 @@ class HostileWorld(RuleBasedStateMachine):
         self.job.abandon(data.draw(st.sampled_from(sorted(self.job.assignments))))
 
     @precondition(lambda self: self.computing())
+    @rule(data=st.data(), how=st.sampled_from([{"unreadable": "ValueError: no"}, {"repeat": True}]))
+    def give_up(self, data, how):
+        who = data.draw(st.sampled_from(self.computing()))
+        own = self.job.assignments[who]
+        self.job.on(events.BatchAbandoned(who, own.iteration, own.ticket, **how))
+
+    @precondition(lambda self: self.computing())
     @rule(size=st.integers(0, 2), remaining=st.sampled_from([None, 0.0, 1.0, 100.0]))
     def announce(self, size, remaining):
         for who in self.computing():
@@ -161,9 +171,9 @@ class HostileWorld(RuleBasedStateMachine):
 
     # ---- backend and clock ---------------------------------------------------------------------------
 
-    @rule(seconds=st.sampled_from([0.1, 1.0, 6.0, 25.0]))
-    def time_passes(self, seconds):
-        self.job.tick(seconds)
+    @rule(seconds=st.sampled_from([0.1, 1.0, 6.0, 25.0]), silent=st.sets(RANKS, max_size=2))
+    def time_passes(self, seconds, silent):
+        self.job.tick(seconds, [member for member in self.live() if member.rank in silent])
 
     @rule(workers=st.integers(1, 4), backups=st.integers(0, 1))
     def resize(self, workers, backups):
@@ -228,15 +238,19 @@ class HostileWorld(RuleBasedStateMachine):
         returned = self.job.round.returned
         assert len(set(returned)) == len(returned)
         assert not set(returned) & self.job.ledger.spent
-        assert {a.ticket for a in self.job.ledger.open.values()} - self.job.ledger.spent <= set(returned)
+        computed = {a.ticket for a in self.job.ledger.open.values() if not a.batches}
+        if self.job.spec.aggregation.redistributes:  # another worker may have found a silent one's faulty
+            computed -= self.job.ledger.lost
+        assert computed - self.job.ledger.spent <= set(returned)
         allocated = range(self.job.origin.next_ticket, self.job.round.next_ticket)
         missing = set(allocated) - set(returned) - self.job.ledger.spent - self.job.ledger.lost
         assert not {t for t in missing if self.limit is None or t < self.limit}
 
     @invariant()
     def enough_live_workers_always_make_progress(self):
-        if self.job.round.phase == "Training" and self.job.round.live >= self.job.round.required:
-            assert progresses(self.job), "N workers are live, but the job makes no progress"
+        enough = self.job.round.fewest_workers or self.job.round.required
+        if self.job.round.phase == "Training" and self.job.round.live >= enough:
+            assert progresses(self.job), "enough workers are live, but the job makes no progress"
 
     @invariant()
     def once_everyone_who_is_desired_has_come_there_is_progress(self):
@@ -272,7 +286,7 @@ def progresses(job: Job) -> bool:
     """Let every live worker do its work in turn, on a copy: does the iteration complete, or the job end?"""
     job = job.fork()
     before = job.round.iteration
-    for _ in range(8):
+    for _ in range(12):
         for member, view in job.round.members.items():
             if view.state not in ("Live", "Candidate"):
                 continue
