@@ -2,6 +2,7 @@
 
 from msgspec import structs
 
+from backupsync import reasons
 from backupsync.control_api import (
     CONTROL_VERSION,
     SHARD_LOST,
@@ -35,6 +36,7 @@ class Aggregator:
         self.settings: LiveSettings | None = None
         self.trace_limit: int | None = None
         self.asynchronous = False
+        self.fewest_workers = 0
         self.remarks: tuple[Remark, ...] = ()
         self.reason = self.message = self.evaluation_problem = ""
         self.members: dict[tuple[int, int], MemberStatus] = {}
@@ -131,10 +133,14 @@ class Aggregator:
         if member is not None and member.state != "Fenced":
             self.members[rank, attempt] = structs.replace(member, state="Lost")
 
+    @property
+    def quorum(self) -> int:
+        return min(self.fewest_workers or self.desired.workers, self.desired.workers)
+
     def train(self, iterations: int) -> None:
         self.refilling = False
         live = [pair for pair, m in self.members.items() if m.state in ("Live", "Candidate")]
-        if self.phase not in ("Joining", "Training") or len(live) < self.desired.workers:
+        if self.phase not in ("Joining", "Training") or len(live) < self.quorum:
             return
         if not self.filled or self.reason == SHARD_LOST:
             return
@@ -156,19 +162,26 @@ class Aggregator:
                 self.members[other] = structs.replace(rival, state="Fenced")
 
     def status(self) -> AggregatorStatus:
+        live = sum(member.state == "Live" for member in self.members.values())
+        reason = self.reason
+        message = self.message
+        if self.phase == "Training" and not reason and self.quorum <= live < self.desired.workers:
+            reason = reasons.REDISTRIBUTED
+            message = f"{live} workers compute {self.desired.workers} mini-batches"
         return AggregatorStatus(
             job=self.job,
             uid=self.job_uid,
             epoch=self.epoch,
             phase=self.phase,
-            reason=self.reason,
-            message=self.message,
+            reason=reason,
+            message=message,
             speaks=self.speaks,
             settings=self.settings,
             trace_limit=self.trace_limit,
             applied=self.desired.order,
             required=1 if self.asynchronous else self.desired.workers,
             backups=self.desired.backup_workers,
+            fewest_workers=min(self.fewest_workers, self.desired.workers),
             iteration=self.iteration,
             iterations_total=self.total,
             evaluation_problem=self.evaluation_problem,

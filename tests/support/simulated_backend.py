@@ -72,6 +72,9 @@ class World:
         self.log: list[Action] = []
         self.deleted = False
         self.saved = 0
+        self.can_redistribute = True
+        """False stands for a script with its own loader, or for workers of an older image."""
+        self._aggregator_started = self.now
         self.sections: dict[str, Any] = {}
         """Further sections of the spec."""
 
@@ -180,8 +183,10 @@ class World:
                     assert self.status.desired is not None
                     self.aggregator = self.new_aggregator(id_.attempt, self.status.desired)
                     self.aggregator.asynchronous = self.aggregation.get("mode") == "Async"
+                    self._aggregator_started = self.now
         if self.aggregator is None:
             return
+        self._apply_quorum_policy(self.aggregator)
         for id_, replica in self.running("shard"):
             if id_ in self.frozen or replica.stopping or self.aggregator.connect(id_.rank, id_.attempt):
                 continue
@@ -194,9 +199,20 @@ class World:
             if not replica.stopping:
                 self.exit(id_, 76)
 
+    def _apply_quorum_policy(self, agg: Aggregator) -> None:
+        """Under Redistribute, let the aggregator train with fewer once it has begun, or has waited for N."""
+        aggregation = self.job.spec.aggregation
+        if not aggregation.redistributes:
+            return
+        policy = aggregation.below_quorum
+        wait_seconds = policy.deadline_seconds if agg.epoch == 1 else aggregation.wire.timeout_seconds
+        has_waited = agg.phase != "Joining" or self.now >= self._aggregator_started + wait_seconds
+        agg.fewest_workers = policy.minimum if has_waited and self.can_redistribute else 0
+
     def train(self, iterations: int = 5) -> None:
         if self.aggregator is not None:
             self.aggregator.train(iterations)
+            self._apply_quorum_policy(self.aggregator)
             self.saved = self.aggregator.iteration
 
     def obey(self) -> None:

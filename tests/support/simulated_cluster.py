@@ -269,7 +269,7 @@ class OnCluster(World):
         agg = self.aggregator
         if agg is None or not agg.filled or agg.reason or agg.phase not in ("Joining", "Training"):
             return False
-        return len(self.live_ranks()) >= self.aggregation["workers"]
+        return len(self.live_ranks()) >= agg.quorum
 
     @property
     def kept_steps(self):
@@ -280,6 +280,8 @@ class OnCluster(World):
             return
         slowdowns = {rank: self.slowdown_of(rank) for rank in self.live_ranks()}
         slowdown = sorted(slowdowns.values() or [1.0])[: self.aggregation["workers"]][-1]
+        if self.job.spec.aggregation.redistributes:
+            slowdown *= max(1.0, self.aggregation["workers"] / len(slowdowns))
         steps, self._partial_step = divmod(self._partial_step + seconds / STEP_SECONDS / slowdown, 1)
         self.trained_seconds += seconds
         if steps:

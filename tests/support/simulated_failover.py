@@ -66,8 +66,12 @@ class MirroredAggregator(Aggregator):
         usable = {one for one, status in self.shards.items() if status.state in ("Live", "Waiting")}
         return {one[0]: one for one in sorted(usable - self.suspected)}
 
+    def mirror_of(self, part: int) -> int:
+        return (part + 1) % self.shard_count
+
     def _wanted(self, part: int) -> list[Shard]:
-        available, indexes = self._available(), (part, (part + 1) % self.shard_count)
+        available = self._available()
+        indexes = (part, self.mirror_of(part))
         found = (available[index] for index in indexes[: 1 + self.mirrors] if index in available)
         return sorted(found, key=lambda one: self.shards[one].slow)
 

@@ -50,10 +50,11 @@ LIMITING_GUARDS = ("RankBudget", "JobBudget", "Cooldown", "FollowsRank", "Circui
 class Month(OnCluster):
     """The faults depend only on the seed, so that two modes can be compared."""
 
+    pending_deadline_seconds = DAY
+    """On a full cluster, a lost GPU can take hours to get back."""
+
     def run(self, seed, mode="Enforce"):
-        self.policy["pendingDeadlineSeconds"] = (
-            DAY  # on a full cluster, a lost GPU can take hours to get back
-        )
+        self.policy["pendingDeadlineSeconds"] = self.pending_deadline_seconds
         self._due_since = {}
         self._trained_at = self.now
         self._verdicts = {}
@@ -273,6 +274,21 @@ class ProgramMonth(Month, ProgramJob):
         return [f"an iteration needs {WORKERS - 1}"]
 
 
+class RedistributingMonth(ProgramMonth):
+    """Without a backup worker, and with the default pending deadline."""
+
+    pending_deadline_seconds = HOUR
+
+    def __init__(self):
+        super().__init__()
+        self.aggregation |= {"workers": WORKERS, "backupWorkers": 0}
+        self.aggregation["belowQuorum"] = {"policy": "Redistribute"}
+
+    def _reasons_without_pending_pods(self):
+        has_workers = self.aggregator is not None and self.aggregator.filled and not self.aggregator.reason
+        return ["an iteration needs"] if has_workers else super()._reasons_without_pending_pods()
+
+
 class DdpMonth(Month, DdpJob):
     def __init__(self):
         super().__init__(WORKERS, 0)
@@ -287,15 +303,17 @@ class DdpMonth(Month, DdpJob):
         return [cause.partition("\n")[0][:100]]
 
 
-KINDS = {"Program": ProgramMonth, "DDP": DdpMonth}
+KINDS = {"Program": ProgramMonth, "Redistribute": RedistributingMonth, "DDP": DdpMonth}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seeds", type=int, default=20, help="the number of months (20)")
-    parser.add_argument("--kind", choices=list(KINDS), action="append", help="only this kind of job")
+    parser.add_argument(
+        "--kind", choices=list(KINDS), action="append", help="the kind of job (Program and DDP)"
+    )
     options = parser.parse_args()
-    for kind in options.kind or KINDS:
+    for kind in options.kind or ("Program", "DDP"):
         shares = []
         ratios = []
         for seed in range(options.seeds):

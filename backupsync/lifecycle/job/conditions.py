@@ -237,8 +237,10 @@ def _set_ready_to_train(
 ) -> None:
     """Set Ready for a job whose aggregator responds."""
     live = sum(member.state == "Live" for member in agg.members)
-    needed = agg.required or draft.spec.aggregation.workers
+    needed = agg.required if live >= agg.required > 0 else draft.quorum
     workers = f"{live} live worker{'' if live == 1 else 's'}; an iteration needs {needed}"
+    if agg.reason == reasons.REDISTRIBUTED:
+        workers = agg.message
     crash_loops = _describe_crash_loops(draft)
     shards = describe_shard_wait(draft)
     missing = [] if shards else draft.missing_shards
@@ -265,7 +267,11 @@ def _set_ready_to_train(
         if not any(c.type == "Ready" and c.reason == agg.reason for c in draft.status.conditions):
             message = f"{agg.message}; training continues"
             draft.emit_event("Warning", reasons.CHECKPOINT_FAILED, message)
-    reason = agg.reason if agg.reason in _PERSISTENT_REASONS else phase
+    usual = reasons.REDISTRIBUTED if draft.is_redistributing else phase
+    reason = agg.reason if agg.reason in _PERSISTENT_REASONS else usual
+    was_reported = any(c.type == "Ready" and c.reason == reason for c in draft.status.conditions)
+    if reason == reasons.REDISTRIBUTED and was_reported and agg.reason not in (reason, reasons.NONE):
+        return None  # keep the cost in the message while a short-lived reason replaces the aggregator's
     return draft.condition("Ready", "True", reason, summary)
 
 

@@ -128,4 +128,4 @@ def _has_gradients(draft: PlanBuilder) -> bool:
         return False
     reports = filter(None, map(draft.report_on, draft.status.members))
     delivering = sum(report.commits > 0 for report in reports)
-    return delivering >= (agg.required or draft.spec.aggregation.workers)
+    return delivering >= draft.quorum

@@ -160,7 +160,8 @@ def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
 def describe_more_important_pod(draft: PlanBuilder) -> str:
     """Say which pod finds no room although it matters more than a straggler's replacement, if one does."""
     successors = {ReplicaId("worker", move.rank, move.successor) for move in draft.status.moves}
-    needed = blocked_replica(draft) or min(successors & refused_replicas(draft), default=None)
+    missing = {m.id for m in draft.status.members if not m.candidate} if draft.is_redistributing else set()
+    needed = blocked_replica(draft) or min((successors | missing) & refused_replicas(draft), default=None)
     return "" if needed is None else f"{name_of(needed)} finds no room, and training needs it more"
 
 

@@ -25,7 +25,10 @@ from backupsync.moves import ROOM_SECONDS, Cause, Move, Withdraw
 
 def follow_workers(draft: PlanBuilder) -> None:
     """Start to move one shard to a worker's node, if that frees a node or spreads the shards more evenly."""
-    if not (draft.observed.shards_follow_workers and draft.spec.has_mirrors and _is_settled(draft)):
+    if not (draft.observed.shards_follow_workers and draft.spec.has_mirrors):
+        return
+    _forget_unreachable_nodes(draft)
+    if not _is_settled(draft):
         return
     _forget_vacated_nodes(draft)
     workers = workers_per_node(draft)
@@ -80,6 +83,15 @@ def _is_settled(draft: PlanBuilder) -> bool:
     return all_live and all(part.primary == part.index and part.mirror is not None for part in agg.parts)
 
 
+def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
+    """Let shards return to a node on which one was lost only because the whole node was down."""
+    unreachable = {pod.node for pod in draft.observed.replicas if not pod.node_ready}
+    for shard in draft.status.shards:
+        avoid = tuple(node for node in shard.avoid if node not in unreachable)
+        if avoid != shard.avoid:
+            draft.set_shard(structs.replace(shard, avoid=avoid))
+
+
 def _forget_vacated_nodes(draft: PlanBuilder) -> None:
     """Keep the status small, and let a node be tried again if a worker returns to it."""
     workers = workers_per_node(draft)
@@ -96,7 +108,8 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
     workers = workers_per_node(draft)
     shards = other_shards_per_node(draft, shard)
     live_nodes = _nodes_of_live_workers(draft)
-    expects_workers = len(live_nodes) < draft.spec.aggregation.total
+    # A job that trains with fewer than N may do so for hours, so its shards use the nodes that it has.
+    expects_workers = len(live_nodes) < draft.spec.aggregation.total and not draft.is_redistributing
     tried = {node for other in draft.status.shards for node in other.tried}
     for node in best_nodes(draft, shard):
         if node in tried or node not in live_nodes or not keeps_mirrors_apart(draft, shard, node):

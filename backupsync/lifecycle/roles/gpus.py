@@ -14,7 +14,7 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
-from backupsync.spec import BelowQuorum, suggestions
+from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
 _MAX_NODES: Final = 32
@@ -41,8 +41,7 @@ def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
 def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
     """Fail the job if the ranks that may still get a usable GPU cannot form a quorum."""
     aggregation = draft.spec.aggregation
-    shrinks = aggregation.below_quorum.policy is BelowQuorum.SHRINK
-    needed = aggregation.below_quorum.minimum if shrinks else aggregation.workers
+    needed = draft.required_workers
     lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
     if aggregation.total - lacking < needed:
         who = f"the job needs {needed} workers, but {lacking} of its {aggregation.total}"

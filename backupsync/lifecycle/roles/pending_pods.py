@@ -229,7 +229,7 @@ def watch_pending(draft: PlanBuilder) -> None:
         since = draft.now
         draft.update(pending_since=since)
     limit = draft.spec.run_policy.pending_deadline_seconds
-    if not draft.waits_until(since + limit):
+    if not draft.waits_until(since + limit + _seconds_to_begin_with_fewer(draft)):
         message = (
             f"training has waited {draft.now - since:.0f} s for pods to start "
             f"(spec.runPolicy.pendingDeadlineSeconds is {limit:g}): "
@@ -241,6 +241,21 @@ def watch_pending(draft: PlanBuilder) -> None:
         )
     else:
         draft.note(describe_pending(pending))
+
+
+def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
+    """Return how much later the pending deadline ends for a job that may not need its pending workers.
+
+    Such a job first waits for them, and its shards are created only afterwards.
+    """
+    if not draft.may_redistribute:
+        return 0.0
+    aggregation = draft.spec.aggregation
+    pods = draft.replicas_of(member for member in draft.status.members if not member.candidate)
+    scheduled = sum(bool(pod.node) for pod in pods)
+    has_enough = aggregation.below_quorum.minimum <= scheduled < aggregation.workers
+    may_begin = has_enough or draft.status.quota_wait is not None
+    return aggregation.below_quorum.deadline_seconds if may_begin else 0.0
 
 
 def may_be_rejected(draft: PlanBuilder) -> bool:
@@ -256,7 +271,7 @@ def below_quorum(draft: PlanBuilder) -> bool:
     live = sum(member.state == "Live" for member in agg.members)
     if draft.awaits_chief:  # the aggregator lists no workers yet
         live = sum(draft.is_running(m.id) for m in draft.status.members if not m.candidate)
-    return live < (agg.required or draft.spec.aggregation.workers)
+    return live < draft.quorum
 
 
 def lacks_replicas(draft: PlanBuilder) -> bool:
@@ -309,7 +324,8 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     replicas = {replica.id: replica for replica in draft.running_replicas("worker")}
     holding = [member for member in draft.status.members if member.id in replicas]
     came_after_workers = needed[0].role == "shard" and draft.observed.shards_follow_workers
-    kept = draft.required_workers if came_after_workers else draft.spec.aggregation.workers
+    may_keep_fewer = came_after_workers or draft.may_redistribute
+    kept = draft.required_workers if may_keep_fewer else draft.spec.aggregation.workers
     if len(holding) <= kept:
         return
     due = max(since, *(history.retry_at for history in draft.status.ranks)) + OVER_QUOTA_SECONDS

@@ -111,9 +111,48 @@ class PlanBuilder:
         aggregation = self.spec.aggregation
         if not self.kind.needs_aggregator:
             return aggregation.total
-        if aggregation.below_quorum.policy is BelowQuorum.SHRINK:
+        shrinks = aggregation.below_quorum.policy is BelowQuorum.SHRINK
+        if shrinks or (self.may_redistribute and not self._awaits_first_workers()):
             return min(aggregation.below_quorum.minimum, aggregation.workers)
         return aggregation.workers
+
+    @property
+    def may_redistribute(self) -> bool:
+        """Whether the policy is Redistribute, and no aggregator has found that the workers cannot follow it.
+
+        This holds while no aggregator runs, and while a new one still waits for N workers.
+        """
+        if not self.spec.aggregation.redistributes:
+            return False
+        progress = self.status.progress
+        if progress is None or progress.fewest_workers:
+            return True
+        return progress.phase not in ("Training", "Evaluating")
+
+    def _awaits_first_workers(self) -> bool:
+        """Whether a job that has never trained still waits for N workers. If so, requeue for the deadline.
+
+        The aggregator cannot time this, because each turn under a ResourceQuota has a new one.
+        """
+        if self.status.begun:
+            return False
+        since = self.now if self.status.start_time is None else self.status.start_time
+        return self.waits_until(since + self.spec.aggregation.below_quorum.deadline_seconds)
+
+    @property
+    def quorum(self) -> int:
+        """The number of live workers with which the latest aggregator trains."""
+        progress = self.status.progress
+        reported = 0 if progress is None else progress.fewest_workers or progress.required
+        return reported or self.spec.aggregation.workers
+
+    @property
+    def is_redistributing(self) -> bool:
+        """Whether the current aggregator has fewer than N live workers, but enough to train."""
+        agg = self.aggregator
+        if agg is None or not agg.fewest_workers:
+            return False
+        return agg.fewest_workers <= sum(member.state == "Live" for member in agg.members) < agg.required
 
     @property
     def chief_replica(self) -> Replica | None:

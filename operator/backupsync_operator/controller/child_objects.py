@@ -116,7 +116,7 @@ class ChildObjects:
                     except Invalid as error:
                         rejections.append(rejection(error, replica))
 
-        for stage in _stages(list(replicas), context.job.spec.aggregation.workers):
+        for stage in _stages(list(replicas), _workers_before_shards(context)):
             for failure in await asyncio.gather(*map(create_pod, stage), return_exceptions=True):
                 if isinstance(failure, BaseException) and not rejections:
                     raise failure
@@ -219,6 +219,13 @@ def rejection(error: Invalid, replica: ReplicaId | None = None) -> Rejection:
 def only_workers(rejections: Iterable[Rejection]) -> bool:
     """Whether all rejected objects are worker pods."""
     return all(rejected.replica is not None and rejected.replica.role == "worker" for rejected in rejections)
+
+
+def _workers_before_shards(context: render.JobContext) -> int:
+    """Return N, or 0 once pods lack room in a job that needs all shards, but only some of its workers."""
+    aggregation = context.job.spec.aggregation
+    lacks_room = context.status.pending_since is not None
+    return 0 if aggregation.redistributes and lacks_room else aggregation.workers
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:

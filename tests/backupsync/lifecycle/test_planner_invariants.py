@@ -18,7 +18,7 @@ from hypothesis_examples import examples
 from msgspec import structs
 from simulated_chief import ChiefWorld
 from simulated_failover import MirroredWorld, ShardedChiefWorld
-from simulated_node_pool import PooledWorld
+from simulated_node_pool import NO_ROOM, PooledWorld
 from slow_workers import RULE, SECONDS, SlowWorkers
 
 from backupsync.lifecycle import is_idle, must_persist, plan, with_candidate, with_restart
@@ -502,6 +502,51 @@ class FailoverMachine(ShardedMachine):
 
 class ShardedChiefMachine(FailoverMachine, ChiefMachine):
     """A job with a chief and shards."""
+
+
+class RedistributingMachine(FailoverMachine):
+    """A job with mirrored shards that trains on while the pods of some ranks find no node."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.world.aggregation["belowQuorum"] = {"policy": "Redistribute", "deadlineSeconds": 100}
+
+    @precondition(lambda self: self.pods)
+    @rule(ranks=st.sets(st.integers(0, 4), min_size=1), steps=st.integers(0, 5))
+    def machines_are_lost(self, ranks, steps):
+        self.world.stuck = {("worker", rank): NO_ROOM for rank in ranks}
+        for id_, _ in self.world.running("worker"):
+            if id_.rank in ranks:
+                self.world.vanish(id_)
+        self.steps(steps)
+
+    @rule()
+    def machines_return(self):
+        self.world.stuck = {}
+
+    def check_moves(self, before, status):
+        super().check_moves(before, status)
+        assert not self.world.events("WorkerGaveWay")
+
+    def check_relocations(self, observed, before, status):
+        super().check_relocations(observed, before, status)
+        agg = observed.aggregator
+        if agg is None or agg.epoch != status.aggregator.attempt or not status.active or status.halt:
+            return
+        live = sum(member.state == "Live" for member in agg.members)
+        if agg.phase == "Training" and live:
+            assert (status.pending_since, status.desired.waiting) == (None, False), "no deadline runs"
+            assert (self.world.condition("Ready").reason == "Redistributed") == (live < agg.required)
+
+    def teardown(self):
+        self.machines_return()
+        super().teardown()
+
+
+@pytest.mark.hypothesis
+@pytest.mark.parametrize(("kind", "pods"), [(MirroredWorld, False), (PooledWorld, True)])
+def test_redistribution_under_any_fault(kind, pods):
+    run(kind, pods=pods, machine=RedistributingMachine, count=15)
 
 
 @pytest.mark.hypothesis

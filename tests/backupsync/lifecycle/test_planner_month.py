@@ -6,12 +6,12 @@ import pytest
 from hypothesis import settings
 from simulated_month import KINDS
 
-CI_SEEDS = (0, 1)
+CI_MONTHS = (("Program", 0), ("Program", 1), ("Redistribute", 1), ("DDP", 0), ("DDP", 1))
+"""The kind of job and the seed."""
 
 
 @pytest.mark.hypothesis
-@pytest.mark.parametrize("seed", CI_SEEDS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "seed"), CI_MONTHS)
 def test_a_job_survives_a_month(kind, seed, request):
     if not settings().derandomize:  # `make explore`
         seed = random.Random(f"{request.config.getoption('--hypothesis-seed')} {seed}").randrange(2**32)

@@ -214,6 +214,34 @@ def test_shards_get_their_share_of_a_quota_before_the_backup_workers(
     run(body)
 
 
+def test_a_job_that_may_redistribute_fits_its_shards_into_a_quota_after_its_deadline(
+    run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("backupsync.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
+    monkeypatch.setattr("backupsync.lifecycle.job.quota_wait.QUOTA_LAG_SECONDS", 0.3)
+
+    async def body(cluster: Cluster) -> None:
+        def refuse(verb: str, plural: str, name: str, body: Object) -> Refusal | None:
+            if (verb, plural) == ("POST", "pods") and len(cluster.pods()) >= 5:
+                return Refusal(403, "Forbidden", "exceeded quota: team, limited: pods=5")
+            return None
+
+        def roles() -> list[str]:
+            return sorted(pod.split("-")[1] for pod in cluster.pods())
+
+        cluster.api.refuse = refuse
+        async with cluster.operator():
+            below_quorum = {"policy": "Redistribute", "deadlineSeconds": 0.5}
+            aggregation = {"workers": 4, "backupWorkers": 0, "shards": 2, "belowQuorum": below_quorum}
+            shard = {"template": {"spec": {"nodeSelector": {"pool": "cpu"}}}}
+            manifest = job(**forever(durable=True), aggregation=aggregation, shard=shard)
+            await cluster.api.put("backupsyncjobs", manifest)
+            expected = ["aggregator", "shard", "shard", "worker", "worker"]
+            await cluster.until("the shards have pods", lambda: roles() == expected)
+
+    run(body)
+
+
 def test_a_backup_worker_beyond_the_quota_holds_up_no_aggregator(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

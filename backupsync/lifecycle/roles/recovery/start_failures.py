@@ -105,6 +105,4 @@ def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
     replicas = draft.replicas_of(others)
     ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}
-    progress = draft.status.progress
-    required = 0 if progress is None else progress.required
-    return len(ranks) >= (required or draft.spec.aggregation.workers)
+    return len(ranks) >= (draft.required_workers if draft.may_redistribute else draft.quorum)

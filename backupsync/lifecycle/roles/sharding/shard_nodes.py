@@ -42,7 +42,10 @@ def describe_shard_wait(draft: PlanBuilder) -> str:
         return ""
     if draft.required_workers == 1:
         return "the shards are created once a worker has a node"
-    return f"the shards are created once {draft.required_workers} workers have nodes"
+    condition = f"the shards are created once {draft.required_workers} workers have nodes"
+    if draft.may_redistribute and draft.required_workers > draft.spec.aggregation.below_quorum.minimum:
+        return f"{condition}, or with fewer after belowQuorum.deadlineSeconds"
+    return condition
 
 
 def workers_per_node(draft: PlanBuilder) -> Counter[str]:
