@@ -26,9 +26,13 @@ groups:
             )
           )
           unless on (namespace, job_name, pod)
-          sum by (namespace, job_name, pod) (backupsync_workers{state="Live"})
-          < on (namespace, job_name, pod)
-          max by (namespace, job_name, pod) (backupsync_required_gradients)
+          (
+            sum by (namespace, job_name, pod) (backupsync_workers{state="Live"})
+            < on (namespace, job_name, pod)
+            max by (namespace, job_name, pod) (backupsync_required_gradients)
+            unless on (namespace, job_name)
+            backupsync_job_condition{type="Ready", status="True"} == 1
+          )
           unless on (namespace, job_name, pod)
           max_over_time(backupsync_chief_busy_seconds[10m]) > 60
           unless on (namespace, job_name, pod)
@@ -64,6 +68,7 @@ groups:
       - alert: BackupSyncWorkersMissing
         # More than b of the N + b workers are missing, so fewer than N are live. Workers that wait for cluster capacity
         # do not count as missing. Training cannot begin without a shard or the chief, which have their own alerts.
+        # A job that is Ready with fewer than N workers redistributes their mini-batches.
         expr: |
           sum by (namespace, job_name, pod) (backupsync_workers{state="Live"})
           < on (namespace, job_name, pod)
@@ -81,6 +86,8 @@ groups:
           unless on (namespace, job_name, pod)
           backupsync_chief_state{state=~"Missing|Lost"} == 1
           unless on (namespace, job_name)
+          backupsync_job_condition{type="Ready", status="True"} == 1
+          unless on (namespace, job_name)
           (
             sum by (namespace, job_name) (backupsync_workers{state="Live"})
             + on (namespace, job_name)
@@ -94,7 +101,7 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} has {{ $value }} live workers, fewer than N"
           description: >-
             More workers are missing than the b backup workers can cover, and have been for ten minutes. Training stops
-            below N workers, unless belowQuorum lowers N.
+            below N workers, or below belowQuorum.minimum with the policy Redistribute or Shrink.
 
       - alert: BackupSyncDdpWorkersMissing
         # A DDP job needs all N + b workers to start. Later, a worker leaves when its script ends, which is no fault.

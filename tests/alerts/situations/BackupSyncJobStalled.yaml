@@ -111,3 +111,16 @@
       - of: '@aggregator'
         labels: {phase: Training}
         summary: team/digits is not making progress
+- when: it trains with fewer than N workers, and then hangs
+  series:
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x80
+    'backupsync_iteration{@aggregator}': 0+1x40 40x40
+    'backupsync_workers{@aggregator,state="Live"}': 2x80
+    'backupsync_required_gradients{@aggregator}': 4x80
+    'backupsync_job_condition{@job,type="Ready",status="True"}': 1x80
+  at:
+    19m: []
+    35m:
+      - of: '@aggregator'
+        labels: {phase: Training}
+        summary: team/digits is not making progress

@@ -70,3 +70,14 @@
     13m:
       - labels: {namespace: team, job_name: digits, pod: digits-aggregator-1}
         summary: team/digits has 2 live workers, fewer than N
+- when: the others compute the mini-batches of the missing workers, until fewer than the minimum are left
+  series:
+    'backupsync_workers{@aggregator,state="Live"}': 2x40 1x40
+    'backupsync_required_gradients{@aggregator}': 4x80
+    'backupsync_aggregator_phase{@aggregator,phase="Training"}': 1x80
+    'backupsync_job_condition{@job,type="Ready",status="True"}': 1x40 0x40
+  at:
+    19m: []
+    35m:
+      - labels: {namespace: team, job_name: digits, pod: digits-aggregator-1}
+        summary: team/digits has 1 live workers, fewer than N
