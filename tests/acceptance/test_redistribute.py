@@ -3,6 +3,7 @@
 import json
 import runpy
 import signal
+from statistics import fmean
 
 import pytest
 import torch
@@ -82,9 +83,9 @@ def undisturbed(tickets=range(WORKERS * ITERATIONS), **loader):
     return [[index for ticket in group for index in batches.indices(ticket)] for group in groups]
 
 
-def assert_weights(job, expected):
+def assert_weights(job, expected, within=1e-5):
     torch.testing.assert_close(
-        load_file(job.home.checkpoints / "model.safetensors"), expected, atol=1e-5, rtol=0
+        load_file(job.home.checkpoints / "model.safetensors"), expected, atol=within, rtol=0
     )
 
 
@@ -116,9 +117,26 @@ def test_three_two_and_one_worker_train_the_model_of_four(job, settings, largest
     assert_weights(job, plain_loop(job, undisturbed(), **settings.get("args", {})))
     assert max(loaded_sizes(job)) == largest_pass
     assert [line.accepted for line in job.lines(Iteration) if line.iteration in (4, 8, 12)] == [3, 2, 1]
+    if "weighted" not in settings.get("args", {}):
+        logged = [line.logged["number"] for line in job.lines(Iteration)]
+        assert logged == pytest.approx(list(map(fmean, undisturbed())))
     assert job.report["passes"] == pytest.approx(WORKERS * ITERATIONS / 13)
     assert job.report["coverage_by_pass"][:4] == pytest.approx([1] * 4)
     (job.directory / "return").touch()
+    assert_replays(job)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param({"aggregation": TEMPLATE | {"wire": {"compression": "Int8"}}}, id="Int8"),
+        pytest.param({"training": {"autocast": "bfloat16"}}, id="bfloat16"),
+    ],
+)
+def test_with_rounding_the_model_is_nearly_the_same_and_replays_exactly(job, settings):
+    write(job, **settings)
+    run_without(job, {3: 2})
+    assert_weights(job, plain_loop(job, undisturbed()), within=0.02)
     assert_replays(job)
 
 
@@ -132,7 +150,7 @@ def test_workers_that_return_take_their_share_and_the_schedule_has_not_noticed(j
     }
     write(job, training=training).start(kills(job, {1: 3, 2: 3}))
     job.wait((job.directory / "waiting").exists)
-    job.wait(lambda: any(c.type == "Ready" and c.reason == "Redistributed" for c in job.status.conditions))
+    job.wait(lambda: (status := job.asked()) is not None and status.reason == "Redistributed")
     assert mentions(job.asked().message, "2 of 4 workers are missing", "2 times as long")
     (job.directory / "return").touch()
     job.wait(lambda: len(job.live()) == WORKERS)
@@ -202,10 +220,12 @@ def test_a_program_without_memory_to_accumulate_sends_one_gradient_per_mini_batc
 
 
 def test_a_faulty_example_costs_only_its_own_mini_batch(job):
-    write(job, args={"fault": "nan", "faulty_example": 7})
+    loader = LoaderSpec(dropLast=True)
+    ((faulty, *_),) = undisturbed([5], loader=loader)
+    write(job, args={"fault": "nan", "faulty_example": faulty}, training={"loader": {"dropLast": True}})
     run_without(job, {3: 0, 2: 0})
-    good_tickets = [ticket for ticket in range(80) if 7 not in undisturbed([ticket])[0]]
-    assert_weights(job, plain_loop(job, undisturbed(good_tickets[: WORKERS * ITERATIONS])))
+    good = [ticket for ticket in range(80) if faulty not in undisturbed([ticket], loader=loader)[0]]
+    assert_weights(job, plain_loop(job, undisturbed(good[: WORKERS * ITERATIONS], loader=loader)))
 
 
 def test_shares_follow_the_speeds_with_min_batch_size(job):

@@ -85,6 +85,13 @@ def test_a_replacement_begins_two_mini_batches_before_its_share_of_the_tickets()
     assert ShardPosition(total=4).take(5) == (0, 1)
 
 
+def test_a_sharded_stream_repeats_all_mini_batches_of_a_gradient_that_was_not_applied():
+    position = ShardPosition(total=8, unread=True)
+    numbers = [position.take(0, continues=bool(batch))[0] for batch in range(8)]
+    position.lost([0])
+    assert [position.take(ticket)[0] for ticket in range(9)] == [*numbers, 8]
+
+
 def test_a_worker_can_repeat_the_mini_batches_of_its_four_newest_tickets():
     position = ShardPosition(total=1, unread=True)
     for ticket in range(6):

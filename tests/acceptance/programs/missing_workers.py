@@ -61,6 +61,7 @@ class Regression:
 
     def _in_a_job(self, batch):
         step = backupsync.current_iteration()
+        backupsync.log(number=batch[:, 0].mean())
         with (self.directory / "batches.jsonl").open("a") as log:
             log.write(json.dumps([step.iteration, step.micro_batch, len(batch)]) + "\n")
         if self.launch["rank"] == 0 and step.iteration == RETURN_ITERATION:
@@ -72,7 +73,7 @@ class Regression:
             raise torch.OutOfMemoryError("no room for a gradient beside the activations")
 
     def evaluate(self, model):
-        data = examples()
+        data = examples().to(next(model.parameters()).device)
         return {"error": (model(data[:, 1:4])[:, 0] - data[:, 1:].sum(1)).square().mean().item()}
 
 

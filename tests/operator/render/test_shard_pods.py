@@ -91,6 +91,14 @@ def test_pods_get_a_field_that_older_images_reject_only_if_it_is_true(field, val
         assert (field in environment(render(replica, spec), kind).manifest["spec"]["aggregation"]) is value
 
 
+def test_a_worker_is_not_told_the_policy_redistribute_which_older_images_would_reject():
+    spec = {"aggregation": sharded()["aggregation"] | {"belowQuorum": {"policy": "Redistribute"}}}
+    worker = environment(render(WORKER, spec), WorkerLaunch)
+    aggregator = environment(render(AGGREGATOR, spec), AggregatorLaunch)
+    assert "policy" not in worker.manifest["spec"]["aggregation"]["belowQuorum"]
+    assert aggregator.manifest["spec"]["aggregation"]["belowQuorum"]["policy"] == "Redistribute"
+
+
 def test_pods_get_no_unset_minimum_batch_size_which_older_images_would_reject():
     for replica, kind in ((SHARD, ShardLaunch), (WORKER, WorkerLaunch), (AGGREGATOR, AggregatorLaunch)):
         assert (
