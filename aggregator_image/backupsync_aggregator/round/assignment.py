@@ -8,6 +8,7 @@ from backupsync_aggregator.round import (
     evaluation_scheduler,
     redistribution,
     share_failures,
+    share_planning,
     small_batches,
 )
 from backupsync_aggregator.round.effects import AssignTicket, SendOutcome
@@ -60,7 +61,7 @@ def offer(state: State, worker: WorkerState) -> None:
 def _offer_share(state: State, worker: WorkerState) -> None:
     """Assign the worker its share of the global batch, if it has one."""
     assert state.global_batch is not None
-    share = redistribution.next_share(state, worker) if _is_available(state, worker) else None
+    share = share_planning.next_share(state, worker) if _is_available(state, worker) else None
     if share is None:
         return
     following = (state.global_batch.next_batches or {}).get(worker.member) if worker.takes_shares else None

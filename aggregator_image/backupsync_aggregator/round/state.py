@@ -290,6 +290,10 @@ class State:
             if worker.assignment and worker.assignment.iteration == self.iteration
         )
 
+    def responding(self) -> list[WorkerState]:
+        """Return the live workers that do not count as missing."""
+        return [worker for worker in self.roster.live_workers() if worker.member not in self.unresponsive]
+
     def present(self) -> int:
         """Count the ranks that are live or that left at the end of their data; neither kind is missing."""
         if not self.exhausted_seen:
