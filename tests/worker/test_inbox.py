@@ -122,3 +122,20 @@ def test_a_cancelled_evaluation_may_be_requested_again():
         box.take(message, None)
     assert box.evaluate is not None
     assert box.aborted < 7
+
+
+def test_a_ticket_whose_gradient_was_a_duplicate_can_be_assigned_again_in_its_iteration():
+    box = inbox()
+    box.take(assign(3, 7), None)
+    box.begin()
+    box.take(Verdict(3, 7, Outcome.DROPPED), None)
+    box.take(assign(3, 7), None)
+    assert box.assign == assign(3, 7)
+
+
+@pytest.mark.parametrize("is_share", [False, True])
+def test_only_the_examples_of_a_refused_share_are_tried_again(is_share):
+    box = inbox()
+    box.take(Assign(1, 3, 7, None, False, batches=(7, 8)) if is_share else assign(3, 7), None)
+    box.begin()
+    assert box.is_tried_again(Verdict(3, 7, Outcome.REFUSED)) == is_share

@@ -45,6 +45,7 @@ class Inbox:
         """The job's tensor layout, if it has changed since the model was built."""
         self._begun_ticket: tuple[int, int] | None = None
         """The iteration and ticket that the worker began last."""
+        self._has_begun_share = False
         self._stale_iteration = -1
         """The newest iteration that needs no more gradients."""
         self.assign: Assign | None = None
@@ -141,7 +142,14 @@ class Inbox:
         self.assign = None
         assert assign is not None
         self._begun_ticket = (assign.iteration, assign.ticket)
+        self._has_begun_share = bool(assign.batches)
         return assign
+
+    def is_tried_again(self, verdict: Verdict) -> bool:
+        """Whether the job may still want a gradient's examples. A refused share has good ones too."""
+        return verdict.outcome is Outcome.DROPPED or (
+            verdict.outcome is Outcome.REFUSED and self._has_begun_share
+        )
 
     def committed(self, assign: Assign) -> None:
         """Start tracking the outcome of the gradient for `assign`."""

@@ -48,7 +48,6 @@ from backupsync.wire.messages import (
     InitialDone,
     Layout,
     Noticed,
-    Outcome,
     ParameterOrder,
     Parameters,
     ProgramDigests,
@@ -410,7 +409,7 @@ class Membership:
                 raise
         for verdict in self.inbox.verdicts:
             self._metrics.count_outcome(verdict.outcome)
-            if verdict.outcome is Outcome.DROPPED:
+            if self.inbox.is_tried_again(verdict):
                 self.unapplied.append(verdict.ticket)
         self.inbox.verdicts.clear()
         self.progress += 1
