@@ -14,6 +14,7 @@ from backupsync.trace import Gradient, Iteration, LeftOut, Noticed
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import Origin, events
+from backupsync_aggregator.round.data_position import Batching
 from backupsync_aggregator.round.effects import Apply, AssignTicket, Record
 from backupsync_aggregator.round.redistribution import FALSE_ALARM_SECONDS
 from backupsync_aggregator.telemetry.window_builder import WindowBuilder
@@ -216,6 +217,17 @@ def test_small_requeued_tickets_are_not_held_back():
     job.tick(10)
     finish_iteration(job)
     assert trained(job) == [[24, 25, 26, 27, *tickets(3, 4)]]
+
+
+def test_the_examples_that_a_resume_with_another_size_has_left_are_divided_too():
+    saved = Batching(batch_size=5, length=100)
+    job = job_of(
+        3, length=100, origin=Origin(iteration=2, next_ticket=8, returned=(2,), batching=saved, epoch=2)
+    )
+    job.enter(0, 1)
+    job.tick(10)
+    finish_iteration(job)
+    assert trained(job) == [[*range(10, 15), *range(40, 71)]]
 
 
 def test_the_last_update_of_the_data_has_what_is_left():
