@@ -43,6 +43,7 @@ from figures import (
     startup_time,
     straggler_replacement,
     straggler_speedup,
+    surviving_machines,
     trainer_speedup,
     trainer_steps,
     true_size,
@@ -89,6 +90,8 @@ BENCHMARKS: Final = {
     "mirror-memory": Benchmark(mirrored_shards.measure_memory, 2, root=True),
     "mirror-state": Benchmark(mirrored_shards.measure_state, 3),
     "mirror-failures": Benchmark(lost_machines.measure, 28, root=True),
+    "mirror-survivors": Benchmark(surviving_machines.measure_one_by_one, 12, always=False, root=True),
+    "mirror-simultaneous": Benchmark(surviving_machines.measure_at_once, 12, always=False, root=True),
     **{
         name: Benchmark(partial(pattern_times.measure_patterns, name, [name]), 3, root=True)
         for name in DDP_PATTERNS

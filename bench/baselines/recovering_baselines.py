@@ -1,7 +1,7 @@
-"""The baselines of `mirror-failures`: DDP under an elastic `torchrun` with checkpoints, and torchft.
+"""The baselines for lost machines: DDP under an elastic `torchrun` with checkpoints, and torchft.
 
-Both continue on seven machines, with timeouts far below their defaults. Like BackupSync's, their processes
-are forked with torch loaded. They print each completed iteration in the format of a trace.
+Both continue on the machines that are left, with timeouts far below their defaults. Like BackupSync's, their
+processes are forked with torch loaded. They print each completed iteration in the format of a trace.
 """
 
 import ctypes
@@ -64,12 +64,12 @@ def _set_hostname(address: str) -> None:
     socket.sethostname(address)
 
 
-def torchrun(address: str, leader: str, machines: int, work: tuple[int, float, int]) -> None:
-    """Run one machine's torchrun agent. `work` has the arguments of `Training`."""
+def torchrun(address: str, leader: str, machines: range, work: tuple[int, float, int]) -> None:
+    """Run one machine's agent. It trains on any number of `machines`; `work` has `Training`'s arguments."""
     _set_hostname(address)
     # In a shared store, restarted ranks would find the addresses of their predecessors.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    options = [f"--nnodes={machines - 1}:{machines}", "--max-restarts=100", f"--local-addr={address}"]
+    options = [f"--nnodes={machines[0]}:{machines[-1]}", "--max-restarts=100", f"--local-addr={address}"]
     options += ["--rdzv-backend=c10d", f"--rdzv-endpoint={leader}:{PORT}", "--rdzv-id=bench"]
     options += [f"--rdzv-conf=is_host={address == leader},{RENDEZVOUS}"]
     run.main([*options, "--start-method=fork", "--run-path", __file__, json.dumps(work)])
@@ -114,7 +114,7 @@ def _reduce_during_backward(manager: Any, training: Training) -> list[dist.Work]
     return pending
 
 
-def torchft_replica(address: str, leader: str, machines: int, work: tuple[int, float, int]) -> None:
+def torchft_replica(address: str, leader: str, machines: range, work: tuple[int, float, int]) -> None:
     """Run one machine as a torchft replica group. The leader also runs the lighthouse."""
     import torchft.coordination  # noqa: PLC0415 - optional
 
@@ -122,7 +122,7 @@ def torchft_replica(address: str, leader: str, machines: int, work: tuple[int, f
     if address == leader:
         _lighthouse = torchft.coordination.LighthouseServer(
             f"{leader}:{PORT}",
-            machines - 1,
+            machines[0],
             join_timeout_ms=60_000,  # as in its command; it waits only for machines that send heartbeats
             heartbeat_timeout_ms=1000 * TIMEOUT.seconds,
         )
@@ -131,7 +131,7 @@ def torchft_replica(address: str, leader: str, machines: int, work: tuple[int, f
         torchft.ProcessGroupGloo(TIMEOUT),
         training.load_state_dict,
         training.state_dict,
-        min_replica_size=machines - 1,
+        min_replica_size=machines[0],
         timeout=TIMEOUT,
         rank=0,
         world_size=1,

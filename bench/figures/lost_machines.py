@@ -14,7 +14,7 @@ from functools import partial
 from importlib.util import find_spec
 from itertools import pairwise, product
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import psutil
@@ -65,6 +65,8 @@ class Update(NamedTuple):
     completed: int
     at: float
     live: int
+    examples: int = 0
+    """The examples trained so far. The baselines do not count them."""
 
 
 class Run(ABC):
@@ -88,8 +90,16 @@ class Run(ABC):
         """Start a machine's processes."""
         self.attempts[rank] += 1
         for number, call in enumerate(self.calls(rank)):
-            log = self.directory / f"{rank}-{self.attempts[rank]}-{number}.log"
-            self._processes.setdefault(rank, {})[log] = spawn(call, log.with_suffix(".jsonl"), log)
+            self._spawn(rank, f"{self.attempts[rank]}-{number}", call)
+
+    def _spawn(self, rank: int, name: str, call: Call) -> None:
+        log = self.directory / f"{rank}-{name}.log"
+        self._processes.setdefault(rank, {})[log] = spawn(call, log.with_suffix(".jsonl"), log)
+
+    @property
+    def ranks(self) -> list[int]:
+        """The machines that are running."""
+        return sorted(self._processes)
 
     def stop(self, rank: int) -> None:
         """Kill a machine's processes."""
@@ -119,23 +129,27 @@ class Run(ABC):
             while (text := file.readline()).endswith(b"\n"):
                 self._offset += len(text)
                 if text.startswith(b"{") and (line := json.loads(text))["kind"] == "iteration":
-                    self.updates.append(Update(line["iteration"] + 1, line["at"], line["live"]))
+                    examples = line.get("examples", 0)
+                    self.updates.append(Update(line["iteration"] + 1, line["at"], line["live"], examples))
                     self._progress_at = time.monotonic()
 
 
 class BaselineRun(Run):
-    """Runs a function of `recovering_baselines` on each machine."""
+    """Runs a function of `recovering_baselines` on each machine. It trains while `fewest` are left."""
 
     output = "0-1-0.jsonl"
 
-    def __init__(self, function: Callable[..., None], directory: Path, first: int) -> None:
+    def __init__(
+        self, function: Callable[..., None], directory: Path, first: int, fewest: int = MACHINES - 1
+    ) -> None:
         super().__init__(directory, first)
         self._function = function
+        self._machines = range(fewest, MACHINES + 1)
 
     def calls(self, rank: int) -> list[Call]:
         """Return the machine's only process."""
         machine, work = self.first + rank, (SCALE.parameters, SCALE.step_seconds, BUCKETS)
-        arguments = network.address(machine), network.address(self.first), MACHINES, work
+        arguments = network.address(machine), network.address(self.first), self._machines, work
         return [network.on_machine(machine, self._function, arguments)]
 
 
@@ -147,13 +161,16 @@ class MirroredRun(Run):
     def __init__(self, directory: Path, first: int) -> None:
         super().__init__(directory, first)
         self._client = AggregatorClient(HTTP_PORT, control_token(network.write_key(directory)))
-        program, aggregation = paced_job(SCALE, mirrors=True)
-        manifest = endless(program, aggregation | BOTH_FIELDS)
         *self._placed, (_, server) = network.place_job(
-            manifest, aggregator_machine=first, first_machine=first
+            self.manifest(), aggregator_machine=first, first_machine=first
         )
         assert isinstance(server, AggregatorLaunch)
         self._server = replace(server, http_port=HTTP_PORT)
+
+    def manifest(self) -> dict[str, Any]:
+        """Return the job."""
+        program, aggregation = paced_job(SCALE, mirrors=True)
+        return endless(program, aggregation | BOTH_FIELDS)
 
     def calls(self, rank: int) -> list[Call]:
         """Return the machine's worker and shard, after the aggregator or the request to it."""

@@ -10,11 +10,12 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -35,6 +36,7 @@ from harness.interleaving import Side, Start, Timing, endless, process_group, tr
 from harness.local_runs import environment
 from harness.side_processes import Call
 
+T = TypeVar("T")
 PREFIX: Final = "backupsync-bench"
 SWITCH: Final = f"{PREFIX}-switch"
 SUBNET: Final = "10.203.0"
@@ -91,9 +93,13 @@ def on_machine(
     return Call(_call_inside, (_name(machine), function, arguments), variables)
 
 
-def _call_inside(
-    namespace: str, function: Callable[..., int | None], arguments: tuple[Any, ...]
-) -> int | None:
+def call_on_machine(machine: int, function: Callable[[], T]) -> T:
+    """Return the result of a function that runs in this process, but in a thread on a machine."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(_call_inside, _name(machine), function, ()).result()
+
+
+def _call_inside(namespace: str, function: Callable[..., T], arguments: tuple[Any, ...]) -> T:
     with Path("/run/netns", namespace).open("rb") as file:
         if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {namespace}")

@@ -76,3 +76,17 @@ class Paced(Program):
         """Run the forward pass."""
         output: Tensor = model(batch[0])
         return output.sum()
+
+
+class PacedByExamples(Paced):
+    """A pass over `batch_size` examples takes `seconds`. All but `fixed_share` is proportional to them."""
+
+    def __init__(self, parameters: int, seconds: float, batch_size: int, fixed_share: float) -> None:
+        super().__init__(parameters, seconds)
+        self._fixed_seconds = self.seconds * fixed_share
+        self._example_seconds = (self.seconds - self._fixed_seconds) / batch_size
+
+    def loss(self, model: nn.Module, batch: list[Tensor]) -> Tensor:
+        """Run the forward pass, and set the time of the backward pass."""
+        set_step_seconds(model, self._fixed_seconds + len(batch[0]) * self._example_seconds)
+        return super().loss(model, batch)
