@@ -5,8 +5,10 @@ from statistics import fmean
 
 from backupsync.formatting import format_count
 from backupsync.markdown import markdown_table
+from backupsync.spec import RunPolicy
 from backupsync_client.simulate.backup_sweep import Sweep
 from backupsync_client.simulate.cluster.scenarios import ScenarioResult
+from backupsync_client.simulate.cluster.spot_scenarios import SpotResult
 from backupsync_client.simulate.comparison import Comparison, RuleResult
 from backupsync_client.simulate.straggler_rules import NEVER, ORACLE
 
@@ -80,10 +82,13 @@ def render_cluster(results: Sequence[ScenarioResult]) -> str:
         if rows := [_cluster_row(result) for result in results if result.ddp == is_ddp]:
             lines += [title, "", *table(_CLUSTER_HEADINGS, rows), ""]
     lines += [*_CLUSTER_LEGEND, ""]
+    return "\n".join([*lines, *_describe_scenarios(results), ""])
+
+
+def _describe_scenarios(results: Sequence[ScenarioResult | SpotResult]) -> list[str]:
     descriptions = {result.scenario: result.description for result in results}
     width = max(map(len, descriptions))
-    lines += [f"{name:{width}}  {what}" for name, what in descriptions.items()]
-    return "\n".join([*lines, ""])
+    return [f"{name:{width}}  {what}" for name, what in descriptions.items()]
 
 
 def _cluster_row(result: ScenarioResult) -> tuple[str, ...]:
@@ -112,6 +117,49 @@ _CLUSTER_LEGEND = (
     "The time of the jobs that finished is given over their time on healthy machines, and over their time if",
     "no worker is replaced. Replacements are new pods that trained, and withdrawals are those deleted before",
     "that, both per job. Repeated steps and failures are totals. `-o json` adds each job's events.",
+)
+
+
+def render_spot(results: Sequence[SpotResult]) -> str:
+    """Return the results on spot machines as text."""
+    first = results[0]
+    jobs = format_count(len(first.jobs), "job")
+    lines = [f"Simulated {jobs} of {first.hours:g} h per row (first random seed: {first.first_seed}).", ""]
+    lines += [*table(_SPOT_HEADINGS, [_spot_row(result) for result in results]), "", *_SPOT_LEGEND, ""]
+    return "\n".join([*lines, *_describe_scenarios(results), ""])
+
+
+def _spot_row(result: SpotResult) -> tuple[str, ...]:
+    default_deadline = RunPolicy().pending_deadline_seconds
+    return (
+        result.scenario,
+        result.policy,
+        f"{result.workers} + {result.backup_workers}",
+        f"{result.trained_share:.3f}",
+        f"{result.trained_share_fixed_pass:.3f}",
+        f"{fmean(job.lost_machines for job in result.jobs):.1f}",
+        f"{fmean(job.returns_to_checkpoint for job in result.jobs):.1f}",
+        str(sum(job.longest_standstill_seconds > default_deadline for job in result.jobs)),
+        str(sum(job.failure is not None for job in result.jobs)),
+    )
+
+
+_SPOT_HEADINGS = (
+    "scenario",
+    "policy",
+    "N + b",
+    "trains",
+    "fixed pass",
+    "losses",
+    "returns",
+    "long waits",
+    "failures",
+)
+_SPOT_LEGEND = (
+    "Trains is the share of the paid machine time whose steps are kept, if a pass takes a time proportional",
+    "to its examples. With a fixed pass, a smaller batch saves no time. Lost machines and returns to the",
+    "checkpoint are per job. Long waits counts the jobs that stood still for longer than the default of",
+    "runPolicy.pendingDeadlineSeconds, which is a day here.",
 )
 
 

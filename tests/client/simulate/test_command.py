@@ -181,6 +181,20 @@ def test_a_scenario_on_a_finite_cluster_runs_both_kinds_of_job():
     assert float(ddp[1]) < 1 < float(ddp[0])
 
 
+def test_a_scenario_on_spot_machines_compares_two_policies():
+    waiting, redistributing = rows_of(run("spot-g4dn", *FEW), "spot-g4dn")
+    assert (waiting[:2], redistributing[:2]) == (["Wait", "7 + 1"], ["Redistribute", "8 + 0"])
+    results = json.loads(run("spot", *FEW, "-o", "json").stdout)
+    assert f"{results[-1]['trainedShare']:.3f}" == redistributing[2]
+
+
+@pytest.mark.parametrize("other", ["--workers 4", "--nodes 8x1", "cluster"])
+def test_spot_machines_exclude_other_sizes_and_scenarios(other):
+    done = run("spot", *other.split())
+    assert done.exit_code == 2
+    assert mentions(done.stderr, other.split()[0], "spot machines")
+
+
 def test_a_failed_job_has_a_reason_and_no_time():
     rows = rows_of(run("--nodes", "4x1", "--pull-seconds", "4000", *FEW), "your-cluster")
     assert rows == [["-", "-", "0.0", "0.0", "0", "1 (PendingDeadlineExceeded)"]] * 2

@@ -21,6 +21,7 @@ from backupsync_client.cli.validation import read_job
 if TYPE_CHECKING:
     from backupsync_client.simulate import JobShape, NamedSetting
     from backupsync_client.simulate.cluster.scenarios import ClusterScenario
+    from backupsync_client.simulate.cluster.spot_scenarios import SpotScenario
 
 # Modules that need numpy or matplotlib are imported late, to keep the other commands fast.
 # ruff: noqa: PLC0415
@@ -44,7 +45,8 @@ Scenarios = Annotated[
         help="Names of the built-in straggler scenarios to simulate, such as persistent or pauses. "
         "break-even selects those that show when a replacement pays: a slightly slow machine in a small "
         "job that a replacement stops for a minute. cluster selects those in which the operator has a finite "
-        "cluster, with shared nodes, a quota or competing pods. (default: all the others)",
+        "cluster, with shared nodes, a quota or competing pods, and spot those in which it keeps losing "
+        "machines. (default: all the others)",
     ),
 ]
 ManifestOption = Annotated[
@@ -226,15 +228,20 @@ def simulate(
         lost_scrapes=lost_scrapes,
     )
     sizing = {"--workers": workers, "--backup-workers": backup_workers, "--step-seconds": step_seconds}
-    if on_cluster := _cluster_scenarios(request, cluster, sizing):
-        unsupported = {
-            "--profile": profile is not None,
-            "--trace": trace is not None,
-            "--lost-scrapes": lost_scrapes > 0,
-            "--peers-patience": peers_patience > 1,
-            "--sweep-backups": sweep_backups is not None,
-            "--plot": plot is not None,
-        }
+    unsupported = {
+        "--profile": profile is not None,
+        "--trace": trace is not None,
+        "--lost-scrapes": lost_scrapes > 0,
+        "--peers-patience": peers_patience > 1,
+        "--sweep-backups": sweep_backups is not None,
+        "--plot": plot is not None,
+    }
+    if on_spot_machines := simulate_cluster.named_spot_scenarios(request.scenarios):
+        fixed = {**sizing, "--manifest": manifest, "--nodes": nodes}
+        unsupported |= {option: value is not None for option, value in fixed.items()}
+        simulate_cluster.refuse_options(unsupported, "does not apply to spot machines; omit it")
+        _run_on_spot_machines(request, on_spot_machines, output)
+    elif on_cluster := _cluster_scenarios(request, cluster, sizing):
         simulate_cluster.refuse_options(unsupported, "does not apply to a finite cluster; omit it")
         _run_on_cluster(request, on_cluster, job_spec, output)
     elif sweep_backups is None:
@@ -290,6 +297,22 @@ def _run_on_cluster(
             for done, scenario in enumerate(variants)
         ]
     print_result(CommandResult(text=render_cluster(results).splitlines(), data=results), output)
+
+
+def _run_on_spot_machines(
+    request: SimulationRequest, scenarios: "list[SpotScenario]", output: Output
+) -> None:
+    """Let the planner run each scenario's jobs while they lose machines, and print the results."""
+    from backupsync_client.simulate.tables import render_spot
+
+    results = []
+    with show_progress("simulating") as on_progress:
+        for done, scenario in enumerate(scenarios):
+            on_progress(done / len(scenarios))
+            job = scenario.job._replace(hours=request.hours or scenario.job.hours)
+            _check_size(request.jobs, job.iterations, job.pods)
+            results.append(scenario._replace(job=job).simulate(_seeds(request)))
+    print_result(CommandResult(text=render_spot(results).splitlines(), data=results), output)
 
 
 def _compare(request: SimulationRequest, patience: int, plot: Path | None, output: Output) -> None:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeVar
 
 import typer
 
@@ -14,9 +14,12 @@ from backupsync.spec import JobSpec
 if TYPE_CHECKING:
     from backupsync_client.simulate.cluster.job import Job
     from backupsync_client.simulate.cluster.scenarios import ClusterScenario
+    from backupsync_client.simulate.cluster.spot_scenarios import SpotScenario
 
 # Modules that need numpy are imported late, to keep the other commands fast.
 # ruff: noqa: PLC0415
+
+_Scenario = TypeVar("_Scenario", "ClusterScenario", "SpotScenario")
 
 MAX_SLOWDOWN: Final = 20
 """With the longest steps, a higher slowdown could not be told from a job that makes no progress."""
@@ -98,12 +101,23 @@ def named_scenarios(names: Sequence[str]) -> "list[ClusterScenario]":
     """Return the scenarios on a finite cluster that are named. Raises BackupSyncError if others are too."""
     from backupsync_client.simulate.cluster.scenarios import BY_NAME
 
-    scenarios = [scenario for name in names for scenario in BY_NAME.get(name, ())]
-    others = [name for name in names if name not in BY_NAME]
+    return _named(names, BY_NAME, "on a finite cluster")
+
+
+def named_spot_scenarios(names: Sequence[str]) -> "list[SpotScenario]":
+    """Return the scenarios on spot machines that are named. Raises BackupSyncError if others are too."""
+    from backupsync_client.simulate.cluster.spot_scenarios import SPOT_BY_NAME
+
+    return _named(names, SPOT_BY_NAME, "on spot machines")
+
+
+def _named(names: Sequence[str], by_name: Mapping[str, Sequence[_Scenario]], where: str) -> list[_Scenario]:
+    scenarios = [scenario for name in names for scenario in by_name.get(name, ())]
+    others = [name for name in names if name not in by_name]
     if scenarios and others:
         raise BackupSyncError(
-            f"{others[0]} is not a scenario on a finite cluster, unlike {scenarios[0].name}; simulate it "
-            f"separately, or choose from {', '.join(BY_NAME)}"
+            f"{others[0]} is not a scenario {where}, unlike {scenarios[0].name}; simulate it "
+            f"separately, or choose from {', '.join(by_name)}"
         )
     return scenarios
 

@@ -45,6 +45,13 @@ class Backend:
         self._reconciled_state: object = None
         self._requeue_at = math.inf
 
+    @property
+    def failure(self) -> str | None:
+        """The reason for which the job has failed, if it has."""
+        if self.status.phase != "Failed":
+            return None
+        return next(entry.reason for entry in self.status.conditions if entry.type == "Failed")
+
     def advance(self, now: float, samples: Samples) -> None:
         """Let the cluster and the job's processes act, and reconcile after a change or when that is due."""
         for _ in range(_RECONCILES_AT_ONCE):

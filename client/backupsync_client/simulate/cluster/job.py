@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from backupsync.spec import BackupSyncJob, QuorumSpec, RunPolicy, StragglerMode, StragglerSpec
+from backupsync.spec import BackupSyncJob, BelowQuorum, QuorumSpec, RunPolicy, StragglerMode, StragglerSpec
 from backupsync.spec.job import API_VERSION, KIND
 
 
@@ -24,6 +24,8 @@ class Job(NamedTuple):
     resumes: bool = True
     saves_on_sigterm: bool = True
     """This and `resumes` describe a DDP script, like the fields of `spec.program`."""
+    below_quorum: BelowQuorum = BelowQuorum.WAIT
+    """Wait or Redistribute. Only a job on spot machines is timed with fewer than N workers."""
     stragglers: StragglerSpec = StragglerSpec()
     run_policy: RunPolicy = RunPolicy()
 
@@ -59,7 +61,10 @@ class Job(NamedTuple):
         else:
             spec["program"] = {"entrypoint": "train:Model"}
             spec["training"] = {"iterations": self.iterations, "batchSize": 1, "optimizer": {"lr": 0.1}}
-            spec["aggregation"]["belowQuorum"] = {"deadlineSeconds": self.quorum_deadline_seconds}
+            spec["aggregation"]["belowQuorum"] = {
+                "policy": self.below_quorum,
+                "deadlineSeconds": self.quorum_deadline_seconds,
+            }
         document = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "simulated"}, "spec": spec}
         job = BackupSyncJob.model_validate(document)
         stragglers = self.stragglers.model_copy(update={"mode": StragglerMode.ENFORCE})

@@ -16,6 +16,8 @@ from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
 
 SCALE_DOWN_SECONDS: Final = 600.0
 """An added node is removed once it has been empty for this long, which is Cluster Autoscaler's default."""
+NODE_DELETION_SECONDS: Final = 50.0
+"""A cloud deletes the node of a lost machine, and its pods, once Kubernetes has marked it as unreachable."""
 _AGGREGATOR_NODE: Final = "cpu-node"
 
 
@@ -88,6 +90,7 @@ class Pod(_Request):
     kill_at: float | None = None
     """The end of its grace period, once it is terminating."""
     has_trained: bool = False
+    node_lost_at: float = math.inf
 
     def observe(self) -> Replica:
         """Return the pod as the operator sees it."""
@@ -135,8 +138,18 @@ class Scheduler:
         self.pods[pod.id] = pod
         return None
 
+    def lose_node(self, node: str, now: float) -> None:
+        """Take a machine away without a notice."""
+        del self.nodes[node]
+        for pod in self.pods.values():
+            if pod.node == node:
+                pod.node_lost_at = now
+
     def advance(self, now: float) -> None:
         """Do all that is due."""
+        for pod in list(self.pods.values()):
+            if now >= pod.node_lost_at + NODE_DELETION_SECONDS:
+                del self.pods[pod.id]
         self._update_competitors(now)
         self._add_ready_nodes(now)
         requests = [*self._competitors, *self.pods.values()]

@@ -190,8 +190,7 @@ class _Run:
                 examples=self._training.iteration * self._job.workers,
             )
         self._backend.advance(self._now, self._scraped)
-        status = self._backend.status
-        if status.phase == "Failed":
-            self._failure = next(entry.reason for entry in status.conditions if entry.type == "Failed")
+        if self._backend.failure is not None:
+            self._failure = self._backend.failure
         elif self._now - self._progressed_at > _NO_PROGRESS_SECONDS:
             self._failure = NO_PROGRESS

@@ -10,6 +10,7 @@ from typing_extensions import override
 from backupsync import reasons
 from backupsync.control_api import CONTROL_VERSION, AggregatorStatus, Desired, MemberStatus, SupervisorStatus
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.spec import BelowQuorum
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Pod
 from backupsync_client.simulate.step_times import ProcessId
@@ -43,6 +44,8 @@ class Training(ABC):
         self._is_candidate: dict[tuple[int, int], bool] = {}
         """Has an entry for each desired member."""
         self._failure = reasons.NONE
+        self._fewest_workers = 0
+        """The live workers that are enough while the policy Redistribute applies."""
 
     @property
     def steps(self) -> int:
@@ -80,7 +83,8 @@ class Training(ABC):
     def version(self) -> object:
         """Return what changes when the planner has something new to decide. Iterations are not new."""
         states = [(key, member.state) for key, member in self._members.items()]
-        return self.desired.order, self.iteration > 0, self._failure, states, self._supervisor_statuses()
+        progress = (self.iteration > 0, self._fewest_workers, self._failure)
+        return self.desired.order, progress, states, self._supervisor_statuses()
 
     def status(self) -> AggregatorStatus:
         """Return the aggregator's answer to the operator."""
@@ -108,6 +112,7 @@ class Training(ABC):
             applied=self.desired.order,
             required=self._job.workers,
             backups=self._job.backups,
+            fewest_workers=self._fewest_workers,
             iteration=self.iteration,
             iterations_total=None if self._job.is_ddp else self._job.iterations,
             members=tuple(members),
@@ -138,9 +143,10 @@ class Training(ABC):
 
 
 class ParameterServerTraining(Training):
-    """A job that trains while N workers are live. The aggregator has the model, so no step is repeated."""
+    """A job that trains while enough workers are live. The aggregator has the model, so no step repeats."""
 
     _below_quorum_since = math.inf
+    _started_at = math.inf
 
     @override
     def apply(self, desired: Desired) -> None:
@@ -161,8 +167,14 @@ class ParameterServerTraining(Training):
                 self._disconnect(pod)
                 if pod.running_since is None or now >= pod.kill_at:
                     del self._pods[pod.id]
+            elif now >= pod.node_lost_at:
+                self._disconnect(pod)
             elif pod.running_since is not None and now >= pod.running_since + self._job.start_seconds:
                 self._join(pod, pod.id.attempt)
+        if self._job.below_quorum is BelowQuorum.REDISTRIBUTE:
+            self._started_at = min(self._started_at, now)
+            has_waited = self.iteration > 0 or now >= self._started_at + self._job.quorum_deadline_seconds
+            self._fewest_workers = int(has_waited)
         if self.can_train() or self.desired.waiting:
             self._below_quorum_since = math.inf
         elif now - self._below_quorum_since >= self._job.quorum_deadline_seconds:
@@ -172,7 +184,7 @@ class ParameterServerTraining(Training):
 
     @override
     def can_train(self) -> bool:
-        return len(self.live()) >= self._job.workers
+        return len(self.live()) >= (self._fewest_workers or self._job.workers)
 
     @override
     def _after_step(self, now: float) -> None:

@@ -1,0 +1,97 @@
+"""Scenarios on spot machines, and their results."""
+
+import random
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from backupsync.spec import BelowQuorum, RunPolicy
+from backupsync_client.simulate.cluster.job import Job
+from backupsync_client.simulate.cluster.spot_market import G4DN, P3, SpotMarket
+from backupsync_client.simulate.cluster.spot_simulation import SpotJobResult, simulate_spot_job
+
+SPOT: Final = "spot"
+"""The name that selects all of SPOT_SCENARIOS."""
+PULL_SECONDS: Final = 120.0
+"""From when a new machine is paid for until a worker's process starts on it."""
+_JOB: Final = Job(
+    hours=11.0,
+    checkpoint_seconds=600.0,
+    run_policy=RunPolicy(pending_deadline_seconds=86_400.0),
+)
+"""It is as long as the traces, and has the template's checkpoints. With the default deadline, most jobs that
+wait would fail, and so stop paying."""
+WAITING_JOB: Final = _JOB._replace(workers=7, backups=1)
+REDISTRIBUTING_JOB: Final = _JOB._replace(workers=8, below_quorum=BelowQuorum.REDISTRIBUTE)
+
+
+class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The jobs with one policy in one scenario."""
+
+    scenario: str
+    description: str
+    policy: BelowQuorum
+    workers: int
+    backup_workers: int
+    hours: float
+    market: SpotMarket
+    first_seed: int
+    trained_share: float
+    """The share of the paid machine time that trains, if a pass takes a time proportional to its examples."""
+    trained_share_fixed_pass: float
+    jobs: tuple[SpotJobResult, ...]
+
+
+class SpotScenario(NamedTuple):
+    """A job whose machines come from a spot market."""
+
+    name: str
+    what: str
+    market: SpotMarket
+    job: Job
+
+    def simulate(self, seeds: range) -> SpotResult:
+        """Run one job for each seed. Jobs of the same size and seed get the same machines."""
+        jobs = []
+        for seed in seeds:
+            choose = random.Random(seed)
+            changes = list(self.market.draw(self.job.pods, self.job.hours * 3600, choose))
+            jobs.append(simulate_spot_job(self.job, changes, PULL_SECONDS, choose))
+        paid_seconds = sum(job.paid_seconds for job in jobs)
+        return SpotResult(
+            scenario=self.name,
+            description=self.what,
+            policy=self.job.below_quorum,
+            workers=self.job.workers,
+            backup_workers=self.job.backups,
+            hours=self.job.hours,
+            market=self.market,
+            first_seed=seeds.start,
+            trained_share=sum(job.trained_seconds for job in jobs) / paid_seconds,
+            trained_share_fixed_pass=sum(job.trained_seconds_fixed_pass for job in jobs) / paid_seconds,
+            jobs=tuple(jobs),
+        )
+
+
+_MARKETS: Final = (
+    (
+        "spot-p3",
+        "a machine lasts 1.6 h, and is replaced after 0.6 h, as in Bamboo's trace of p3 machines",
+        P3,
+    ),
+    (
+        "spot-g4dn",
+        "a machine lasts 1.8 h, and is replaced after 2.1 h, as in its trace of g4dn machines",
+        G4DN,
+    ),
+)
+SPOT_SCENARIOS: Final = tuple(
+    SpotScenario(name, what, market, job)
+    for name, what, market in _MARKETS
+    for job in (WAITING_JOB, REDISTRIBUTING_JOB)
+)
+SPOT_BY_NAME: Final[dict[str, Sequence[SpotScenario]]] = {
+    **{name: [scenario for scenario in SPOT_SCENARIOS if scenario.name == name] for name, _, _ in _MARKETS},
+    SPOT: SPOT_SCENARIOS,
+}

@@ -1,0 +1,160 @@
+"""Runs a job on spot machines, and measures how much of the machine time that it pays for trains.
+
+The real planner replaces the pods. All machines are equally fast, so no single iteration is timed. The
+aggregator's node is never lost, and the planner sees no shards: their loss is a return to the checkpoint.
+"""
+
+import math
+import random
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from backupsync.spec import WireSpec
+from backupsync.stragglers import Samples
+from backupsync_client.simulate.cluster.backend import Backend
+from backupsync_client.simulate.cluster.job import Job
+from backupsync_client.simulate.cluster.scheduler import Cluster, Node
+from backupsync_client.simulate.cluster.simulation import TICK_SECONDS
+from backupsync_client.simulate.cluster.spot_market import MachineChange
+from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME
+
+COPY_SECONDS: Final = 60.0
+"""The time to replace a lost shard and fill its copies. Losses within it count as simultaneous."""
+_SILENT_SECONDS: Final = 2 * WireSpec().heartbeat_seconds
+"""The others take over the share of a worker that has missed two heartbeats."""
+
+
+class SpotJobResult(Struct, frozen=True, kw_only=True, rename="camel"):
+    """What became of one job. Machine time is in seconds, summed over the machines."""
+
+    paid_seconds: float
+    trained_seconds: float
+    """The machine time of the steps that were kept, if a pass takes a time proportional to its examples."""
+    trained_seconds_fixed_pass: float
+    """The machine time that those steps need with N workers, if every pass takes as long as a whole one."""
+    lost_machines: int
+    returns_to_checkpoint: int
+    longest_standstill_seconds: float
+    failure: str | None
+    """The reason for which it failed."""
+
+
+def simulate_spot_job(
+    job: Job, changes: Iterable[MachineChange], pull_seconds: float, choose: random.Random
+) -> SpotJobResult:
+    """Run the job for `job.hours` from its creation, or until it fails."""
+    return _SpotRun(job, pull_seconds, choose).run(deque(changes))
+
+
+def takes_both_copies(
+    lost: Collection[str], machines: Sequence[str], shards: int, choose: random.Random
+) -> bool:
+    """Draw whether both copies of a part were on the `lost` ones of these machines.
+
+    The shards are divided evenly among the machines. A part's mirror is the next shard on another machine.
+    """
+    order = choose.sample(machines, len(machines))
+    nodes = choose.sample([order[index % len(order)] for index in range(shards)], shards)
+    for index, node in enumerate(nodes):
+        following = (*nodes[index:], *nodes[:index])
+        mirror_node = next((other for other in following if other != node), node)
+        if node in lost and mirror_node in lost:
+            return True
+    return False
+
+
+class _SpotRun:
+    """One job, its backend and the account of its machines' time."""
+
+    def __init__(self, job: Job, pull_seconds: float, choose: random.Random) -> None:
+        self._job = job
+        self._choose = choose
+        self._backend = Backend(job, Cluster(nodes=(), pull_seconds=pull_seconds))
+        self._training = self._backend.training
+        self._now = START_TIME
+        self._pause_seconds = 0.0
+        """What is left of the pauses for losses and checkpoints. It passes only while the job could train."""
+        self._lost_at: dict[str, float] = {}
+        """The lost machines that had a live worker, and therefore shards."""
+        self._lost_machines = 0
+        self._returns_to_checkpoint = 0
+        self._paid_seconds = 0.0
+        self._trained = (0.0, 0.0)
+        """The machine time that has trained: with proportional passes, and with passes of a fixed time."""
+        self._saved = self._trained
+        self._saved_at = START_TIME
+        self._trained_at = START_TIME
+        self._longest_standstill_seconds = 0.0
+
+    def run(self, changes: deque[MachineChange]) -> SpotJobResult:
+        samples = Samples(at=START_TIME, epoch=EPOCH)
+        end = START_TIME + self._job.hours * 3600
+        while self._now < end and self._backend.failure is None:
+            while changes and START_TIME + changes[0].seconds <= self._now:
+                self._change_machines(changes.popleft())
+            self._backend.advance(self._now, samples)
+            self._now += TICK_SECONDS
+            self._account_for_tick()
+        trained_seconds, trained_seconds_fixed_pass = self._trained
+        return SpotJobResult(
+            paid_seconds=self._paid_seconds,
+            trained_seconds=trained_seconds,
+            trained_seconds_fixed_pass=trained_seconds_fixed_pass,
+            lost_machines=self._lost_machines,
+            returns_to_checkpoint=self._returns_to_checkpoint,
+            longest_standstill_seconds=self._longest_standstill_seconds,
+            failure=self._backend.failure,
+        )
+
+    def _change_machines(self, change: MachineChange) -> None:
+        scheduler = self._backend.scheduler
+        pods = (member.pod for member in self._training.live().values())
+        in_use = [pod.node for pod in pods if pod.node in scheduler.nodes]
+        if lost := [node for node in in_use if node in change.lost]:
+            self._charge_loss(lost, in_use)
+        for node in change.lost:
+            scheduler.lose_node(node, self._now)
+        self._lost_machines += len(change.lost)
+        scheduler.nodes |= dict.fromkeys(change.added, Node(1.0))
+
+    def _charge_loss(self, lost: list[str], in_use: list[str]) -> None:
+        """Charge the iteration that these machines do not finish, or the return to the checkpoint."""
+        job = self._job
+        recent = [node for node, at in self._lost_at.items() if self._now - at <= COPY_SECONDS]
+        self._lost_at |= dict.fromkeys(lost, self._now)
+        if takes_both_copies([*lost, *recent], [*in_use, *recent], job.pods, self._choose):
+            self._returns_to_checkpoint += 1
+            self._trained = self._saved
+            self._pause_seconds = job.start_seconds + WireSpec().timeout_seconds
+            self._lost_at.clear()
+        elif (survivors := len(in_use) - len(lost)) < job.workers:
+            self._pause_seconds += _SILENT_SECONDS + job.step_seconds * job.workers / max(1, survivors)
+
+    def _account_for_tick(self) -> None:
+        self._paid_seconds += TICK_SECONDS * len(self._backend.scheduler.nodes)
+        if self._training.can_train():
+            paused_seconds = min(self._pause_seconds, TICK_SECONDS)
+            self._pause_seconds -= paused_seconds
+            self._train(TICK_SECONDS - paused_seconds)
+        self._longest_standstill_seconds = max(self._longest_standstill_seconds, self._now - self._trained_at)
+        is_checkpoint_due = self._now >= self._saved_at + self._job.checkpoint_seconds
+        if is_checkpoint_due and self._trained_at == self._now:
+            self._saved = self._trained
+            self._saved_at = self._now
+            self._pause_seconds += self._job.save_seconds
+
+    def _train(self, seconds: float) -> None:
+        """Count the live workers' time. A backup worker trains too, although its gradient may be dropped."""
+        if not seconds:
+            return
+        live = len(self._training.live())
+        passes = math.ceil(self._job.workers / live)
+        proportional, fixed_pass = self._trained
+        proportional += seconds * live
+        fixed_pass += seconds * max(live, self._job.workers) / passes
+        self._trained = (proportional, fixed_pass)
+        self._trained_at = self._now
+        self._training.end_step(self._now)
