@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import yaml
 from message_facts import mentions
 from threaded_job import ThreadedJob
 from typer.testing import CliRunner
@@ -113,6 +114,16 @@ def test_replay_takes_n_from_the_trace_as_a_resize_may_have_come_before_its_firs
 ) -> None:
     manifest = scenario.job.directory / "resized.yaml"
     manifest.write_text(scenario.job.manifest.read_text().replace("workers: 2", "workers: 3"))
+    code, message = replay(scenario, scenario.job.home.trace_file, manifest)
+    assert code == 0, message
+    assert "bit for bit" in message
+
+
+def test_replay_accepts_a_manifest_that_has_since_got_the_policy_redistribute(scenario: Scenario) -> None:
+    document = yaml.safe_load(scenario.job.manifest.read_text())
+    document["spec"]["aggregation"]["belowQuorum"] = {"policy": "Redistribute"}
+    manifest = scenario.job.directory / "redistributing.yaml"
+    manifest.write_text(yaml.safe_dump(document))
     code, message = replay(scenario, scenario.job.home.trace_file, manifest)
     assert code == 0, message
     assert "bit for bit" in message

@@ -33,7 +33,7 @@ from backupsync_client.local.validation import differences
 _IRRELEVANT = ("aggregator", "shard", "checkpoint", "runPolicy", "stragglers", "security", "trace")
 """Parts of the spec that do not affect the parameters."""
 _RESIZED = ("workers", "backupWorkers", "choose")
-_SCHEDULING = ("droppedBatches", "maxRequeues", "abandonLate")
+_SCHEDULING = ("droppedBatches", "maxRequeues", "abandonLate", "belowQuorum")
 """Scheduling settings, whose outcome the trace records."""
 _END = ("iterations", "examples", "epochs", "stopWhen")
 
