@@ -136,7 +136,8 @@ UPDATES_SHRUNK = groups.TRAINING_WARNINGS.declare(
     "UpdatesShrunk",
     "With `belowQuorum.policy: Shrink`, some updates averaged fewer than N gradients: smaller batches at "
     "the same learning rate.",
-    remedy="Find out why workers were missing, or use `policy: Wait`.",
+    remedy="Find out why workers were missing. `policy: Wait` keeps the full batch size, and so does "
+    "`Redistribute` if the job allows it.",
 )
 SCHEDULE_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "ScheduleDiffers",

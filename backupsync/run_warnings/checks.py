@@ -79,6 +79,8 @@ class RunContext(Struct, frozen=True, kw_only=True):
     could_set: tuple[str, ...] = ()
     """Those of `adaptiveWait` and `overlapForward` that the job allows and has left unset."""
     allows_shards: bool = True
+    full_updates_remedy: str = "set aggregation.belowQuorum.policy: Wait"
+    """How the job could keep N mini-batches in every update while workers are missing."""
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **progress: Any) -> Self:
@@ -98,6 +100,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
             adaptive_wait=adaptive_wait,
             could_set=tuple(path.removeprefix("aggregation.") for path in speedups),
             allows_shards=suggestions.allows_shards(spec),
+            full_updates_remedy=suggestions.instruction(suggestions.full_updates(spec)),
             chief=chief,
             workers=aggregation.get("workers", 1),
             epochs=training.get("epochs"),
@@ -318,7 +321,7 @@ def undersized_updates(counters: RunCounters, context: RunContext) -> Iterator[R
             reasons.UPDATES_SHRUNK,
             f"{counters.shrunk:,} of {format_count(counters.updates, 'update')} averaged fewer gradients "
             f"than the configured {context.workers}, because workers were missing",
-            "set aggregation.belowQuorum.policy: Wait to keep the full batch size",
+            f"{context.full_updates_remedy} to keep the full batch size",
         )
 
 

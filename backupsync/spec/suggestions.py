@@ -8,10 +8,12 @@ pass through `if_accepted`, so no advice leads to a manifest that the table of f
 from typing import Any, Final
 
 from backupsync.spec import features
+from backupsync.spec.aggregation import BelowQuorum
 from backupsync.spec.features import Changes, Spec, is_on, value_of
 from backupsync.spec.pods import resolve_process_count
 
 _ADAPTIVE_WAIT: Final = {features.ADAPTIVE_WAIT.path: True}
+_REDISTRIBUTE: Final = {features.REDISTRIBUTE.path: features.REDISTRIBUTE.operand}
 
 
 def if_accepted(spec: Spec, changes: Changes) -> dict[str, Any]:
@@ -117,6 +119,18 @@ def int8_compression(spec: Spec) -> dict[str, Any]:
     return if_accepted(spec, {features.COMPRESSION.path: "Int8"})
 
 
+def redistribution(spec: Spec) -> dict[str, Any]:
+    """Recommend the policy Redistribute to a job that waits for missing workers, as it does by default."""
+    if value_of(spec, features.REDISTRIBUTE.path) not in (None, BelowQuorum.WAIT):
+        return {}
+    return if_accepted(spec, _REDISTRIBUTE)
+
+
+def full_updates(spec: Spec) -> dict[str, Any]:
+    """Recommend the policy with which a job that has shrunk keeps N mini-batches in every update."""
+    return if_accepted(spec, _REDISTRIBUTE) or {features.REDISTRIBUTE.path: BelowQuorum.WAIT.value}
+
+
 def allows_shards(spec: Spec) -> bool:
     """Return whether a number of shards may be recommended."""
     return bool(if_accepted(spec, {features.SHARDS.path: 2}))
@@ -124,7 +138,13 @@ def allows_shards(spec: Spec) -> bool:
 
 def allows_local_steps(spec: Spec) -> bool:
     """Return whether local steps may be recommended, together with the removal of what they exclude."""
-    excluded = (features.ADAPTIVE_WAIT, features.OVERLAP_FORWARD, features.MIN_BATCH_SIZE, features.SCALING)
+    excluded = (
+        features.ADAPTIVE_WAIT,
+        features.OVERLAP_FORWARD,
+        features.REDISTRIBUTE,
+        features.MIN_BATCH_SIZE,
+        features.SCALING,
+    )
     removals = dict.fromkeys(feature.path for feature in excluded)
     return bool(if_accepted(spec, {features.LOCAL_STEPS.path: 2} | removals))
 

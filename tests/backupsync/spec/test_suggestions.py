@@ -66,10 +66,19 @@ def test_a_job_accepts_all_that_is_recommended_to_it(document):
         suggestions.adaptive_wait_for_costly_batches(spec),
         suggestions.overlap_forward(spec),
         suggestions.int8_compression(spec),
+        suggestions.redistribution(spec),
         suggestions.process_per_gpu(spec),
     ]
     for changes in suggested + recommended_changes(document):
         assert is_valid(changed(document, changes)), changes
+
+
+@pytest.mark.parametrize(("local_steps", "policy"), [(None, "Redistribute"), (8, "Wait")])
+def test_a_job_that_has_shrunk_is_told_the_best_policy_that_it_allows(local_steps, policy):
+    document = document_with(
+        {"aggregation.belowQuorum.policy": "Shrink", "aggregation.localSteps": local_steps}
+    )
+    assert {"aggregation.belowQuorum.policy": policy} in recommended_changes(document)
 
 
 def test_a_job_declines_a_speedup_by_setting_it_to_false_unless_balancing_needs_it():

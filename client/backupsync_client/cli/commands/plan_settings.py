@@ -99,6 +99,8 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
     fields |= {name: math.ceil(count * current_steps / steps) for name, count in counts.items() if count}
     if spec.aggregation.adaptive_wait or spec.aggregation.overlap_forward:
         fields |= {"aggregation.adaptiveWait": None, "aggregation.overlapForward": None}
+    if spec.aggregation.redistributes:
+        fields["aggregation.belowQuorum.policy"] = None
     if training.min_batch_size:
         fields["training.minBatchSize"] = None
     if training.ema_decay:

@@ -31,6 +31,7 @@ RESTRICTED_JOBS = {
     "Sync": {"aggregation": {"mode": "Sync", "workers": 3, "backupWorkers": 0}},
     "choose": {"aggregation": {"choose": "Adapt"}, "scaling": "Adaptive"},
     "belowQuorum": {"aggregation": {"workers": 3, "backupWorkers": 0, "belowQuorum": {"minimum": 3}}},
+    "Redistribute": {"aggregation": {"belowQuorum": {"policy": "Redistribute"}}},
     "BreakEven": {"sections": {"stragglers": {"mode": "Enforce"}}},
     "Threshold": {"sections": {"stragglers": {"mode": "Enforce", "rule": "Threshold", "minimumPeers": 2}}},
     "localSteps": {"aggregation": LOCAL_STEPS, "scaling": "None", "emaDecay": 0.99999999},
@@ -72,6 +73,14 @@ def test_the_wait_and_the_overlap_are_recommended_where_a_job_can_use_them(trace
     with_a_slow_rank = call("--trace", trace(**job)).stdout
     assert ("--set aggregation.adaptiveWait=true" in with_a_slow_rank) == bool(value)
     assert "overlapForward" not in with_a_slow_rank
+
+
+def test_local_steps_are_recommended_in_place_of_the_policy_redistribute(trace, tmp_path):
+    aggregation = {"belowQuorum": {"policy": "Redistribute"}}
+    run = trace(exchanges_of(0.001), traffic=traffic_of(100), aggregation=aggregation)
+    planned = pasted(call("--trace", run, "--link", 0.1, "--machines", 8), tmp_path / "job.yaml")
+    assert planned.spec.aggregation.steps > 1
+    assert not planned.spec.aggregation.redistributes
 
 
 def test_auto_shards_are_replaced_only_by_a_better_number(trace, tmp_path):
