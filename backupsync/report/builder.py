@@ -15,6 +15,7 @@ from backupsync.report.model import (
     DdpReport,
     EvaluationPoint,
     LoggedPoint,
+    RedistributionReport,
     Report,
     Staleness,
     WorkerReport,
@@ -121,8 +122,8 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode = str(aggregation.get("mode", "BackupSync"))
     batches_per_epoch = sums.batches_per_epoch or header.batches_per_epoch
-    is_balanced = accumulator.account.missing_batches > 0
-    has_ideal_times = mode != "Async" and not is_balanced and (aggregation.get("localSteps") or 1) <= 1
+    has_other_sizes = accumulator.account.missing_batches > 0 or sums.redistributed > 0
+    has_ideal_times = mode != "Async" and not has_other_sizes and (aggregation.get("localSteps") or 1) <= 1
     statistics = ideal_step_times(header, sums) if has_ideal_times else []
     ideal = [ideal_times[n - 1] for n, ideal_times in statistics]
     examples = sums.last.examples if sums.last else 0
@@ -148,6 +149,7 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         or UNSET,
         ideal_seconds=summary(ideal),
         ideal_quantiles=percentiles(ideal),
+        redistribution=_redistribution(sums) or UNSET,
         examples=examples,
         examples_per_second=examples / training_seconds if training_seconds > 0 else 0.0,
         wall_seconds=wall_seconds,
@@ -177,6 +179,19 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         reason=ended.reason if ended else "",
         message=ended.message if ended else "",
         remarks=list(_remarks(accumulator, handed_out, batches_per_epoch)),
+    )
+
+
+def _redistribution(sums: Totals) -> RedistributionReport | None:
+    iterations = min(sums.redistributed, sums.updates)  # a compacted trace keeps rolled-back times
+    if not iterations:
+        return None
+    usual_count = sums.seconds.size - sums.redistributed
+    usual_seconds = (sums.seconds.mean() or 0.0) * sums.seconds.size - sums.redistributed_seconds
+    return RedistributionReport(
+        iterations=iterations,
+        mean_seconds=sums.redistributed_seconds / sums.redistributed,
+        usual_mean_seconds=usual_seconds / usual_count if usual_count else None,
     )
 
 

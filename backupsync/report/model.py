@@ -52,7 +52,7 @@ class WorkerReport(Struct, frozen=True, kw_only=True):
     """Highest attempt that sent a gradient."""
     compute_seconds_p50: float | None = None
     """Median over the mini-batches selected to run to completion, which are uncensored. If there are fewer
-    than five, the median over all completed ones."""
+    than five, the median over all completed ones. It is per mini-batch also while workers are missing."""
     passes: int | UnsetType = UNSET
     """In a DDP job, its backward passes, including skipped ones: one per micro-batch and process."""
     skipped: int | UnsetType = UNSET
@@ -73,6 +73,17 @@ class DdpReport(Struct, frozen=True, kw_only=True):
     work_left_out: float = 0.0
     """The share of the forward and backward time that belongs to the skipped mini-batches, on machines of
     equal speed; with b = 0, the share that one backup worker would have left out."""
+
+
+class RedistributionReport(Struct, frozen=True, kw_only=True):
+    """The iterations in which the live workers computed the mini-batches of missing ones."""
+
+    iterations: int
+    """Their number."""
+    mean_seconds: float
+    """Their mean duration."""
+    usual_mean_seconds: float | None
+    """The mean duration of the other iterations; None if there were none."""
 
 
 class Arrival(Struct, frozen=True, kw_only=True):
@@ -153,7 +164,10 @@ class Report(Struct, frozen=True, kw_only=True):
     iteration_seconds: Quantiles | None
     """Iteration time; None if there was no iteration."""
     ideal_seconds: Quantiles | None
-    """N-th fastest injected step time; None with relative times, mode Async, local steps or DDP mode."""
+    """N-th fastest injected step time; None with relative times, mode Async, local steps or DDP mode,
+    or if mini-batches were redistributed."""
+    redistribution: RedistributionReport | UnsetType = UNSET
+    """Omitted unless the job has trained with fewer than N workers, under the policy Redistribute."""
     ddp: DdpReport | UnsetType = UNSET
     """Omitted unless it is a DDP job, whose iterations are the gradient all-reduces of all its attempts."""
     chief_seconds: Quantiles | UnsetType = UNSET
@@ -189,7 +203,8 @@ class Report(Struct, frozen=True, kw_only=True):
     staleness: Staleness | None
     """Gradient staleness, in mode Async only."""
     arrivals: list[Arrival]
-    """Arrival times by position. Empty in mode Async, where an iteration waits for one gradient."""
+    """Arrival times by position, without the iterations in which workers computed for missing ones. Empty in
+    mode Async, where an iteration waits for one gradient."""
     curve: list[CurvePoint]
     """The training loss, in at most 500 points."""
     evaluations: list[EvaluationPoint]

@@ -63,7 +63,9 @@ class Arrivals:
         self.closed = max(self.closed, newest)
         numbers = [number for number in self._open if number <= newest]
         iterations = [self._open.pop(number) for number in numbers]
-        rows = [_arrival_times(gradients) for gradients in iterations]
+        # Fewer and larger gradients would make the first arrivals seem later than the last.
+        usual = (gradients for gradients in iterations if not any(line.batches for line in gradients))
+        rows = [_arrival_times(gradients) for gradients in usual]
         for place in range(max(map(len, rows), default=0)):
             if place == len(sums.arrivals):
                 sums.arrivals.append(Histogram())
@@ -293,6 +295,9 @@ class Accumulator:
         sums.loss = updates[-1].loss
         sums.seconds.extend([line.seconds for line in updates])
         sums.chief.extend([line.chief_seconds for line in updates if line.chief_seconds is not UNSET])
+        redistributed = [line.seconds for line in updates if line.note == REDISTRIBUTED_NOTE]
+        sums.redistributed += len(redistributed)
+        sums.redistributed_seconds += sum(redistributed)
         updates_per_point = sums.curve.updates_per_point
         for begin in range(0, len(updates), updates_per_point):
             group = updates[begin : begin + updates_per_point]

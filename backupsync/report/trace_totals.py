@@ -57,12 +57,17 @@ class RankTotals(Struct, omit_defaults=True):
     def take(self, gradients: Sequence[Gradient]) -> None:
         """Add the compute times of completed mini-batches."""
         timed = [
-            (gradient.compute_seconds, gradient.to_the_end)
+            (gradient.compute_seconds / _mini_batches(gradient), gradient.to_the_end)
             for gradient in gradients
             if gradient.compute_seconds is not None
         ]
         self.whole.extend([seconds for seconds, _ in timed])
         self.uncensored.extend([seconds for seconds, to_the_end in timed if to_the_end])
+
+
+def _mini_batches(gradient: Gradient) -> float:
+    """Return the work in a gradient, so that a worker that computes for missing ones does not look slow."""
+    return gradient.share if gradient.batches and gradient.share else 1.0
 
 
 class Totals(Struct, kw_only=True, omit_defaults=True):
@@ -74,6 +79,10 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     seconds: Histogram = field(default_factory=Histogram)
     chief: Histogram = field(default_factory=Histogram)
     """The chief's part of `seconds`."""
+    redistributed: int = 0
+    """The values in `seconds` that belong to updates with missing workers."""
+    redistributed_seconds: float = 0.0
+    """Their sum."""
     loss: float | None = None
     """Training loss of the last update."""
     said: dict[str, float] = {}

@@ -41,6 +41,35 @@ def test_iteration_time_is_given_by_quantiles_and_mean():
     assert (seconds.p50, seconds.p90, seconds.p99, seconds.mean) == (50.0, 90.0, 99.0, 50.0)
 
 
+def with_a_missing_worker(**header_fields):
+    """Return the report of a usual iteration of 1 s, and two in which rank 0 computes both mini-batches."""
+    lines = [header(backups=0, **header_fields)]
+    lines += [gradient(0, rank, rank, compute_seconds=1.0, arrival_seconds=1.0) for rank in range(2)]
+    lines.append(update(0, at=1.0))
+    for iteration in (1, 2):
+        tickets = (2 * iteration, 2 * iteration + 1)
+        share = {"share": 2.0, "batches": tuple((ticket, ()) for ticket in tickets)}
+        lines.append(gradient(iteration, 0, tickets[0], compute_seconds=2.0, arrival_seconds=2.0, **share))
+        lines.append(update(iteration, 1.0 + 2 * iteration, 2.0, accepted=1, live=1, note="Redistributed"))
+    return from_trace(lines)
+
+
+def test_redistributed_iterations_are_counted_and_timed():
+    redistribution = with_a_missing_worker().redistribution
+    assert (redistribution.iterations, redistribution.mean_seconds) == (2, 2.0)
+    assert redistribution.usual_mean_seconds == pytest.approx(1.0)
+    assert not from_trace([header(), update(0, 1.0)]).redistribution
+    only_such = from_trace([header(), update(0, 1.0, note="Redistributed")])
+    assert only_such.redistribution.usual_mean_seconds is None
+
+
+def test_the_work_of_missing_workers_counts_neither_as_slowness_nor_as_overhead():
+    report = with_a_missing_worker(injection={"stepSeconds": 1.0})
+    assert [worker.compute_seconds_p50 for worker in report.workers] == [1.0, 1.0]
+    assert [arrival.p50 for arrival in report.arrivals] == [1.0, 1.0]
+    assert report.ideal_seconds is None
+
+
 def test_every_rank_is_counted_with_all_its_attempts():
     report = from_trace([
         header(),

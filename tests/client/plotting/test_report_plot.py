@@ -10,6 +10,7 @@ from backupsync.report import (
     EvaluationPoint,
     LoggedPoint,
     Quantiles,
+    RedistributionReport,
     Report,
     WorkerReport,
 )
@@ -123,6 +124,15 @@ def test_the_main_statistics_are_shown_in_a_table():
     (table,) = draw([report("one"), report("two")]).axes[5].tables
     texts = [cell.get_text().get_text() for cell in table.get_celld().values()]
     assert {"one", "two", "iteration p50", "dropped"} <= set(texts)
+
+
+def test_the_table_gives_the_share_of_redistributed_iterations():
+    redistribution = RedistributionReport(iterations=30, mean_seconds=0.2, usual_mean_seconds=0.1)
+    run = msgspec.structs.replace(report(), iterations=40, redistribution=redistribution)
+    (table,) = draw([run]).axes[5].tables
+    texts = {place: cell.get_text().get_text() for place, cell in table.get_celld().items()}
+    (row,) = (row for (row, _), text in texts.items() if text == "iterations redistributed")
+    assert texts[row, 0] == "75%"
 
 
 def test_asynchronous_runs_alone_have_no_kth_arrival_and_say_so():
