@@ -42,6 +42,12 @@ def clock(value: float) -> str:
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
+def live_workers_text(live: int, total: int, mini_batches: int = 0) -> str:
+    """Format the number of live workers, and their load if they share more `mini_batches` per update."""
+    text = f"{live} of {total} workers live"
+    return f"{text}, doing {mini_batches / live:.3g}× the usual work" if 0 < live < mini_batches else text
+
+
 def format_metric(value: float, iteration: int | None) -> str:
     """Format a metric, with its `iteration` if it is older than the last update."""
     return number(value) + ("" if iteration is None else f" (iteration {count(iteration)})")

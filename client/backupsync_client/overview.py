@@ -18,6 +18,8 @@ from backupsync.lifecycle.state.rejections import exceeded_quota
 from backupsync.lifecycle.types.quota_order import RAISE_QUOTA
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
+from backupsync.spec.features import Changes
+from backupsync.spec.suggestions import instruction
 from backupsync.status_fields import Member, TrainingMetrics
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.stragglers.types import DECISION
@@ -48,6 +50,8 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.AGGREGATOR_NOT_READY: "wait; if this lasts, read `backupsync logs NAME --aggregator`",
     reasons.BELOW_QUORUM: "`backupsync events NAME` says why workers are missing; a running job replaces "
     "them",
+    reasons.REDISTRIBUTED: "nothing to do; it speeds up when they return, and `backupsync events NAME` says "
+    "why they are missing",
     reasons.SHRUNK: "the missing workers are replaced; if they stay away, read `backupsync events NAME`",
     reasons.STOPPED: "repeat `backupsync run` to continue",
 }
@@ -80,6 +84,8 @@ class JobFacts(Struct, frozen=True, kw_only=True):
     is_paused: bool = False
     price_seconds: float | None = None
     """The replacement cost, under the break-even rule."""
+    quorum_advice: Changes = {}
+    """The settings with which it would train on without its missing workers, if it allows them."""
     unattended: tuple[str, str] | None = None
     """The cause and the remedy, if no backend keeps the status up to date."""
 
@@ -149,7 +155,19 @@ def _ended(job: JobFacts) -> _Answer | None:
     answer = _from_condition("has failed", failed)
     if failed.reason == reasons.BACKOFF_LIMIT_EXCEEDED:
         return answer._replace(next_step=f"{_fix_crash(job)}, then start the job with --resume")
-    return answer
+    return _with_quorum_advice(answer, job, failed)
+
+
+def _with_quorum_advice(answer: _Answer, job: JobFacts, condition: Condition) -> _Answer:
+    """Recommend the policy Redistribute if missing workers have interrupted the training."""
+    has_trained = job.progress is not None and job.progress.iteration > 0
+    lacks_pods = any(worker.phase != "Running" for worker in job.workers)
+    lacks_room = condition.reason in (reasons.UNSCHEDULABLE, reasons.PENDING_DEADLINE_EXCEEDED)
+    lacks_workers = condition.reason == reasons.BELOW_QUORUM or (lacks_room and lacks_pods)
+    if not (has_trained and lacks_workers and job.quorum_advice):
+        return answer
+    advice = f"for the next job to keep training with fewer workers, {instruction(job.quorum_advice)}"
+    return answer._replace(next_step=f"{answer.next_step}; {advice}")
 
 
 def _succeeded(job: JobFacts, succeeded: Condition) -> _Answer:
@@ -223,11 +241,11 @@ def _blocked(job: JobFacts) -> _Answer | None:
             next_step = f"{RAISE_QUOTA}; no other job will free it"
         return _Answer("is waiting for room", quota, next_step)
     if ready.reason == reasons.UNSCHEDULABLE:
-        return _from_condition("is waiting for room", ready)
+        return _with_quorum_advice(_from_condition("is waiting for room", ready), job, ready)
     if ready.status == "Unknown":
         return _from_condition("cannot be reached", ready)
     how = "has not begun to train" if job.state == "Pending" else "is not training"
-    return _crashing(job) or _from_condition(how, ready)
+    return _crashing(job) or _with_quorum_advice(_from_condition(how, ready), job, ready)
 
 
 def _crashing(job: JobFacts) -> _Answer | None:
@@ -253,7 +271,14 @@ def _at_risk(job: JobFacts) -> _Answer | None:
             return _from_condition("is training, and cannot be suspended", condition)
         if condition.reason == reasons.SHRUNK:
             return _from_condition("is training with too few workers", condition)
-    return _crashing(job)
+    return _crashing(job) or _redistributing(job)
+
+
+def _redistributing(job: JobFacts) -> _Answer | None:
+    ready = job.condition("Ready")
+    if ready is None or ready.reason != reasons.REDISTRIBUTED:
+        return None
+    return _from_condition("is training more slowly, because workers are missing", ready)
 
 
 def _slow(job: JobFacts) -> _Answer | None:

@@ -508,6 +508,8 @@ class ConditionLines:
 def _cells(condition: Condition) -> tuple[Text, Text, Text]:
     key = condition.type, condition.status
     message = Text(condition.message, style="" if key in _BAD else "dim")
+    if condition.reason == reasons.REDISTRIBUTED:
+        message.style = "yellow"
     if (
         key == ("Accepted", "True") or condition.reason in _LASTING_REASONS
     ):  # `explain` shows the full message

@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus, Phase
 from backupsync.formatting import format_count
 from backupsync.report.comparison import disambiguate
@@ -24,6 +25,7 @@ from backupsync_client.formatting import (
     count,
     evaluation_text,
     hang_text,
+    live_workers_text,
     number,
     rule_text,
     seconds,
@@ -120,6 +122,8 @@ def job_line(job: Job) -> str:
     if progress is None:
         return f"{job.name}: {job.state}, {job.workers.live} of {job.workers.desired} workers live"
     total = f"/{count(progress.iterations)}" if progress.iterations else ""
+    is_redistributing = any(condition.reason == reasons.REDISTRIBUTED for condition in job.conditions)
+    shared_batches = job.aggregation.workers if is_redistributing else 0
     parts = [
         f"{job.name}: {job.state}",
         f"iteration {count(progress.iteration)}{total}",
@@ -129,7 +133,7 @@ def job_line(job: Job) -> str:
         evaluation_text(
             disambiguate(progress.evaluation, {}), progress.evaluation_iteration, progress.iteration
         ),
-        f"{job.workers.live} of {job.workers.desired} workers live" if not job.finished else "",
+        live_workers_text(job.workers.live, job.workers.desired, shared_batches) if not job.finished else "",
         skipping_text(progress, job.aggregation.backup_workers),
         hang_text(progress) if job.state == "Running" else "",
         f"eta {clock(progress.eta_seconds)}"

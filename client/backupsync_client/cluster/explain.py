@@ -16,6 +16,7 @@ from backupsync.lifecycle.state import descriptions
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.reasons import groups
 from backupsync.runtime.logs import as_text, printable
+from backupsync.spec import suggestions
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.status_fields import Chief, Member, Progress, Shard
 from backupsync_client.cluster import paths
@@ -182,10 +183,19 @@ def facts_of(job: Job, flags: str, events: Sequence[Event] = (), warning: str = 
         is_enforced=job.stragglers.get("mode") == StragglerMode.ENFORCE,
         is_paused=job.stragglers_paused,
         price_seconds=job.straggler_rule.price_seconds if job.straggler_rule else None,
+        quorum_advice=suggestions.redistribution(_known_spec(job)),
         unattended=(warning.removesuffix(f" ({_HINT})"), f"start or repair the operator ({_HINT})")
         if warning
         else None,
     )
+
+
+def _known_spec(job: Job) -> dict[str, Any]:
+    """Return the fields of the spec that decide which kind of job it is."""
+    return {
+        "program": {"ddp": job.ddp, "chief": job.chief is not None},
+        "aggregation": msgspec.to_builtins(job.aggregation),
+    }
 
 
 def _details(

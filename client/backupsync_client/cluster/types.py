@@ -45,6 +45,8 @@ class Aggregation(_CamelCase, frozen=True, kw_only=True):
     """H, the number of local steps between two exchanges. None means 1."""
     shards: int | Literal["Auto"] | None = None
     """S, the number of parameter server shards. None means 1. With Auto, `Job.shards` lists them."""
+    below_quorum: dict[str, Any] = field(default_factory=dict)
+    """What the job does with fewer than N workers (`belowQuorum`)."""
 
 
 class Remark(_CamelCase, frozen=True, kw_only=True):

@@ -12,10 +12,11 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
+from backupsync.status_fields import Chief, Workers
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.app import app
-from backupsync_client.cli.cluster_status import render_job
+from backupsync_client.cli.cluster_status import job_line, render_job
 from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cluster.explain import facts_of
 from backupsync_client.cluster.types import job_of
@@ -43,7 +44,7 @@ PAST = {"findings": [FINDING]}
 SLOW = PAST | {"slowWorkers": [{"rank": 2, "slowdown": 9, "seconds": 100, "lostSeconds": 40}]}
 
 
-def job(*conditions, state="Running", mode="Enforce", last_worker=None, remarks=(), **progress):
+def job(*conditions, state="Running", mode="Enforce", last_worker=None, remarks=(), spec=(), **progress):
     by_type = {
         c[0]: dict(zip(("type", "status", "reason", "message"), c, strict=True))
         for c in (*NORMAL, *conditions)
@@ -63,7 +64,8 @@ def job(*conditions, state="Running", mode="Enforce", last_worker=None, remarks=
         "jobTime": {"trainingSeconds": 100},
         "stragglerRule": {"name": "BreakEven", "priceSeconds": 30},
     }
-    spec = {"stragglers": {"mode": mode}, "aggregation": {"workers": 2, "backupWorkers": 1, "shards": "Auto"}}
+    aggregation = {"workers": 2, "backupWorkers": 1, "shards": "Auto"}
+    spec = {"stragglers": {"mode": mode}, "aggregation": aggregation, **dict(spec)}
     return job_of({"metadata": {"name": "first-job", "namespace": "default"}, "spec": spec, "status": status})
 
 
@@ -148,6 +150,59 @@ def test_a_hang_and_a_full_disk_come_before_a_slow_worker():
     assert mentions(" ".join(answer(hang=hang, timeBreakdown=SLOW)), "3 min", "rank 1", "use join()")
     full = ("Ready", "True", "CheckpointFailed", f"3 live workers; a checkpoint {NOT_WRITTEN}no room")
     assert answer(full, timeBreakdown=SLOW)[1] == "why:  no room"
+
+
+REDISTRIBUTED = ("Ready", "True", "Redistributed", "2 of 3 workers are missing; it takes 2 times as long")
+BELOW_QUORUM = ("Ready", "False", "BelowQuorum", "1 live worker; an iteration needs 2")
+UNSCHEDULABLE = ("Ready", "False", "Unschedulable", "0/3 nodes are available")
+PENDING = {"phase": "Pending"}
+
+
+def test_a_job_that_redistributes_is_training_and_says_what_the_missing_workers_cost():
+    how, why, next_step = answer(REDISTRIBUTED, timeBreakdown=PAST, last_worker=PENDING)
+    assert mentions(how, "is training", "workers are missing")
+    assert REDISTRIBUTED[3] in why
+    assert mentions(next_step, "nothing to do", "`backupsync events first-job -n team`")
+    assert "2 of 3 workers are missing" in status_text(REDISTRIBUTED)
+
+
+def test_crashes_come_before_the_redistribution_that_they_cause():
+    looping = ("CrashLooping", "True", reasons.WORKERS_CRASH, "worker 2 crashed")
+    assert "crashed repeatedly" in answer(REDISTRIBUTED, looping)[0]
+
+
+@pytest.mark.parametrize(("ready", "says_so"), [(REDISTRIBUTED, True), (BELOW_QUORUM, False)])
+def test_the_progress_line_gives_the_work_of_the_live_workers(ready, says_so):
+    line = job_line(structs.replace(job(ready), workers=Workers(live=1, desired=3)))
+    assert "1 of 3 workers live" in line
+    assert ("2× the usual work" in line) == says_so
+
+
+@pytest.mark.parametrize(
+    ("condition", "changes", "is_recommended"),
+    [
+        (BELOW_QUORUM, {}, True),
+        (("Failed", "True", "BelowQuorum", ""), {}, True),
+        (("Failed", "True", "PendingDeadlineExceeded", ""), {"last_worker": PENDING}, True),
+        (("Failed", "True", "Diverged", ""), {"last_worker": PENDING}, False),
+        (UNSCHEDULABLE, {"last_worker": PENDING}, True),
+        (UNSCHEDULABLE, {}, False),
+        (UNSCHEDULABLE, {"last_worker": PENDING, "iteration": 0}, False),
+        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Wait"}}}}, True),
+        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Redistribute"}}}}, False),
+        (BELOW_QUORUM, {"spec": {"aggregation": {"belowQuorum": {"policy": "Fail"}}}}, False),
+        (BELOW_QUORUM, {"spec": {"aggregation": {"mode": "Async"}}}, False),
+        (BELOW_QUORUM, {"spec": {"aggregation": {"localSteps": 8}}}, False),
+        (BELOW_QUORUM, {"spec": {"program": {"ddp": True}}}, False),
+    ],
+)
+def test_redistribute_is_recommended_if_it_is_allowed_and_would_help(condition, changes, is_recommended):
+    assert ("belowQuorum.policy: Redistribute" in answer(condition, **changes)[2]) == is_recommended
+
+
+def test_redistribute_is_not_recommended_to_a_job_with_a_chief():
+    facts = facts_of(structs.replace(job(BELOW_QUORUM), chief=Chief()), "-n team")
+    assert "Redistribute" not in overview(facts)[2]
 
 
 def test_a_crash_shows_its_error_and_its_log():

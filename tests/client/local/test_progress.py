@@ -17,7 +17,7 @@ from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
-from backupsync.report import read_report
+from backupsync.report import RedistributionReport, read_report
 from backupsync.spec import parse_manifest
 from backupsync.stragglers import RankRecord, StragglerHistory
 from backupsync.waiting.slow_workers import SlowWorker
@@ -27,7 +27,7 @@ from backupsync_client.formatting import clock, seconds, slowness
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.progress.explain import explain_job, explain_status
 from backupsync_client.local.progress.reporters import PlainProgress, progress_line
-from backupsync_client.local.progress.status import render, render_status
+from backupsync_client.local.progress.status import render, render_live, render_status
 from backupsync_client.local.progress.summary import RunSummary, render_summary
 from backupsync_client.local.state_directory import JobDirectory
 
@@ -200,6 +200,43 @@ def test_the_summary_names_workers_that_sent_no_gradient(ranks, named):
     console = Console(file=io.StringIO(), width=80, record=True)
     console.print(render_summary(ending))
     assert re.findall(r"(.*) sent no gradient", console.export_text()) == named
+
+
+@pytest.mark.parametrize(("usual_seconds", "ending"), [(0.1, "instead of 100 ms"), (None, "on average")])
+def test_the_summary_says_what_missing_workers_have_cost(usual_seconds, ending):
+    report = read_report(Path(__file__).parents[2] / "versions" / "data" / "report-1.json")
+    redistribution = RedistributionReport(iterations=30, mean_seconds=0.2, usual_mean_seconds=usual_seconds)
+    summary = RunSummary(
+        job=snapshot().job,
+        status=JobStatus(phase="Succeeded"),
+        report=structs.replace(report, iterations=50, redistribution=redistribution),
+        checkpoints="out",
+        trace="t",
+        report_path=Path("r"),
+        logs="l",
+        go_on="",
+    )
+    console = Console(file=io.StringIO(), width=120, record=True)
+    console.print(render_summary(summary))
+    (line,) = (line for line in console.export_text().splitlines() if "missing" in line)
+    assert mentions(line, "30 of 50", "200 ms")
+    assert line.endswith(ending)
+
+
+@pytest.mark.parametrize(("fewest_workers", "says_so"), [(1, True), (0, False), (2, False)])
+def test_the_progress_line_gives_the_work_of_workers_that_compute_for_others(fewest_workers, says_so):
+    shot = snapshot(member(0), member(1, state="Lost"))
+    status = structs.replace(shot.aggregator, fewest_workers=fewest_workers)
+    line = progress_line(structs.replace(shot, aggregator=status))
+    assert "1 of 3 workers live" in line
+    assert ("2× the usual work" in line) == says_so
+
+
+def test_the_live_view_says_what_missing_workers_cost():
+    ready = JobCondition(type="Ready", status="True", reason="Redistributed", message="2 are missing")
+    console = Console(file=io.StringIO(), width=80, record=True)
+    console.print(render_live(snapshot(status=JobStatus(phase="Running", conditions=(ready,))), 10))
+    assert ready.message in console.export_text()
 
 
 def test_the_summary_gives_the_memory_for_a_cluster_until_the_manifest_has_it():

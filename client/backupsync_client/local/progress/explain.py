@@ -12,7 +12,7 @@ from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.lifecycle.state import descriptions
 from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import JobStatus
-from backupsync.spec import BackupSyncJob, StragglerRule
+from backupsync.spec import BackupSyncJob, StragglerRule, suggestions
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.status_fields import AppliedRule
 from backupsync.stragglers import WorkerHealth
@@ -79,6 +79,7 @@ def _facts_of(
         is_enforced=job.spec.stragglers.mode is StragglerMode.ENFORCE,
         is_paused=job.metadata.annotations.get(PAUSE_ANNOTATION) == "true",
         price_seconds=rule.price_seconds if rule else None,
+        quorum_advice=suggestions.redistribution(job.spec),
     )
 
 

@@ -19,6 +19,7 @@ from backupsync_client.formatting import (
     count,
     evaluation_text,
     hang_text,
+    live_workers_text,
     metrics_text,
     number,
     skipping_text,
@@ -26,7 +27,7 @@ from backupsync_client.formatting import (
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.output_printer import QUIET_SECONDS, OutputPrinter
-from backupsync_client.local.progress.status import phase_of, render
+from backupsync_client.local.progress.status import phase_of, render_live
 from backupsync_client.local.state_directory import JobDirectory
 
 _ANNOUNCED = frozenset({"Stopping", "Suspended"})
@@ -71,7 +72,7 @@ class _Reporter(Display):
         self._output.end_line()
         phase = phase_of(snapshot)
         line = progress_line(snapshot)
-        self.update(phase, line, lambda height: render(snapshot, max(3, height - _OTHER_LINES)))
+        self.update(phase, line, lambda height: render_live(snapshot, max(3, height - _OTHER_LINES)))
 
     def show_event(self, event: Event) -> None:
         """Show an event, unless it is routine or a worker's exit with a known error."""
@@ -184,6 +185,7 @@ def progress_line(snapshot: Snapshot) -> str:
     refused = sum(member.refused for member in status.members)
     aggregation = snapshot.job.spec.aggregation
     total_workers = sum(aggregation.in_force(status.required, status.backups))
+    is_redistributing = status.phase == "Training" and 0 < status.fewest_workers <= live
     parts = [
         f"iteration {count(status.iteration)}{total}",
         f"epoch {status.data_epochs:,.2f}" if status.data_epochs is not None else "",
@@ -196,7 +198,7 @@ def progress_line(snapshot: Snapshot) -> str:
             disambiguate(status.evaluation, status.metrics), status.evaluation_iteration, status.iteration
         ),
         f"N={status.required} b={status.backups}" if aggregation.chooses else "",
-        f"{live} of {total_workers} workers live",
+        live_workers_text(live, total_workers, status.required if is_redistributing else 0),
         skipping_text(status, status.backups),
         f"{format_count(dropped, 'gradient')} dropped" if status.skipped_ratio is None else "",
         f"{count(refused)} refused" if refused else "",

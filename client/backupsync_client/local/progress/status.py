@@ -97,6 +97,16 @@ def render(snapshot: Snapshot, rows: int = 40, width: int | None = None) -> Rend
     return Group(*parts)
 
 
+def render_live(snapshot: Snapshot, rows: int) -> RenderableType:
+    """Render a job for `backupsync run`, which shows no conditions, but says what missing workers cost."""
+    missing = [
+        Text(condition.message, "yellow")
+        for condition in snapshot.status.conditions
+        if condition.reason == reasons.REDISTRIBUTED
+    ]
+    return Group(render(snapshot, rows), *missing)
+
+
 def _shards(status: AggregatorStatus, parts: tuple[PartStatus, ...]) -> list[ShardRow]:
     places = {part.index: {"served_by": part.primary, "mirrored_by": part.mirror} for part in parts}
     ordered = sorted(status.shards, key=lambda shard: (shard.index, shard.attempt))

@@ -61,6 +61,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     if summary.report is not None and summary.report.iterations:
         parts += [_metrics(summary.report), _workers(summary.report)]
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
+        parts += _missing_workers(summary.report)
         breakdown = current_breakdown(summary.report.time_breakdown or None, members_of(summary.status))
         parts += render_job_time(time, breakdown, rule)
         backups = summary.report.final_backups
@@ -208,6 +209,20 @@ def _idle_workers(report: Report, total: int) -> Iterator[Text]:
     if idle := set(range(total)) - {worker.rank for worker in report.workers}:
         who = name_workers(idle)
         yield Text(f"{who} sent no gradient before the run ended", style="dim")
+
+
+def _missing_workers(report: Report) -> Iterator[Text]:
+    """Say for how long the job has trained with fewer than N workers, and what that has cost."""
+    if not (redistribution := report.redistribution):
+        return
+    usual_seconds = redistribution.usual_mean_seconds
+    comparison = "" if usual_seconds is None else f" instead of {seconds(usual_seconds)}"
+    yield Text(
+        f"workers were missing in {count(redistribution.iterations)} of "
+        f"{format_count(report.iterations, 'iteration')}, which took {seconds(redistribution.mean_seconds)} "
+        f"on average{comparison}",
+        style="yellow",
+    )
 
 
 def _labelled(name: str, message: str, style: str = "") -> Text:
