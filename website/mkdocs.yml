@@ -34,6 +34,7 @@ nav:
           - advanced/start-and-resume.md
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
+          - advanced/spot-machines.md
           - advanced/save-on-sigterm.md
           - advanced/volume-size.md
           - advanced/memory.md

@@ -1,21 +1,33 @@
-"""The guide's node selectors for spot machines agree with the operator's default affinities."""
+"""The page on spot machines agrees with the operator's placement of pods, and with that of the mirrors."""
 
 import re
+from itertools import combinations
 from pathlib import Path
 
 import pytest
 import yaml
 from pod_rendering import render
 
+from backupsync.kube.template_validation import template_problems
 from backupsync.lifecycle.types import ReplicaId
+from backupsync.spec import parse_manifest
+from backupsync_aggregator.store.shard_placement import choose_mirrors
 
-GUIDE = Path(__file__).parents[2] / "docs" / "advanced" / "shards.md"
+PAGE = (Path(__file__).parents[2] / "docs" / "advanced" / "spot-machines.md").read_text(encoding="utf-8")
+(MANIFEST,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
+
+
+def test_the_manifest_is_valid_and_redistributes():
+    job = parse_manifest(MANIFEST)
+    assert not list(template_problems(job))
+    assert job.spec.aggregation.redistributes
+    assert job.has_auto_shards
 
 
 @pytest.mark.parametrize("stable", ["aggregator", "chief"])
 def test_only_workers_and_shards_are_drawn_to_spot_machines(stable):
-    (recipe,) = re.findall(r"```yaml\n([^`]*pool: spot[^`]*)```", GUIDE.read_text(encoding="utf-8"))
-    spec = yaml.safe_load(recipe.replace("aggregator", stable))["spec"]
+    written = yaml.safe_load(MANIFEST)["spec"]
+    spec = {"worker": written["worker"], stable: written["aggregator"]}
     spec["aggregation"] = {"workers": 2, "shards": 2}
     if stable == "chief":
         spec |= {"program": {"script": "train.py", "chief": True}, "training": {}}
@@ -23,3 +35,21 @@ def test_only_workers_and_shards_are_drawn_to_spot_machines(stable):
         pod = render(ReplicaId(role, 0, 1), spec)["spec"]
         placement = str([pod.get("nodeSelector"), pod.get("affinity")])
         assert set(re.findall("spot|stable", placement)) == {pool}, role
+        assert (
+            pool == "stable" or written["worker"]["template"]["spec"]["tolerations"][0] in pod["tolerations"]
+        )
+
+
+def percent_that_take_both_copies(nodes, lost):
+    """Try every set of lost nodes, with one shard on each node."""
+    copies = [{shard, mirror} for shard, mirror in enumerate(choose_mirrors(tuple(map(str, range(nodes)))))]
+    outcomes = [any(part <= set(gone) for part in copies) for gone in combinations(range(nodes), lost)]
+    return round(100 * sum(outcomes) / len(outcomes))
+
+
+def test_the_odds_are_those_of_the_real_placement():
+    losses = [int(count) for count in re.findall(r"\| (\d+) lost", PAGE)]
+    rows = [list(map(int, re.findall(r"\d+", row))) for row in re.findall(r"(?m)^\| \d+ \|.*%.*", PAGE)]
+    assert rows
+    for nodes, *percents in rows:
+        assert percents == [percent_that_take_both_copies(nodes, lost) for lost in losses]
