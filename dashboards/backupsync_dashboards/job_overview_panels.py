@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync_dashboards.iteration_time import iteration_seconds
 from backupsync_dashboards.job_actions import ACTIONS
-from backupsync_dashboards.job_training_panels import NEEDED
+from backupsync_dashboards.job_training_panels import LIVE, NEEDED
 from backupsync_dashboards.job_worker_panels import CONFIRMED
 from backupsync_dashboards.model import BLUE, GREEN, ORANGE, Panel, PanelRow, Query, Threshold
 from backupsync_dashboards.query_helpers import (
@@ -18,10 +18,8 @@ from backupsync_dashboards.query_helpers import (
     number,
     one,
     select,
-    total,
 )
 
-LIVE: Final = total("backupsync_workers", 'state="Live"')
 WRITTEN: Final = one("backupsync_checkpoint_last_success_timestamp_seconds")
 SCORE: Final = largest("rank", "backupsync_straggler_score", of=JOB)
 FLAGGED: Final = largest("rank", "backupsync_straggler_info", of=JOB)
@@ -53,8 +51,8 @@ OVERVIEW: Final = PanelRow(
         number("Live workers", "Workers that are sending heartbeats to the aggregator.", "none", LIVE),
         number(
             "Spare workers",
-            "Live workers beyond N. Below 0, training waits; at 0, any slow worker delays the iteration. "
-            "A DDP job needs all its workers.",
+            "Live workers beyond N. At 0, any slow worker delays the iteration. Below 0, training waits, or "
+            "with the policy Redistribute continues more slowly. A DDP job needs all its workers.",
             "none",
             f"{LIVE} - {NEEDED}",
             steps=(Threshold(value=0, colour=ORANGE), Threshold(value=1, colour=GREEN)),

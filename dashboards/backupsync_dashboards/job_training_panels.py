@@ -20,10 +20,12 @@ from backupsync_dashboards.query_helpers import (
     one,
     rate,
     select,
+    total,
 )
 
 NEEDED: Final = one("backupsync_required_gradients")
 BACKUPS: Final = one("backupsync_backup_workers")
+LIVE: Final = total("backupsync_workers", 'state="Live"')
 ACCEPTED: Final = rate("backupsync_gradients_total", 'outcome="accepted"')
 
 ITERATIONS: Final = PanelRow(
@@ -106,7 +108,8 @@ ITERATIONS: Final = PanelRow(
         Panel(
             title="Gradients per update",
             description="An update has N gradients by default. With adaptiveWait and in a DDP job, it has "
-            "N + b while no worker is slow.",
+            "N + b while no worker is slow. With the policy Redistribute, fewer than N gradients can contain "
+            "its N mini-batches.",
             unit="none",
             queries=(
                 Query(expr=f"{ACCEPTED} / ({rate('backupsync_iterations_total')} > 0)", legend="gradients"),
@@ -125,10 +128,34 @@ MEMBERS: Final = PanelRow(
     title="Workers, network and checkpoints",
     panels=(
         Panel(
+            title="Missing workers",
+            description="How many of the N + b workers are not live. Up to b of them do not delay an "
+            "iteration, except in a DDP job.",
+            unit="none",
+            queries=(
+                Query(expr=f"clamp_min({NEEDED} + {BACKUPS} - {LIVE}, 0)", legend="missing"),
+                Query(expr=BACKUPS, legend="b"),
+            ),
+            decimals=0,
+            dashed=("b",),
+            colours=(("missing", RED), ("b", GREY)),
+        ),
+        Panel(
+            title="Cost of missing workers: mini-batches per live worker",
+            description="What each live worker must compute for an update of N mini-batches. With the policy "
+            "Redistribute, an iteration takes about this many times as long as usual; round it up if the "
+            "workers take whole mini-batches. With Wait, training stands still above 1.",
+            unit="none",
+            queries=(Query(expr=f"clamp_min({NEEDED} / ({LIVE} > 0), 1)", legend="mini-batches"),),
+            decimals=2,
+            colours=(("mini-batches", ORANGE),),
+        ),
+        Panel(
             title="Workers by state, with the current N and N + b",
             description="Live: sending heartbeats. Candidate: a replacement that runs next to a slow "
-            "worker. Lost: not responding. Fenced: replaced and no longer accepted. Training stops below N, "
-            "or below N + b in a DDP job, whose workers are Fenced once their script has ended.",
+            "worker. Lost: not responding. Fenced: replaced and no longer accepted. By default, training "
+            "stops below N, or below N + b in a DDP job, whose workers are Fenced once their script has "
+            "ended.",
             unit="none",
             queries=(
                 Query(expr=largest("state", "backupsync_workers"), legend="{{state}}"),

@@ -6,6 +6,7 @@ import yaml
 from tools import tool
 
 from backupsync_dashboards.job_actions import ACTIONS, NEW_POD_MARKS, REMEDIATION_MARKS
+from backupsync_dashboards.job_training_panels import MEMBERS
 from backupsync_dashboards.query_helpers import JOB, increase
 from backupsync_dashboards.runner import substitute_variables
 
@@ -41,6 +42,20 @@ def test_each_remediation_is_annotated_once_including_the_first(tmp_path):
         (REMEDIATION_MARKS.expr, f"{minute}m", [1] if minute in (10, 30) else []) for minute in range(9, 33)
     ]
     done = check_queries(tmp_path, {RESTARTS % "operator-a": "_x10 1x19 2x30"}, checks)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_panels_count_the_missing_workers_and_the_work_of_the_others(tmp_path):
+    aggregator = 'namespace="team",job_name="digits",role="aggregator"'
+    series = {
+        f'backupsync_workers{{{aggregator},state="Live"}}': "6 5 4 2 0",
+        f"backupsync_required_gradients{{{aggregator}}}": "4x4",
+        f"backupsync_backup_workers{{{aggregator}}}": "1x4",
+    }
+    missing, work = (panel.queries[0].expr for panel in MEMBERS.panels[:2])
+    checks = [(missing, f"{minute}m", [count]) for minute, count in enumerate((0, 0, 1, 3, 5))]
+    checks += [(work, f"{minute}m", values) for minute, values in enumerate(([1], [1], [1], [2], []))]
+    done = check_queries(tmp_path, series, checks, labels="{}")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
