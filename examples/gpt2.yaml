@@ -69,6 +69,7 @@ spec:
     shards: Auto  # on a cluster, splits the parameter server into one shard per worker
     adaptiveWait: true  # also uses the backup's gradient if it is only just late
     overlapForward: true  # starts the forward pass while parameters are still arriving
+    belowQuorum: {policy: Redistribute}  # if fewer than N workers are left, they share the work
   training:
     epochs: 1
     batchSize: 16

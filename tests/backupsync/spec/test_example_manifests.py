@@ -72,6 +72,7 @@ def test_the_template_has_the_measured_settings(tmp_path):
     assert spec.aggregation.shards == "Auto"
     assert spec.aggregation.adaptive_wait
     assert spec.aggregation.overlap_forward
+    assert spec.aggregation.redistributes
     assert spec.stragglers.mode == "Enforce"
     assert spec.checkpoint.storage
     assert (spec.checkpoint.every_seconds, spec.checkpoint.every_iterations) == (600, None)
