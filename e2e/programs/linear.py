@@ -7,6 +7,7 @@ import random
 import signal
 import threading
 import time
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -50,6 +51,19 @@ class Slowing(Linear):
     def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
         if self.attempt == 1:
             time.sleep(0.1 * 1.1**self.steps)
+        return super().loss(model, batch)
+
+
+class SlowUntilReleased(Linear):
+    """A step takes three seconds until `release_file` exists, so that a test decides when the job ends."""
+
+    def __init__(self, release_file: str) -> None:
+        super().__init__()
+        self.release_file = Path(release_file)
+
+    def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
+        if not self.release_file.exists():
+            time.sleep(3.0)
         return super().loss(model, batch)
 
 
