@@ -11,6 +11,7 @@ from importlib import import_module
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
+from operator import attrgetter
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final
@@ -92,7 +93,7 @@ def _look_up(renamed: dict[str, str], module: ModuleType, name: str) -> Any:
     if name not in renamed:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}", name=name, obj=module)
     path, _, name = renamed[name].rpartition(":")
-    return getattr(import_module(path) if path else module, name)
+    return attrgetter(name)(import_module(path) if path else module)
 
 
 def install_aliases() -> None:
