@@ -156,14 +156,16 @@ class WorkerServer:
         if chunk.serial not in self._gradients:
             self._gradients[chunk.serial] = _Gradient(chunk.total)
         gradient = self._gradients[chunk.serial]
-        if chunk.offset in gradient.chunks or len(values) > min(gradient.missing, chunk.total - chunk.offset):
+        if chunk.offset in gradient.chunks or values.numel() > min(
+            gradient.missing, chunk.total - chunk.offset
+        ):
             raise Rejected(
                 RefusalCode.MALFORMED,
                 f"the worker sent a gradient chunk at offset {chunk.offset} that does not fit this "
                 "shard's part of the gradient",
             )
         gradient.chunks[chunk.offset] = values
-        gradient.missing -= len(values)
+        gradient.missing -= values.numel()
         gradient.finite = gradient.finite and all_finite(values)
         if not gradient.missing:
             self.completed.append((chunk.serial, gradient.finite))

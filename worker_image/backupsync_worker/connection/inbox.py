@@ -3,7 +3,8 @@
 It does no I/O. Messages that are repeated, out of order or from another epoch are ignored.
 """
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
 from backupsync.wire.chunked_array import ChunkedArray
@@ -181,6 +182,8 @@ class ShardedInbox(Inbox):
         self.partition: Partition | None = None
         self._parts: dict[SectionName, dict[int, Section]] = {}
         """Each section of each shard that holds any of it."""
+        self._search_order: dict[SectionName, deque[Section]] = {}
+        """The same sections, beginning with the one that failed the last search."""
         self._pieces: dict[SectionName, list[Piece]] = {}
         self._has_buffers = False
 
@@ -192,8 +195,7 @@ class ShardedInbox(Inbox):
 
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
         """Return the chunks of section `name` for `iteration`, or None if they are incomplete."""
-        sources = self._sources(name)
-        if not sources or any(section.parts_of(iteration) is None for section in sources):
+        if iteration < 0 or not self._all_sources(name, lambda part: part.iteration == iteration):
             return None
         # A shard that holds only frozen tensors is not among the sources, and may be slower than they are.
         if name == "ema" and self._parts["frozen"] and self.frozen() is None:
@@ -214,7 +216,7 @@ class ShardedInbox(Inbox):
 
     def arriving(self, iteration: int) -> ArrivingSection | None:
         """Return the parameters of `iteration`, once their first chunk has come from every sender."""
-        if {section.version.iteration for section in self._sources("moving")} != {iteration}:
+        if not self._all_sources("moving", lambda part: part.version.iteration == iteration):
             return None
         versions = {index: section.version for index, section in self._parts["moving"].items()}
         buffers = self._sections["moving"].version
@@ -249,6 +251,7 @@ class ShardedInbox(Inbox):
         for name, layout in _LAYOUTS.items():
             sizes = {index: self.partition.section_bytes(index, layout) for index in range(count)}
             self._parts[name] = {index: Section(size) for index, size in sizes.items() if size}
+            self._search_order[name] = deque(self._parts[name].values())
             self._pieces[name] = self.partition.pieces(layout)
 
     def take_from_shard(self, index: int, message: Parameters, payload: Buffer) -> None:
@@ -257,13 +260,39 @@ class ShardedInbox(Inbox):
         if section is not None and message.epoch == self._epoch:
             section.take(message, payload)
 
+    def blocking_shards(self) -> list[int]:
+        """Return shards that must each send more before the worker can do anything; none if it is unknown."""
+        if self.assign is None or self.evaluate is not None or self.overlaps is not None:
+            return []
+        iteration = self.assign.iteration
+        parts = self._parts.get("moving", {})
+        not_begun = [index for index, part in parts.items() if part.version.iteration != iteration]
+        if not_begun or self.ordered:  # with an order, forward may begin before any part is complete
+            return not_begun
+        return [index for index, part in parts.items() if not part.version.complete]
+
     def detach(self) -> None:
         """Forget the shards' parameters and the work that needs them, which the aggregator takes back."""
         self._parts = {}
+        self._search_order = {}
         self.moves = []
         self.assign = None
         self.evaluate = None
         self.allow_reassignment()
+
+    def _all_sources(self, name: SectionName, holds: Callable[[Section], bool]) -> bool:
+        """Whether the shards are known, and a condition holds for each sender's part of a section.
+
+        The worker asks after every message, so the search continues where it has stopped before.
+        """
+        parts = self._search_order.get(name)
+        if not parts:
+            return False
+        for _ in range(len(parts)):
+            if not holds(parts[0]):
+                return False
+            parts.rotate(-1)
+        return all(map(holds, self._sources(name)))
 
     def _awaits(self, index: int) -> bool:
         """Whether parameters that a shard was told to send have yet to arrive."""

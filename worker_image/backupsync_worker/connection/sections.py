@@ -2,7 +2,7 @@
 
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, filterfalse
 from typing import Final
 
 import numpy as np
@@ -143,6 +143,8 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         self._pieces = pieces
         self._cuts = list(accumulate((piece.size for piece in pieces), initial=0))
         """Where each piece starts. It replaces the base class's list, from which the length is read."""
+        self._arrived: set[Piece] = set()
+        """The ranges that `has` need not look up again, as it is called after every message."""
         self.or_previous = False
         """Whether missing bytes read as those that the worker received before."""
 
@@ -153,10 +155,12 @@ class ArrivingSection(ChunkedArray[_Bytes]):
 
     def has(self, ranges: Iterable[Piece]) -> bool:
         """Whether these ranges of the senders' sections have arrived."""
-        return all(
-            shard is not None and self._versions[shard].has(offset, offset + size)
-            for shard, offset, size in ranges
-        )
+        for piece in filterfalse(self._arrived.__contains__, ranges):
+            shard, offset, size = piece
+            if shard is None or not self._versions[shard].has(offset, offset + size):
+                return False
+            self._arrived.add(piece)
+        return True
 
     def ranges_of(self, slots: Iterable[Slot]) -> list[Piece]:
         """Return where these tensors are in the senders' sections, with neighbours joined."""

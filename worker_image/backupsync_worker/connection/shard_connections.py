@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from typing import Final
 
 import zmq
 
@@ -10,6 +11,10 @@ from backupsync.wire.auth import attach_proof, matches
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import Leave, Parameters, Refused
 from backupsync.zmq_client import ConnectionLost, Link
+
+_POLL_SECONDS: Final = 0.05
+"""The least time between two polls while a gradient is being sent. The worker checks for messages after each
+chunk, and a poll of 100 links would stop backward for half a millisecond each time."""
 
 
 class ShardConnectionLost(ConnectionLost):
@@ -37,6 +42,9 @@ class ShardConnections:
         self._key = key
         self._patience_seconds = patience
         self._poller = zmq.Poller()
+        self._polled_at = 0.0
+        self._has_sent_chunk = False
+        """Whether a chunk of a gradient was sent since the last `receive`."""
         self._failures: dict[int, tuple[float, str]] = {}
         """For each failed link: when to report it, and its error."""
 
@@ -61,6 +69,7 @@ class ShardConnections:
 
     def send(self, index: int, message: shard.WorkerToShard, payload: Buffer | None = None) -> None:
         """Send a message. `receive` reports a failure."""
+        self._has_sent_chunk = isinstance(message, shard.GradientChunk)
         try:
             if index not in self._failures:
                 self.links[index].send(message, payload)
@@ -70,8 +79,7 @@ class ShardConnections:
     def receive(self, seconds: float = 0.0) -> list[tuple[int, Parameters, Buffer]]:
         """Return the waiting parameters, each with its shard. Raises ShardConnectionLost."""
         parameters = []
-        readable = self._poller.poll(round(seconds * 1000))
-        for index in {self.sockets[socket] for socket, _ in readable}:
+        for index in self._readable(seconds):
             try:
                 while index in self.unconfirmed:
                     received = self.links[index].receive()
@@ -87,6 +95,16 @@ class ShardConnections:
             if time.monotonic() >= deadline:
                 raise ShardConnectionLost(index, why)
         return parameters
+
+    def _readable(self, seconds: float) -> set[int]:
+        """Return the shards that have a message or a disconnect; mostly none between a gradient's chunks."""
+        now = time.monotonic()
+        can_wait = self._has_sent_chunk and now - self._polled_at < _POLL_SECONDS
+        self._has_sent_chunk = False
+        if can_wait:
+            return set()
+        self._polled_at = now
+        return {self.sockets[socket] for socket, _ in self._poller.poll(round(seconds * 1000))}
 
     def fail(self, index: int, why: str) -> None:
         """Stop using a link."""

@@ -59,6 +59,9 @@ _SLOW_RESULT_SECONDS: Final = 2.0
 """If the final parameters take longer, the worker makes the job wait for the rest of its script."""
 _UPLOAD_WINDOW_BYTES: Final = 8 * 1024 * 1024
 """Bytes of the initial parameters that may be on their way to the aggregator."""
+_WATCHED_SHARDS: Final = 8
+"""A worker that needs the parameters of many shards waits for only this many at a time. Waking up for every
+message would poll all links each time, which takes over a millisecond with 100 of them."""
 _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
 
 _log = logging.getLogger(__name__)
@@ -259,10 +262,19 @@ class ShardedMembership(Membership):
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for a message from the aggregator or a shard. Raises ConnectionLost."""
-        if self._shards is not None and self._shards.sockets != self._waits_for:
-            self._waits_for = dict(self._shards.sockets)
+        if self._shards is not None and (sockets := self._watched_sockets(self._shards)) != self._waits_for:
+            self._waits_for = dict(sockets)
             self._connected().also_wait_for(self._waits_for)
         super().wait(seconds)
+
+    def _watched_sockets(self, shards: ShardConnections) -> "dict[zmq.Socket[bytes], int]":
+        """Return the sockets that end a wait. The others are read after it, at least once per SLICE."""
+        if len(shards.links) <= _WATCHED_SHARDS:
+            return shards.sockets
+        blocking = self.inbox.blocking_shards()[:_WATCHED_SHARDS]
+        sockets = (socket for index in blocking for socket in shards.links[index].sockets)
+        watched = {socket: shards.sockets[socket] for socket in sockets if socket in shards.sockets}
+        return watched or shards.sockets
 
     def _check_attached(self, shards: ShardConnections) -> None:
         now = time.monotonic()
