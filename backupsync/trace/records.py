@@ -61,6 +61,9 @@ class Header(_Line, tag="header", frozen=True, kw_only=True):
     """How the schedule advances. None in version 1, where it advances by examples."""
     virtual: bool | UnsetType = UNSET
     """True if all times are virtual and come from `injection`; omitted otherwise."""
+    groups_tensors: bool | UnsetType = UNSET
+    """True if the job has 16 or more shards, and divides groups of tensors among them. If omitted, a replay
+    divides each tensor by itself."""
 
 
 class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):

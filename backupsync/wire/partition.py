@@ -1,14 +1,16 @@
 """Divides a model between shards, and maps the flat layouts of the whole model to those of its parts.
 
-Every large tensor is cut into one slice per shard. The gradients that backward produces first then use all
-links at once, and the parts stay balanced whichever tensors are frozen. The division does not depend on the
-tensors' roles, so unfreezing a parameter moves no data.
+With few shards, every large tensor is cut into one slice per shard. The gradients that backward produces
+first then use all links at once, and the parts stay balanced whichever tensors are frozen. Each slice costs a
+message, so with many shards, neighbouring tensors of similar size form a group that has one slice per shard.
+The division does not depend on the tensors' roles, so unfreezing a parameter moves no data.
 
 A shard's part is itself a `Schema`, with the model's names and a flat shape for each slice.
 """
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -25,6 +27,16 @@ _SMALLEST_SLICE: Final = 4096
 """The fewest elements that are worth a slice of their own, unless the model is small."""
 _SLICES_PER_PART: Final = 64
 """In a small model, a slice may be this many times smaller than a shard's part, for even parts."""
+_SLICES_PER_TENSOR: Final = 8
+"""The tensors of a group have at least this many slices on average, so that each still uses several links."""
+FEWEST_SHARDS_FOR_GROUPS: Final = 2 * _SLICES_PER_TENSOR
+_GROUPS_PER_MODEL: Final = 6
+"""A group is at most the model's size divided by this. A shard's slice of the group that backward finishes
+last may only begin to arrive then, and must be a small share of what its link carries."""
+_LARGEST_GROUP_SLICE: Final = 1 << 20
+"""The elements of a default chunk in float32. Larger slices would hardly save any messages."""
+_SIMILAR_SIZES: Final = 8
+"""The most by which the sizes in a group differ. A smaller tensor would take a shard for a tiny slice."""
 
 
 class Slice(NamedTuple):
@@ -53,20 +65,97 @@ class GradientPart(NamedTuple):
     """Its elements in the model's flat gradient, one range per tensor."""
 
 
-def assign_owners(schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool]) -> Owners:
-    """Divide the parameters evenly, giving each to the least loaded shards, the largest first."""
+def assign_owners(
+    schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool], *, groups_tensors: bool = True
+) -> Owners:
+    """Divide the parameters evenly.
+
+    The division affects the rounding of Int8 and of norms. So a run that began without groups continues and
+    is replayed without `groups_tensors`.
+    """
     parameters = [entry for entry in schema.entries if entry.role != "buffer"]
     total = sum(map(elements, parameters))
     smallest = min(max(total // (_SLICES_PER_PART * shards), _VECTOR), _SMALLEST_SLICE)
+    groups = []
+    if groups_tensors:
+        large = [entry for entry in parameters if elements(entry) // smallest > _SLICES_PER_TENSOR]
+        groups = [
+            group
+            for similar in _by_similar_size(list(filter(can_slice, large)))
+            for group in _groups(similar, shards, total)
+            if len(group) > 1 and sum(map(elements, group)) >= shards * smallest
+        ]
+    grouped = _assign_groups(groups, shards)
+    # The others are balanced among themselves. If they filled the gaps that the groups leave, a model that
+    # trains only small adapters would send its whole gradient to a few shards.
+    others = [entry for entry in parameters if entry.name not in grouped]
+    return _assign_singly(others, shards, can_slice, smallest) | grouped
+
+
+def _by_similar_size(entries: Sequence[TensorEntry]) -> Iterator[list[TensorEntry]]:
+    """Yield the tensors in classes of similar size, each in model order."""
+    while entries:
+        least = max(map(elements, entries)) / _SIMILAR_SIZES
+        yield [entry for entry in entries if elements(entry) >= least]
+        entries = [entry for entry in entries if elements(entry) < least]
+
+
+def _groups(entries: Sequence[TensorEntry], shards: int, model_elements: int) -> Iterator[list[TensorEntry]]:
+    """Yield runs of neighbours in the order of backward, so that the model's first tensors get what is left.
+
+    That smaller group has more slices per tensor, which shortens the wait after backward and before forward.
+    """
+    most_tensors = shards // _SLICES_PER_TENSOR
+    most_elements = min(model_elements // _GROUPS_PER_MODEL, shards * _LARGEST_GROUP_SLICE)
+    group: list[TensorEntry] = []
+    for entry in reversed(entries):
+        is_full = len(group) >= most_tensors or sum(map(elements, (*group, entry))) > most_elements
+        if group and is_full:
+            yield group
+            group = []
+        group.append(entry)
+    yield group
+
+
+def _assign_groups(groups: Sequence[Sequence[TensorEntry]], shards: int) -> dict[str, tuple[int, ...]]:
+    """Give every shard one slice of each group, and the larger slices to the less loaded shards."""
     loads = [0] * shards
     owners = dict[str, tuple[int, ...]]()
-    for entry in sorted(parameters, key=lambda entry: (can_slice(entry), -elements(entry))):
-        count = min(max(elements(entry) // smallest, 1), shards) if can_slice(entry) else 1
+    for group in groups:
+        counts = _slice_counts(group, shards)
+        least_loaded_first = iter(sorted(range(shards), key=loads.__getitem__))
+        for entry in sorted(group, key=lambda entry: -elements(entry) / counts[entry.name]):
+            owners[entry.name] = tuple(islice(least_loaded_first, counts[entry.name]))
+            _add_loads(loads, entry, owners[entry.name])
+    return owners
+
+
+def _slice_counts(group: Sequence[TensorEntry], shards: int) -> dict[str, int]:
+    """Divide the shards among a group's tensors so that the largest slice is as small as possible."""
+    counts = {entry.name: 1 for entry in group}
+    for _ in range(shards - len(group)):
+        with_largest_slices = max(group, key=lambda entry: elements(entry) / counts[entry.name])
+        counts[with_largest_slices.name] += 1
+    return counts
+
+
+def _assign_singly(
+    entries: Sequence[TensorEntry], shards: int, can_slice: Callable[[TensorEntry], bool], smallest_slice: int
+) -> dict[str, tuple[int, ...]]:
+    """Give each tensor to the least loaded shards, the largest first."""
+    loads = [0] * shards
+    owners = dict[str, tuple[int, ...]]()
+    for entry in sorted(entries, key=lambda entry: (can_slice(entry), -elements(entry))):
+        count = min(max(elements(entry) // smallest_slice, 1), shards) if can_slice(entry) else 1
         least_loaded_first = sorted(range(shards), key=loads.__getitem__)
         owners[entry.name] = tuple(least_loaded_first[:count])
-        for shard, start, stop in _slices(entry, owners[entry.name]):
-            loads[shard] += stop - start
+        _add_loads(loads, entry, owners[entry.name])
     return owners
+
+
+def _add_loads(loads: list[int], entry: TensorEntry, shards: Sequence[int]) -> None:
+    for shard, start, stop in _slices(entry, shards):
+        loads[shard] += stop - start
 
 
 def _slices(entry: TensorEntry, shards: Sequence[int]) -> list[Slice]:

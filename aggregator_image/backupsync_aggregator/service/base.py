@@ -23,10 +23,11 @@ from backupsync.spec import JobSpec, Mode
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
-from backupsync.trace import Header, Noticed
+from backupsync.trace import Header, Noticed, read_trace
 from backupsync.trace.files import TraceError, decode
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
+from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
 from backupsync.wire.shared_memory import AVAILABLE
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
@@ -110,6 +111,7 @@ class Service(ABC):
         self._initial_digest: str = progress.get("initial_digest", "")
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
+        self._groups_tensors = _groups_tensors(launch, progress)
         self._weights = StartingWeights(spec, directory, source)
         self._program = ProgramVersions(progress.get("program", {}), resumed_at=progress.get("iteration", 0))
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
@@ -207,7 +209,7 @@ class Service(ABC):
         self._metrics.checkpoint_interval.set(checkpoint.every_seconds or 0)
         shards = None if self._shards is None else self._shards.placement
         self._memory.placement = shards
-        self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards)
+        self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards, self._groups_tensors)
         token = control_token(key)
         self._http = ControlServer(
             launch.http_host,
@@ -371,6 +373,7 @@ class Service(ABC):
             "initial_digest": self._initial_digest,
             "program": self._program.digests,
             "linear_levels": self._executor.linear_levels,
+            "groups_tensors": self._groups_tensors,
             "schedule": self._schedule.state(),
             "account": counters.dump(),
         }
@@ -400,11 +403,13 @@ class Service(ABC):
         }
 
     def _header(self) -> Header:
+        has_many_shards = self._spec.aggregation.shard_replicas >= FEWEST_SHARDS_FOR_GROUPS
         return msgspec.structs.replace(
             header_of(self._launch, self._real_clock.started),
             initial_digest=self._initial_digest,
             batches_per_epoch=self._batches_per_epoch,
             pace=self._schedule.pace,
+            groups_tensors=(self._groups_tensors and has_many_shards) or msgspec.UNSET,
         )
 
 
@@ -429,6 +434,15 @@ def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
         evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
         early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
     )
+
+
+def _groups_tensors(launch: AggregatorLaunch, progress: dict[str, Any]) -> bool:
+    """Whether shards divide groups of tensors. A run keeps its first choice, so that it can be replayed."""
+    if launch.replay_file is not None:
+        header = next(read_trace(Path(launch.replay_file)), None)
+        return isinstance(header, Header) and header.groups_tensors is True
+    is_new_run = "iteration" not in progress
+    return bool(progress.get("groups_tensors", is_new_run))
 
 
 def _start_in_trace(launch: AggregatorLaunch) -> float | None:

@@ -28,12 +28,16 @@ class StoreFactory(NamedTuple):
     saver: Saver
     threads: int
     shards: ShardPlacement | None
+    groups_tensors: bool
+    """See `assign_owners`. A job with a chief cannot be replayed, and always does."""
 
     def from_worker(self, state: InitialState) -> Store:
         """Create a new job's store. Raises BackupSyncError if the manifest does not fit the model."""
         if self.shards is None:
             return InProcessStore.from_worker(state, self.spec, self.saver, self.threads)
-        return ShardedStore.from_worker(state, self.spec, self.shards, self.saver)
+        return ShardedStore.from_worker(
+            state, self.spec, self.shards, self.saver, groups_tensors=self.groups_tensors
+        )
 
     def for_chief(self, link: ChiefLink, position: Callable[[], DataPosition]) -> AnyChiefStore:
         """Create the store of a job with a chief, which the chief fills."""
@@ -46,12 +50,12 @@ class StoreFactory(NamedTuple):
         state = loaded.model_state
         if self.shards is None or not isinstance(state, SavedState) or has_legacy_names(state.schema):
             return InProcessStore(state, self.saver, self.threads)
-        return ShardedStore(state, self.shards, self.saver)
+        return ShardedStore(state, self.shards, self.saver, groups_tensors=self.groups_tensors)
 
     def from_migrated(self, store: InProcessStore) -> Store:
         """Return the job's store once the tensor names of the first version are migrated."""
         if self.shards is None:
             return store
-        sharded = ShardedStore(store.saved(), self.shards, self.saver)
+        sharded = ShardedStore(store.saved(), self.shards, self.saver, groups_tensors=self.groups_tensors)
         sharded.rate = store.rate
         return sharded

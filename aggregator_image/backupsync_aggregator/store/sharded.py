@@ -60,13 +60,15 @@ class ShardedStore(OptimizerStore):
     parameters: ShardedModel
     gradients: ShardedGradients
 
-    def __init__(self, saved: SavedState, placement: ShardPlacement, saver: Saver) -> None:
+    def __init__(
+        self, saved: SavedState, placement: ShardPlacement, saver: Saver, *, groups_tensors: bool
+    ) -> None:
         """Create a store that `fill` or `warm_start` must fill. Raises ManifestError."""
         super().__init__(saver)
         self._saved: SavedState | None = saved
         self._parts = placement.parts
         self._placement = placement
-        self.parameters = ShardedModel(self._parts, saved)
+        self.parameters = ShardedModel(self._parts, saved, groups_tensors=groups_tensors)
         spec = saved.spec
         self.spec = spec
         self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
@@ -75,7 +77,15 @@ class ShardedStore(OptimizerStore):
         self._updated_at: float | None = None
 
     @classmethod
-    def from_worker(cls, state: InitialState, spec: JobSpec, placement: ShardPlacement, saver: Saver) -> Self:
+    def from_worker(
+        cls,
+        state: InitialState,
+        spec: JobSpec,
+        placement: ShardPlacement,
+        saver: Saver,
+        *,
+        groups_tensors: bool,
+    ) -> Self:
         """Create a store for a worker's model. Raises ManifestError if the manifest does not fit it."""
         schema = state.schema
         tensors = _views(state.moving, schema.moving) | _views(state.frozen, schema.frozen)
@@ -83,7 +93,8 @@ class ShardedStore(OptimizerStore):
             refuse_infinite(
                 [entry.name for entry in schema.trainable if tensors[state_key(entry)].isinf().any()], spec
             )
-        return cls(SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors), placement, saver)
+        saved = SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors)
+        return cls(saved, placement, saver, groups_tensors=groups_tensors)
 
     def fill(self) -> None:
         """Send the state to the connected shards, unless they have it. Raises CheckpointError."""

@@ -87,7 +87,7 @@ class ShardedModel:
 
     quantized = shared_memory = None
 
-    def __init__(self, parts: ShardParts, saved: SavedState) -> None:
+    def __init__(self, parts: ShardParts, saved: SavedState, *, groups_tensors: bool) -> None:
         """Divide the model without sending anything. Raises ManifestError if the manifest does not fit."""
         self.spec = saved.spec
         self.schema = saved.schema
@@ -96,7 +96,13 @@ class ShardedModel:
         self.frozen_digest = b""
         self._earlier_schemas = tuple(saved.document.get("earlier_schemas", ()))
         self._parts = parts
-        self.partition = divide(self.spec, self.schema, parts.count, allow_empty=parts.links.is_auto)
+        self.partition = divide(
+            self.spec,
+            self.schema,
+            parts.count,
+            allow_empty=parts.links.is_auto,
+            groups_tensors=groups_tensors,
+        )
         self.state = ShardCheckpoints(parts, self.partition)
         """Reads and writes the tensors on the shards."""
         self._set_buffers({})
@@ -184,12 +190,15 @@ class ShardedModel:
         self.publish_buffers()
 
 
-def divide(spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False) -> Partition:
+def divide(
+    spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False, groups_tensors: bool = True
+) -> Partition:
     """Divide the model. Unless `allow_empty`, raises ManifestError if a shard would get no parameter."""
     can_slice = partial(sliceable, spec.central_optimizer)
+    assign = partial(assign_owners, schema, can_slice=can_slice, groups_tensors=groups_tensors)
 
     def fits(count: int) -> bool:
-        owners = assign_owners(schema, count, can_slice)
+        owners = assign(count)
         used_shards = {index for held in owners.values() for index in held}
         return len(used_shards) == count
 
@@ -204,7 +213,7 @@ def divide(spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = Fa
         raise ManifestError(
             "manifest", [Problem("spec.aggregation.shards", str(shards), f"{why}; set it to at most {most}")]
         )
-    return Partition(schema, assign_owners(schema, shards, can_slice), shards)
+    return Partition(schema, assign(shards), shards)
 
 
 def _frozen_digest(saved: SavedState) -> bytes:
