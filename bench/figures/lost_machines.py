@@ -173,14 +173,21 @@ class MirroredRun(Run):
         return endless(program, aggregation | BOTH_FIELDS)
 
     def calls(self, rank: int) -> list[Call]:
-        """Return the machine's worker and shard, after the aggregator or the request to it."""
+        """Return the machine's worker and shard, after the aggregator if that runs there."""
         machine, attempt = self.first + rank, self.attempts[rank]
         launches = [self._server] if rank == 0 else []
         launches += [replace(launch, attempt=attempt) for at, launch in self._placed if at == machine]
-        calls = [network.on_machine(machine, network.run_launch, (launch,)) for launch in launches]
-        if attempt > 1:
-            calls.insert(0, network.on_machine(self.first, _announce, (self._client, self._desired())))
-        return calls
+        return [network.on_machine(machine, network.run_launch, (launch,)) for launch in launches]
+
+    def start(self, rank: int) -> None:
+        """Start a machine's processes, and announce them if they are replacements."""
+        super().start(rank)
+        if self.attempts[rank] > 1:
+            self._announce()
+
+    def _announce(self) -> None:
+        if not network.call_on_machine(self.first, partial(self._client.control, self._desired())):
+            raise RuntimeError("the aggregator has a newer list of workers than the one just announced")
 
     def _desired(self) -> Desired:
         return replace(
@@ -189,10 +196,6 @@ class MirroredRun(Run):
             members=tuple(DesiredMember(*each) for each in enumerate(self.attempts)),
             shards=tuple(DesiredShard(*each) for each in enumerate(self.attempts)),
         )
-
-
-def _announce(client: AggregatorClient, desired: Desired) -> int:
-    return 0 if client.control(desired) else 1
 
 
 SYSTEMS: Final[dict[str, Callable[[Path, int], Run]]] = {

@@ -64,7 +64,7 @@ class RedistributingRun(MirroredRun):
         lost = [shard for shard in shards if self._shard_ranks[shard.index] not in self.ranks]
         for shard in lost:
             self.attempts[shard.index] += 1
-        network.call_on_machine(self.first, lambda: self._client.control(self._desired()))
+        self._announce()
         for shard in lost:
             rank = min(self.ranks, key=self._shard_ranks.count)
             self._shard_ranks[shard.index] = rank
