@@ -236,13 +236,13 @@ class EventLoop:
                 break
         return False
 
-    def _take(self, route: bytes, frames: Sequence[zmq.Frame]) -> None:
+    def _take(self, route: bytes, frames: Sequence[zmq.Frame], *, was_held: bool = False) -> None:
         parts = self._parts
         peer = parts.peers.by_route(route)
         try:
             taken_by_chief = peer is None and parts.chief is not None and parts.chief.take(route, frames)
             if not taken_by_chief:
-                self._dispatcher.take(route, frames, parts.clock.now(), self._empty_at)
+                self._dispatcher.take(route, frames, parts.clock.now(), self._empty_at, was_held=was_held)
         except Rejected as error:
             parts.refuser.refuse(route, peer, error)
         if peer is None:
@@ -258,7 +258,7 @@ class EventLoop:
                 self.feed(resent)
             elif released := self._dispatcher.release_held():
                 for route, frames in released:
-                    self._take(route, frames)
+                    self._take(route, frames, was_held=True)
             else:
                 return
 

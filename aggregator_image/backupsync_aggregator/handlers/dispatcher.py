@@ -74,8 +74,10 @@ class Dispatcher:
         self._holding: dict[Peer, wire.Commit] = {}
         """Workers whose COMMIT waits for the shards."""
 
-    def take(self, route: bytes, frames: Sequence[zmq.Frame], now: float, since: float) -> None:
-        """Handle a message that arrived between `since` and `now`. Raises Rejected."""
+    def take(
+        self, route: bytes, frames: Sequence[zmq.Frame], now: float, since: float, *, was_held: bool = False
+    ) -> None:
+        """Handle a message that arrived between `since` and `now`, or that `was_held`. Raises Rejected."""
         self._span = (since, now)
         peer = self._peers.by_route(route)
         try:
@@ -86,7 +88,8 @@ class Dispatcher:
             self._on_former_member(route, None)  # such as the last chunks of a worker that was killed
             return
         if peer is not None:
-            peer.seen = now
+            if not was_held:  # its sender may have died since
+                peer.seen = now
             if not isinstance(message, wire.Heartbeat):
                 peer.progressed_at = now  # all other messages come from the training thread
         if isinstance(message, wire.Hello):

@@ -261,3 +261,17 @@ def test_a_mirror_is_on_another_node_wherever_the_shards_allow_it(shards):
 def test_mirrors_need_two_shards(shards):
     with pytest.raises(ValueError, match=r"mirrorShards.*shards is 1.*2 or more"):
         job_with({"workers": 1, "shards": shards, "mirrorShards": True}, {})
+
+
+def test_a_commit_that_has_waited_for_the_shards_does_not_restart_its_workers_timeout():
+    with ShardedJob(mirrors=True, backups=1) as job:
+        job.start().train(2)
+        holding = job.service._loop._dispatcher._holding
+        job.network.delayed.add(("worker 2", job.shard(1)))
+        job.network.run_until(lambda: any(peer.member.rank == 2 for peer in holding))
+        (peer,) = (peer for peer in holding if peer.member.rank == 2)
+        job.network.frozen.add("worker 2")
+        last_seen = peer.seen
+        job.network.now += 1
+        job.network.run_until(lambda: peer not in holding)
+        assert peer.seen == last_seen
