@@ -20,6 +20,7 @@ from harness import network_namespaces as network
 from harness.interleaving import POLL_SECONDS, TIMEOUT_SECONDS
 from harness.measurement import Config, Row, row, write
 
+from backupsync.spec import WireSpec
 from figures.lost_machines import SCALE, Update
 from figures.shard_links import MACHINES, MTU
 from figures.surviving_runs import RedistributingRun, SurvivingBaseline, SurvivingRun
@@ -31,8 +32,9 @@ ONE_MACHINE: Final = (2,)
 THREE_MACHINES: Final = (2, 4, 6)
 """No two are neighbors, so every part keeps a copy."""
 TRIALS: Final = 3
-UPDATES_AFTER_LOSS: Final = 4
-"""The pause is among these. Nothing is replaced before, so a system has to notice the loss by itself."""
+WATCHED_SECONDS: Final = WireSpec().timeout_seconds + 2 * SCALE.step_seconds
+"""A pause counts if it begins this soon after a loss, which includes one that lasts until a timeout. Nothing
+is replaced meanwhile, so a system has to notice the loss by itself."""
 SETTLING_UPDATES: Final = 3
 MEASURED_UPDATES: Final = 20
 
@@ -120,13 +122,15 @@ class Experiment:
         self._run.poll()
 
     def _lose(self, ranks: Sequence[int]) -> Steps:
-        first = len(self._run.updates) - 1
+        updates = self._run.updates
+        first = len(updates) - 1
         for rank in ranks:
             network.cut_off(self._run.first + rank)
         for rank in ranks:
             self._run.stop(rank)
-        yield from self._wait_for_updates(UPDATES_AFTER_LOSS)
-        pause = max(after.at - before.at for before, after in pairwise(self._run.updates[first:]))
+        while updates[-1].at - updates[first].at < WATCHED_SECONDS:
+            yield
+        pause = max(after.at - before.at for before, after in pairwise(updates[first:]))
         self.results.pauses.setdefault(len(ranks), []).append(pause)
 
     def _bring_back(self) -> None:
