@@ -181,8 +181,9 @@ GRADIENTS_UNUSED = groups.PROGRAM_WARNINGS.declare(
 )
 MINI_BATCHES_SKIPPED = groups.PROGRAM_WARNINGS.declare(
     "MiniBatchesSkipped",
-    "A script with a chief skipped a mini-batch, or its loss or gradient was not finite. The step used the "
-    "mean of the others.",
+    "The loss of a mini-batch or micro-batch was None, so it is not trained. Another mini-batch takes the "
+    "place of a whole one. Or a script with a chief skipped a mini-batch, or its loss or gradient was not "
+    "finite, and the step used the mean of the others.",
     remedy="Do nothing if that is intended and rare. Otherwise fix the data or the error.",
 )
 LENGTH_BEFORE_PREPARE = groups.PROGRAM_WARNINGS.declare(

@@ -29,7 +29,7 @@ from backupsync.trace import (
 )
 from backupsync.waiting.balancing_advice import Option, RecentSteps
 from backupsync.waiting.totals import TimeBreakdown, WaitingTotals
-from backupsync.wire.messages import SHORT_BATCH
+from backupsync.wire.messages import SHORT_BATCH, SKIPPED_BATCH
 
 CANCELLED_EVALUATIONS: Final = frozenset(
     {"aborted: training has ended", "aborted: the job is being suspended"}
@@ -111,7 +111,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     left_out: int = 0
     left_out_last: str = ""
     short_batches: float = 0.0
-    """Short last mini-batches that were left out for their size, converted like the accepted ones."""
+    """Mini-batches that were too short or that the program has skipped, converted like the accepted ones."""
     evaluated: int = 0
     unevaluated: int = 0
     """Evaluations without a result."""
@@ -229,7 +229,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             return cls()
 
     def _left_out(self, line: LeftOut) -> None:
-        if line.error.startswith(SHORT_BATCH):
+        if line.error.startswith((SHORT_BATCH, SKIPPED_BATCH)):
             self.short_batches += 1
             return
         self.left_out += 1

@@ -383,6 +383,8 @@ class Exhausted(Message, tag="exhausted", frozen=True):
 _AFTER_EXCEPTION_NAME: Final = ": "
 SHORT_BATCH: Final = "the program fails in an epoch's short last mini-batch"
 """How `unreadable` begins if the worker has found that the mini-batch's size is the cause."""
+SKIPPED_BATCH: Final = "its loss was None"
+"""The `unreadable` of a mini-batch that the program has skipped. An older aggregator retries it first."""
 EVALUATION_ABORTED: Final = "aborted"
 """The `error` of an evaluation that the worker gave up, on request or because it must stop or reconnect."""
 

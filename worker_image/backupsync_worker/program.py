@@ -72,7 +72,7 @@ class Program(ABC):
         """
 
     @abstractmethod
-    def loss(self, model: nn.Module, batch: Any) -> Tensor | tuple[Tensor, float | Tensor]:
+    def loss(self, model: nn.Module, batch: Any) -> Tensor | tuple[Tensor, float | Tensor] | None:
         """Run the forward pass and compute the loss. Do not call `backward()`.
 
         Args:
@@ -83,7 +83,7 @@ class Program(ABC):
         Returns:
             The mean loss over the batch, as a scalar tensor that requires grad. If the mean is not over
                 examples but, say, over labelled tokens, return `(loss, token_count)`. The job then averages
-                over all tokens, however they are split into batches.
+                over all tokens, however they are split into batches. None skips the batch.
         """
 
 

@@ -18,7 +18,7 @@ from backupsync.launch_config import WorkerLaunch, from_environment
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import TENSOR_BLOCKS, exception_reason
+from backupsync.wire.messages import SKIPPED_BATCH, TENSOR_BLOCKS, exception_reason
 from backupsync.wire.quantization import shared_blocks_warning
 from backupsync_worker.checks.dataloader_seeding_and_checks import LoaderSource
 from backupsync_worker.checks.program_checks import ProgramChecks
@@ -32,6 +32,7 @@ from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.signals_and_restart import STOP, Stopped, StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
+from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device_selection import describe_devices, device, move_model, set_up_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -297,14 +298,15 @@ class Session:
             raise outside_loop_error("batch")
         return self._steps.batch(dataset)
 
-    def push(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
+    def push(self, loss: Tensor | None, weight: float | Tensor | None = None) -> None:
         """Run backward and send the gradient. This replaces `loss.backward()` and `optimizer.step()`.
 
         With `accumulate` > 1 the gradient is sent with the last micro-batch. If the job has already moved on
         to the next iteration, `push` may discard the gradient and return early.
 
         Args:
-            loss: The mean loss over the micro-batch, as a scalar tensor that requires grad.
+            loss: The mean loss over the micro-batch, as a scalar tensor that requires grad. None skips the
+                micro-batch. If that leaves nothing of the mini-batch, another one takes its place.
             weight: The number of items that `loss` averages over, such as labelled tokens; by default the
                 number of examples. The job weights micro-batches and workers by it. Pass it always or never.
 
@@ -315,7 +317,11 @@ class Session:
         if self._steps is None:
             raise outside_loop_error("push")
         task = self._steps.current_task("push")
-        self._steps.backward(self.checks.on_push(loss, handed_out=task.taken), weight)
+        if loss is None:
+            self.checks.loaders.pushed(handed_out=task.taken)
+            self._steps.backward(Skip(SKIPPED_BATCH))
+        else:
+            self._steps.backward(self.checks.on_push(loss, handed_out=task.taken), weight)
 
     def log(self, **metrics: Any) -> None:
         """Log metrics to the job's status, its report and `/metrics`.

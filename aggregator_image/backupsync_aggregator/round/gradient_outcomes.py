@@ -6,11 +6,12 @@ from typing import Final
 from msgspec import UnsetType, structs
 
 from backupsync import reasons
-from backupsync.wire.messages import Commit, Outcome, Reason
+from backupsync.wire.messages import SKIPPED_BATCH, Commit, Outcome, Reason
 from backupsync_aggregator.round import (
     adaptive_wait,
     batch_sizes,
     events,
+    left_out,
     redistribution,
     share_failures,
     small_batches,
@@ -21,7 +22,7 @@ from backupsync_aggregator.round.job_length import check_batch_size, warn_once
 from backupsync_aggregator.round.membership import promote
 from backupsync_aggregator.round.state import Acceptance, State
 from backupsync_aggregator.round.termination import end
-from backupsync_aggregator.round.trace_lines import gradient_line, skipped_batch_line, unrequested_line
+from backupsync_aggregator.round.trace_lines import gradient_line, unrequested_line
 from backupsync_aggregator.round.worker_state import Assignment, WorkerState
 
 _MAX_SKIPPED_STEPS: Final = 100
@@ -65,6 +66,7 @@ def on_committed(state: State, event: events.Committed) -> None:
         state.non_finite_streak = 0
         state.skipping = None
         state.has_trained = True
+        state.left_out_in_a_row = 0
         _accept(state, worker, assignment, event.commit)
 
 
@@ -276,6 +278,10 @@ def _count_unreadable(state: State, worker: WorkerState, assignment: Assignment,
     """Requeue an unreadable mini-batch, or skip it after too many tries."""
     worker.count_dropped()
     state.needs_assignment = True
+    if why == SKIPPED_BATCH:
+        if (skipped := share_failures.on_failed(state, assignment)) is not None:
+            left_out.on_skipped_by_program(state, skipped)
+        return
     failed = share_failures.on_failed(state, assignment, why)
     if failed is None or small_batches.on_unreadable(state, failed, why):
         return
@@ -283,8 +289,7 @@ def _count_unreadable(state: State, worker: WorkerState, assignment: Assignment,
     rank = worker.member.rank
     retried = state.tickets.unreadable(ticket, rank, state.roster.live, requeued=failed.requeued)
     if not retried:
-        state.skipped_tickets.append(ticket)
-        state.record(skipped_batch_line(state, ticket, why))
+        left_out.on_unreadable(state, ticket, why)
 
 
 def _refuse(

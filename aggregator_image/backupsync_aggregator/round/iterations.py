@@ -7,6 +7,7 @@ from backupsync_aggregator.round import (
     adaptive_wait,
     batch_sizes,
     evaluation_scheduler,
+    left_out,
     redistribution,
     share_failures,
 )
@@ -54,6 +55,7 @@ def complete(state: State) -> None:
     state.contributions.clear()
     state.skipped_tickets.clear()
     state.non_finite_tickets.clear()
+    state.declined_tickets.clear()
     state.arrivals.clear()
     state.announcements = 0
     state.losses.clear()
@@ -197,6 +199,8 @@ def _end_completed(state: State) -> None:
     if state.early_end is not None:
         end(state, "Succeeded", state.early_end.reason, state.early_end.message)
         return
+    if left_out.fail_if_all_were_skipped(state):
+        return
     if state.tickets.next and not state.iteration:
         remedy = "check that the dataset yields any examples"
         if training.loader.drop_last:
@@ -214,6 +218,8 @@ def _end_completed(state: State) -> None:
 def _end_data(state: State) -> None:
     if state.spec.training.epochs is not None:
         _end_completed(state)
+        return
+    if left_out.fail_if_all_were_skipped(state):
         return
     message = f"the data ended after {state.iteration} iterations, {state.examples} examples"
     end(state, "Succeeded", reasons.END_OF_DATA, message)

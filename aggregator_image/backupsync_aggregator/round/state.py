@@ -132,6 +132,8 @@ class State:
         """The mini-batches that this aggregator has applied beyond N full ones per update, or below."""
         self.non_finite_streak = 0
         """The number of consecutive non-finite gradients."""
+        self.left_out_in_a_row = 0
+        """The mini-batches that were unreadable, or skipped by the program, since a gradient was accepted."""
 
         # The current iteration
         self.iteration_began = now
@@ -141,6 +143,8 @@ class State:
         """The tickets that were skipped after too many retries."""
         self.non_finite_tickets: list[int] = []
         """The tickets whose gradients were not finite."""
+        self.declined_tickets: list[int] = []
+        """The tickets for which the program's loss was None."""
         self.arrivals: dict[MemberId, tuple[float, Assignment]] = {}
         """When each of them was accepted, and its assignment."""
         self.accepted_ranks: dict[int, MemberId] = {}

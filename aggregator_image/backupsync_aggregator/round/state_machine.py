@@ -191,7 +191,9 @@ class Round:
         state = self._state
         if state.conclusion is not None and state.conclusion.outcome == "Succeeded":
             return GivenUp()
-        return GivenUp(tuple(state.skipped_tickets), tuple(state.non_finite_tickets))
+        return GivenUp(
+            tuple(state.skipped_tickets), tuple(state.non_finite_tickets), tuple(state.declined_tickets)
+        )
 
     @property
     def iterations_total(self) -> int | None:

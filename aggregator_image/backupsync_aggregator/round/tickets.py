@@ -29,6 +29,8 @@ class GivenUp(NamedTuple):
     skipped: tuple[int, ...] = ()
     """Those that no worker could finish within `maxRequeues` retries."""
     not_finite: tuple[int, ...] = ()
+    declined: tuple[int, ...] = ()
+    """Those for which the program's loss was None."""
 
 
 class TicketAllocator:

@@ -358,7 +358,9 @@ class Service(ABC):
             "next_ticket": self._round.next_ticket,
             "next_offset": self._round.next_offset,
             "divided_batch_size": self._spec.training.min_batch_size and self._spec.training.batch_size,
-            "returned": sorted({*self._round.returned, *given_up.skipped, *given_up.not_finite}),
+            "returned": sorted(
+                {*self._round.returned, *given_up.skipped, *given_up.not_finite, *given_up.declined}
+            ),
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},

@@ -26,7 +26,7 @@ class Abandon(Exception):  # noqa: N818 -- a decision, not a fault
 
 
 class Skip(NamedTuple):
-    """Stands in for the loss of a micro-batch that is left out of the mean, in a job with a chief."""
+    """Stands in for the loss of a micro-batch that is left out of the mean."""
 
     cause: str
     loss: float = 0.0
@@ -145,7 +145,7 @@ class Accumulation:
 
     def renormalize(self, remaining: int) -> float:
         """Make up for the left-out examples' share, and return the factor for the `remaining` examples."""
-        factor = 1 + self._left_out / (self.kept + remaining or 1)
+        factor = 1 + self._left_out / (self.kept - self._stepped + remaining or 1)
         self.rescale(factor)
         return factor
 
@@ -174,10 +174,13 @@ class Accumulation:
             self._flat.gradient.begin(self._deliver)
 
     def close_step(self) -> tuple[float, int]:
-        """End a local step's mini-batch, and return its loss and size. Raises like `finish`."""
-        self._require_trained(any(parameter.grad is not None for parameter in self._flat.trainable))
-        loss = 0.0 if self._loss is None else float(self._loss)
+        """End a local step's mini-batch, and return its loss and its kept examples. Raises like `finish`."""
+        self._examples = self.kept
+        self._left_out = 0
         examples = self._examples - self._stepped
+        if examples:
+            self._require_trained(any(parameter.grad is not None for parameter in self._flat.trainable))
+        loss = 0.0 if self._loss is None else float(self._loss)
         self._loss = None
         self._stepped = self._examples
         return loss, examples

@@ -21,6 +21,7 @@ from backupsync.wire.messages import (
     METRIC_WEIGHTS,
     ROLES,
     SHORT_BATCH,
+    SKIPPED_BATCH,
     SKIPPING,
     THREADS,
     WEIGHTS,
@@ -110,6 +111,7 @@ class GradientTask:
         self.began_with_overlap = False
         """The ticket began before all parameters were loaded. This stays true in every later phase."""
         self.can_skip = spec.has_chief and member.protocol >= SKIPPING
+        """Whether a skipped mini-batch counts as one of the N, and errors and NaN can be skipped too."""
         self.backward_failed = False
         """The current micro-batch must be skipped, because its backward pass has raised an error."""
         self.estimate: FinishEstimate | None = None
@@ -138,6 +140,8 @@ class GradientTask:
         self._restore_random_state: Callable[[], None] | None = None
         self._tickets = assign.batches or (assign.ticket,)
         self._finished_batches = 0
+        self._has_loss = False
+        """Whether a micro-batch of the current batch has not been skipped."""
 
     @property
     def is_share(self) -> bool:
@@ -177,6 +181,7 @@ class GradientTask:
         self.batches = None
         self._taken = 0
         self._pushed = 0
+        self._has_loss = False
         self._accumulation.seed_for(self.ticket)
         return True
 
@@ -378,6 +383,10 @@ class GradientTask:
         is_first = self._pushed == 1 and self.is_first_batch
         if self.began_with_overlap and is_first and weight != 0 and skip_unless_finite(loss):
             self._repeat()
+        self._has_loss = self._has_loss or not isinstance(loss, Skip)
+        if self.is_share and self._pushed == self.count and not self._has_loss:
+            self.leave_out(SKIPPED_BATCH)  # so that the aggregator finds the mini-batch, and replaces it
+            return False
         if self.estimate is not None and self.estimate.is_due(self._pushed, self.count):
             self._announce_finish(self.estimate)
         if last:
@@ -388,6 +397,9 @@ class GradientTask:
             return False
         self._delay_after_backward()
         computed = self._accumulation.finish_if_empty() or self._accumulation.finish()
+        if computed.skipped and not self.can_skip:
+            self.leave_out(SKIPPED_BATCH)
+            return False
         if self.began_with_overlap and not computed.finite:
             self._repeat()
         if self.estimate is not None and not self.watch.injected:
@@ -498,6 +510,7 @@ class GradientTask:
         return [log]
 
     def _commit(self, computed: ComputedGradient, done_with_parameters: bool) -> None:
+        assert self._accumulation is not None
         inbox = self._member.inbox
         buffers = None
         if not computed.skipped:
@@ -514,7 +527,7 @@ class GradientTask:
             iteration=self.assign.iteration,
             ticket=self.assign.ticket,
             scale=clip_scale(computed.norm, self._training.clip_norm if self._steps == 1 else None),
-            examples=computed.examples,
+            examples=computed.examples if self.can_skip else self._accumulation.kept,
             finite=self.result_is_finite,
             norm=computed.norm,
             loss=computed.loss,
@@ -573,7 +586,7 @@ class GradientTask:
         self._give_up(self._abandon_message())
 
     def leave_out(self, why: str) -> None:
-        """Give up a short mini-batch or a share that the program cannot use, even if backward has failed."""
+        """Give up a ticket that the program has skipped or cannot use, even if backward has failed."""
         self.phase = TaskPhase.ABANDONED
         self.error = None
         self._member.inbox.allow_reassignment()
@@ -586,7 +599,8 @@ class GradientTask:
 
     def _give_up(self, message: Abandoned | Exhausted) -> None:
         self._discard()
-        if isinstance(message, Abandoned) and (message.unreadable or "").startswith(SHORT_BATCH):
+        why = (message.unreadable or "") if isinstance(message, Abandoned) else ""
+        if why.startswith((SHORT_BATCH, SKIPPED_BATCH)) and not self.is_share:
             while self.assign.ticket in self._member.unapplied:  # a sharded stream would repeat it forever
                 self._member.unapplied.remove(self.assign.ticket)
         if self._member.inbox.leave is not None:

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import UNSET, UnsetType
 from torch import Tensor
 
+from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_worker.tensors.accumulation import Skip
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -54,6 +55,9 @@ class LocalStepsTask(GradientTask):
             return False
         if not finite and self._optimizer_state is not None:
             self._optimizer_state.clear()  # bad momentum would spoil the next ticket too
+        if not self._accumulation.kept:
+            self.leave_out(SKIPPED_BATCH)
+            return False
         self._delay_before_backward()
         self._delay_after_backward()
         self._optimizer.store_difference()
@@ -76,8 +80,10 @@ class LocalStepsTask(GradientTask):
         rates = self.assign.rates[len(self._losses)]
         loss, examples = self._accumulation.close_step()
         self._losses.append((loss, self._weights.total if self._weights else examples))
-        self._has_weights = self._weights is not None
+        self._has_weights = self._has_weights or self._weights is not None
         self._weights = None
+        if not examples:  # the program has skipped them all
+            return True
         return self._optimizer.step(rates) and math.isfinite(loss)
 
     def _weight(self) -> float | UnsetType:
