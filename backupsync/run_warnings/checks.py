@@ -188,6 +188,10 @@ def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     if count > 1:
         latest = f"latest error: {latest}"
     fact = f"{what_was_lost} {was_or_were(count)} left out of training ({latest})"
+    if count > 1:
+        fact += f", which is {100 * count / (count + counters.applied_batches):.1f}% of all so far"
+    if len(counters.unreadable_examples) > 1:
+        fact += f"; the first unreadable examples were {', '.join(counters.unreadable_examples)}"
     remedy = (
         "fix the dataset items that cause the error, or remove them from the dataset; "
         "if the error is in the program, correct it and resume"

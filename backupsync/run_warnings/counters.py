@@ -29,7 +29,7 @@ from backupsync.trace import (
 )
 from backupsync.waiting.balancing_advice import Option, RecentSteps
 from backupsync.waiting.totals import TimeBreakdown, WaitingTotals
-from backupsync.wire.messages import SHORT_BATCH, SKIPPED_BATCH
+from backupsync.wire.messages import SHORT_BATCH, SKIPPED_BATCH, example_in
 
 CANCELLED_EVALUATIONS: Final = frozenset(
     {"aborted: training has ended", "aborted: the job is being suspended"}
@@ -37,6 +37,8 @@ CANCELLED_EVALUATIONS: Final = frozenset(
 """Errors of evaluations that were cancelled because nobody needs them. They are not failures."""
 _NOT_COMPUTED: Final = frozenset({"ended", "not-live", "unasked"})
 """Reasons for which a gradient was never computed or never requested."""
+_NAMED_EXAMPLES: Final = 5
+"""The unreadable examples that the summary lists, which is enough to see a pattern. The trace has all."""
 _KEPT_ITERATIONS: Final = 64
 """How many iterations' mean losses are kept for comparison with late gradients."""
 
@@ -110,6 +112,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """Updates with fewer than N gradients, because workers were missing."""
     left_out: int = 0
     left_out_last: str = ""
+    unreadable_examples: list[str] = []
+    """The first few, such as `dataset[357]`."""
     short_batches: float = 0.0
     """Mini-batches that were too short or that the program has skipped, converted like the accepted ones."""
     evaluated: int = 0
@@ -233,6 +237,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             self.short_batches += 1
             return
         self.left_out += 1
+        example = example_in(line.error)
+        has_room = len(self.unreadable_examples) < _NAMED_EXAMPLES
+        if example and has_room and example not in self.unreadable_examples:
+            self.unreadable_examples.append(example)
         error = f": {line.error}" if line.error else ""
         self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
 

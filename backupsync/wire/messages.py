@@ -5,6 +5,7 @@ shared memory instead. Nothing is ever unpickled. Fields added in later versions
 which omits them, so that older peers understand the rest.
 """
 
+import re
 from enum import StrEnum
 from typing import Annotated, Final, Literal
 
@@ -381,6 +382,7 @@ class Exhausted(Message, tag="exhausted", frozen=True):
 
 
 _AFTER_EXCEPTION_NAME: Final = ": "
+_AFTER_EXAMPLE: Final = " raised "
 SHORT_BATCH: Final = "the program fails in an epoch's short last mini-batch"
 """How `unreadable` begins if the worker has found that the mini-batch's size is the cause."""
 SKIPPED_BATCH: Final = "its loss was None"
@@ -671,6 +673,18 @@ FromAggregator = (
 def exception_reason(error: BaseException) -> str:
     """Return the `Goodbye.reason` of a worker whose program has raised `error`."""
     return f"{type(error).__name__}{_AFTER_EXCEPTION_NAME}{error}"
+
+
+def unreadable_reason(error: BaseException, index: int | None) -> str:
+    """Return `Abandoned.unreadable` for an error, which the example with this `index` may have raised."""
+    source = "" if index is None else f"dataset[{index}]{_AFTER_EXAMPLE}"
+    return f"{source}{exception_reason(error)}"
+
+
+def example_in(reason: str) -> str:
+    """Return the example that `unreadable_reason` has named, as `dataset[357]`, or an empty string."""
+    example, separator, _ = reason.partition(_AFTER_EXAMPLE)
+    return example if separator and re.fullmatch(r"dataset\[\d+]", example) else ""
 
 
 def is_exception_reason(reason: str) -> bool:

@@ -9,8 +9,10 @@ total)` method is read only in part by each worker, so a replacement resumes onl
 
 import functools
 import logging
+import random
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -25,6 +27,7 @@ from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.readers import (
     BLOCK,
+    UNREADABLE_INDEX,
     MapReader,
     Reading,
     ShardPosition,
@@ -42,7 +45,10 @@ from backupsync_worker.tensors.seeding import fork_rng, stream_seed
 _FATAL: Final = (ProgramError, MemoryError, torch.OutOfMemoryError, LoaderDied)
 """Errors that any other mini-batch would raise too."""
 _MAX_UNREADABLE: Final = 4
-"""How many different mini-batches in a row may fail before the error is fatal."""
+"""How many different mini-batches in a row may fail before the dataset as a whole is in doubt."""
+_PROBES: Final = 8
+"""The random examples of which one must then be readable. Even with a fifth of the examples bad, all eight
+fail once in 400,000 times."""
 _APPROXIMATE_RESUME: Final = (
     reasons.SHARE_TAKEN_OVER,
     "a worker that replaces another can only estimate how far that worker had read its part of the "
@@ -280,12 +286,29 @@ class Batches:
         with fork_rng():
             return self._collator.seeded(number)(examples)
 
-    def is_skippable(self, ticket: int, error: Exception) -> bool:
-        """Whether `error` from `get` affects only this mini-batch, which is never so for a stream."""
-        if isinstance(error, _FATAL) or not self._has_read or self._length is None:
+    def is_skippable(self, ticket: int, error: Exception, *, job_has_trained: bool = False) -> bool:
+        """Whether `error` from `get` affects only this mini-batch, which is never so for a stream.
+
+        In an outage of the storage it does not, so the worker exits and backs off instead of using up the data.
+        """
+        if isinstance(error, _FATAL) or self._length is None:
             return False
         self._unreadable.add(ticket)
-        return len(self._unreadable) <= _MAX_UNREADABLE
+        has_worked = self._has_read or job_has_trained
+        if has_worked and len(self._unreadable) <= _MAX_UNREADABLE:
+            return True
+        is_from_example = getattr(error, UNREADABLE_INDEX, None) is not None
+        return (has_worked or is_from_example) and self._has_usable_example(ticket)
+
+    def _has_usable_example(self, ticket: int) -> bool:
+        """Whether any of a few random examples can be read, collated and moved to the device."""
+        assert self._length is not None
+        for index in random.Random(ticket).sample(range(self._length), min(self._length, _PROBES)):
+            with suppress(Exception), fork_rng():
+                examples = self._read_block(Task(ticket, 0, (index,)))
+                to_device(self._collate_part(ticket, examples), self._device)
+                return True
+        return False
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Record tickets whose gradients were not applied, so that a sharded stream repeats them."""

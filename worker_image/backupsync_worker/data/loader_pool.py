@@ -25,6 +25,7 @@ from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import hide_main_module, hide_program_directories, prepend_import_path
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
+from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
@@ -261,11 +262,13 @@ def _exit_with_parent() -> None:
 
 
 def _portable(error: BaseException) -> BaseException:
-    """Return `error` if it can be pickled, or else a RuntimeError with its message."""
+    """Return `error` if it can be pickled, or else a RuntimeError with its message and its example."""
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301
     except Exception:  # pickling can raise anything
-        return RuntimeError(f"{type(error).__name__}: {error}")
+        portable = RuntimeError(f"{type(error).__name__}: {error}")
+        portable.__dict__[UNREADABLE_INDEX] = error.__dict__.get(UNREADABLE_INDEX)
+        return portable
     return error
 
 

@@ -10,7 +10,7 @@ import sys
 import time
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Final, Literal, NamedTuple
@@ -28,6 +28,8 @@ CACHE_BYTES: Final = 256 << 20
 """Cache size for recently skipped examples, which may be reassigned from a late or lost worker."""
 PROGRESS_SECONDS: Final = 5.0
 """Seconds after which a reader that has not reached its mini-batch returns to report progress."""
+UNREADABLE_INDEX: Final = "backupsync_index"
+"""The attribute of an exception that has the index of the example that raised it."""
 _UNKNOWN_TYPE_BYTES: Final = 1 << 20
 _TICKETS_AHEAD: Final = 2
 """Tickets per worker that are handed out but not yet trained on: its current one and the next."""
@@ -58,9 +60,23 @@ class MapReader:
             return [None] * len(task.indices)
         seed_everything(self.seed, "data", task.ticket, task.block)
         get_items = getattr(self.dataset, "__getitems__", None)
-        if get_items is not None:
+        if get_items is None:
+            return [_read_named(index, self.dataset.__getitem__, index) for index in task.indices]
+        try:
             return list(get_items(list(task.indices)))
-        return [self.dataset[index] for index in task.indices]
+        except Exception:
+            for index in task.indices:  # only to find the example at fault
+                _read_named(index, get_items, [index])
+            raise
+
+
+def _read_named(index: int, read: Callable[[Any], Any], key: Any) -> Any:
+    try:
+        return read(key)
+    except Exception as error:
+        error.__dict__[UNREADABLE_INDEX] = index
+        error.add_note(f"the error was raised by dataset[{index}]")
+        raise
 
 
 def length_of(dataset: Any) -> int:

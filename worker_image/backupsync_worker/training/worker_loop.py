@@ -29,13 +29,14 @@ from backupsync.wire.messages import (
     Exhausted,
     Finished,
     Leave,
+    unreadable_reason,
 )
 from backupsync.wire.schema import Schema
 from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.readers import Reading
+from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
@@ -449,9 +450,11 @@ class WorkerLoop:
             if short is not None and any(map(short.fails_only_if_short, short.parts)):
                 self._skip(assign, error, short.explain(error))
                 return False
-            if self._member.protocol < UNREADABLE or not self._batches.is_skippable(assign.ticket, error):
+            if self._member.protocol < UNREADABLE or not self._batches.is_skippable(
+                assign.ticket, error, job_has_trained=assign.iteration > 0
+            ):
                 raise
-            self._skip(assign, error, f"{type(error).__name__}: {error}")
+            self._skip(assign, error, unreadable_reason(error, getattr(error, UNREADABLE_INDEX, None)))
             return False
         return not task.has_ended
 
