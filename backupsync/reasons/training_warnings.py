@@ -33,9 +33,9 @@ MINI_BATCHES_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
     "No worker could finish a mini-batch, usually because of an unreadable item, and it was skipped after "
     "`aggregation.maxRequeues` retries. The message has the last error, the share of the "
     "mini-batches that were left out, and the first unreadable examples.",
-    remedy="Fix the item, remove it from the dataset, or [drop it in "
-    "`collate`](../advanced/bad-data.md#drop-one-bad-example). If no mini-batch was ever used for training, the "
-    "program itself is failing: see its traceback.",
+    remedy="Fix the item, remove it from the dataset, or "
+    "[drop it in `collate`](../advanced/data-recipes.md#drop-one-bad-example). If no mini-batch was ever "
+    "used for training, the program itself is failing: see its traceback.",
 )
 SHORT_BATCH_LEFT_OUT = groups.TRAINING_WARNINGS.declare(
     "ShortBatchLeftOut",

@@ -80,6 +80,10 @@ def on_abandoned(state: State, event: events.BatchAbandoned) -> None:
         return
     worker.assignment = None
     adaptive_wait.note_answer(state, worker, assignment)
+    line = gradient_line(
+        state, worker, assignment, Outcome.DROPPED, reason=Reason.ABANDONED, timing=event.timing
+    )
+    state.record(line)
     if event.unreadable:
         _count_unreadable(state, worker, assignment, event.unreadable)
     elif assignment.share is not None:
@@ -93,10 +97,6 @@ def on_abandoned(state: State, event: events.BatchAbandoned) -> None:
         _take_back(state, worker, assignment)
     else:
         _count_dropped(state, worker, assignment)
-    line = gradient_line(
-        state, worker, assignment, Outcome.DROPPED, reason=Reason.ABANDONED, timing=event.timing
-    )
-    state.record(line)
 
 
 def on_exhausted(state: State, event: events.DataExhausted) -> None:

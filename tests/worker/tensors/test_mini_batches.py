@@ -235,22 +235,47 @@ def test_examples_that_torch_cannot_collate_are_described_with_the_remedy(exampl
     assert "a method collate(self, examples)" in str(caught.value)
 
 
-def test_one_unreadable_mini_batch_is_skippable_and_many_are_not():
-    class Broken(Dataset):
-        def __len__(self):
-            return 9
+class Files(Dataset):
+    def __init__(self, readable):
+        self.readable = readable
 
-        def __getitem__(self, index):
-            raise OSError(index)
+    def __len__(self):
+        return 9
 
+    def __getitem__(self, index):
+        if index not in self.readable:
+            raise OSError("truncated")
+        return index
+
+
+class BatchedFiles(Files):
+    def __getitems__(self, indices):
+        return [self[index] for index in indices]
+
+
+def test_in_an_outage_only_four_mini_batches_are_skippable():
     error = OSError("truncated")
-    assert not Batches(Broken(), 3, seed=1).is_skippable(0, error), "nothing was read before"
-    batches = Batches(TEN, 1, seed=1)
+    assert not Batches(Files(()), 3, seed=1).is_skippable(0, error), "nothing was read before"
+    assert Batches(Files(()), 3, seed=1).is_skippable(0, error, job_has_trained=True)
+    files = Files(range(9))
+    batches = Batches(files, 1, seed=1)
     batches.get(0)
+    files.readable = ()
     assert [batches.is_skippable(ticket, error) for ticket in (1, 1, 2, 3, 4, 5)] == [True] * 5 + [False]
+    files.readable = range(9)
     batches.get(6)
     assert batches.is_skippable(7, error)
     assert not batches.is_skippable(7, MemoryError())
+
+
+@pytest.mark.parametrize("kind", [Files, BatchedFiles])
+def test_a_bad_example_is_named_and_skippable_while_others_are_readable(kind):
+    batches = Batches(kind((0, 1)), 9, seed=1)
+    for ticket in range(20):
+        with pytest.raises(OSError, match="truncated") as raised:
+            batches.get(ticket)
+        assert raised.value.backupsync_index == next(index for index in batches.indices(ticket) if index > 1)
+        assert batches.is_skippable(ticket, raised.value)
 
 
 def test_a_dataset_error_reaches_the_caller_unchanged():

@@ -289,7 +289,7 @@ class Batches:
     def is_skippable(self, ticket: int, error: Exception, *, job_has_trained: bool = False) -> bool:
         """Whether `error` from `get` affects only this mini-batch, which is never so for a stream.
 
-        In an outage of the storage it does not, so the worker exits and backs off instead of using up the data.
+        In an outage of the storage it does not, so that the worker backs off instead of using up the data.
         """
         if isinstance(error, _FATAL) or self._length is None:
             return False
