@@ -143,6 +143,11 @@ def write_termination_message(
     return True
 
 
+def out_of_memory_line(text: str) -> str:
+    """Return the line in which a process says that an allocation has failed, or an empty string."""
+    return next((line for line in reversed(text.splitlines()) if line.startswith(OUT_OF_MEMORY)), "")
+
+
 def tail(text: str, limit: int = GUARANTEED_BYTES) -> str:
     """Return the last lines of `text` that fit into `limit` bytes of UTF-8."""
     data = text.strip().encode(errors="replace")

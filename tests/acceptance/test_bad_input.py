@@ -104,7 +104,7 @@ PROGRAMS: dict[str, tuple[dict[str, Any], str, tuple[str, ...]]] = {
     "not enough memory": (
         {"entrypoint": "faulty:OutOfMemory"},
         "BackoffLimitExceeded",
-        ("usually means out of memory; lower spec.training.batchSize",),
+        ("out of memory", "lower spec.training.batchSize"),
     ),
 }
 

@@ -262,7 +262,7 @@ def _exit_code_for_error(error: BaseException) -> int:
     if _NO_GROUP.search(str(error)):
         return _fail(Exit.BAD_INPUT, f"{_program_line(error)}: {_NO_GROUP_MESSAGE}")
     if _is_out_of_memory(error):
-        return _fail(Exit.OUT_OF_MEMORY, OUT_OF_MEMORY, error)
+        return _fail_for_memory(error)
     session = current()
     has_trained = session is not None and (
         session.computed or (session.succeeded and session.checks.has_pushed)
@@ -316,6 +316,14 @@ def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
     traceback_lines = traceback.format_exception(cause) if cause else []
     write_termination_message("\n".join([message, *traceback_lines]))
     return code
+
+
+def _fail_for_memory(error: BaseException) -> int:
+    """Report a failed allocation. A note survives where only the end of the traceback is kept."""
+    session = current()
+    shapes = session.steps.batch_shapes if session is not None and session.attached else ""
+    error.add_note(f"{OUT_OF_MEMORY} in a batch with {shapes}" if shapes else OUT_OF_MEMORY)
+    return _fail(Exit.OUT_OF_MEMORY, OUT_OF_MEMORY, error)
 
 
 def _is_out_of_memory(error: BaseException) -> bool:

@@ -20,6 +20,7 @@ from backupsync.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, Sc
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
+from backupsync.runtime.termination_message import out_of_memory_line
 
 _EVENT_DELAY_SECONDS: Final = 3.0
 """A shorter wait emits no event."""
@@ -254,7 +255,9 @@ def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list
     first = draft.replicas.get(members[0].id)
     how = "was still starting, computing a late gradient, or frozen"
     if first is not None and first.phase == "Exited":
-        cause = killed_by(first.exit_code) or f"exit code {first.exit_code}"
+        cause = (
+            out_of_memory_line(first.message) or killed_by(first.exit_code) or f"exit code {first.exit_code}"
+        )
         how = f"had exited ({cause})"
     fact = (
         "the job did not wait for the code after the training loop on "

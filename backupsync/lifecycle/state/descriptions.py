@@ -11,7 +11,7 @@ from backupsync.formatting import format_count, format_ranks
 from backupsync.lifecycle.types import Action, Delete, EmitEvent, Replica, ReplicaId, SendDesired, Start, Stop
 from backupsync.runtime.crash_output import HANG_PREFIXES
 from backupsync.runtime.exit_codes import ExitKind, killed_by
-from backupsync.runtime.termination_message import PROGRAM_EXITED
+from backupsync.runtime.termination_message import PROGRAM_EXITED, out_of_memory_line
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerRule, StragglerSpec
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.stragglers.detection import detection_latency, window_length, windows_needed
@@ -95,6 +95,8 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     text = replica.message.strip()[-MESSAGE_LIMIT:]
     if replica.container:  # an init container failed, so advice about the program would mislead
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
+    if replica.exit is ExitKind.OUT_OF_MEMORY and out_of_memory_line(text):
+        return f"{text}; {memory_remedy(replica, memory_advice)}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:
         remedy = f"exit code 137, which usually means out of memory; {memory_remedy(replica, memory_advice)}"
         return f"{remedy}; {text}" if text else remedy

@@ -32,7 +32,7 @@ from backupsync.lifecycle.types import (
 )
 from backupsync.runtime.exit_codes import Exit, killed_by
 from backupsync.runtime.signals import Waker
-from backupsync.runtime.termination_message import LOST_PEER, parse_rank_failure
+from backupsync.runtime.termination_message import LOST_PEER, out_of_memory_line, parse_rank_failure
 from backupsync.spec import BackupSyncJob
 from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
@@ -394,6 +394,8 @@ def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:
     handed_over = replica.exit_code == Exit.FENCED and replica.id.role == "shard"
     if replica.exit_code == 0 or restarts or handed_over:
         return event("Normal", reasons.EXITED, message)
-    if killed := killed_by(replica.exit_code):
+    if out_of_memory_line(replica.message):
+        message = f"{name_of(replica.id)} ran out of memory"
+    elif killed := killed_by(replica.exit_code):
         message = f"{message}, {killed}"
     return event("Warning", reasons.EXITED, message, replica.message, replica.id.role)

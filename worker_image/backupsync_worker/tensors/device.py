@@ -4,6 +4,7 @@ import copy
 import ctypes
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -21,6 +22,9 @@ _LARGE_BYTES: Final = 1 << 20
 _PAGE_BYTES: Final = 4096
 _ALIASING_BYTES: Final = 1024
 """A copy is slow if its target's page offset is less than this after its source's; see `copy_memory`."""
+_NAMED_SHAPES: Final = 6
+_LONGEST_KEY: Final = 40
+"""These keep a batch's description short enough for a termination message, beside a traceback."""
 
 Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 
@@ -66,6 +70,25 @@ def count_elements(data: Any) -> int:
     if isinstance(data, tuple | list):
         return sum(map(count_elements, data))
     return 0
+
+
+def describe_shapes(data: Any) -> str:
+    """Name the shapes of the first tensors in nested tuples, lists and mappings; empty if there are none."""
+    shapes = list(islice(_shapes(data, ""), _NAMED_SHAPES + 1))
+    if len(shapes) > _NAMED_SHAPES:
+        shapes[-1] = "..."
+    return f"the shape{'s' if len(shapes) > 1 else ''} {', '.join(shapes)}" if shapes else ""
+
+
+def _shapes(data: Any, name: str) -> Iterator[str]:
+    if isinstance(data, Tensor) and not data.is_nested:
+        yield f"{name} {list(data.shape)}".lstrip()
+    elif isinstance(data, Mapping):
+        for key, value in data.items():
+            yield from _shapes(value, repr(key)[:_LONGEST_KEY])
+    elif isinstance(data, tuple | list):
+        for value in data:
+            yield from _shapes(value, name)
 
 
 def _can_pin(value: object) -> bool:

@@ -211,6 +211,11 @@ class GradientTask:
         return self._taken > 0
 
     @property
+    def latest_data(self) -> Any:
+        """The data of the micro-batch that the program has requested last, if any."""
+        return self.batches[self._taken - 1].data if self.batches and self._taken else None
+
+    @property
     def size(self) -> int:
         """The tensor elements in the mini-batch, scaled to a full one; 0 if the program loads it itself."""
         elements = count_elements([batch.data for batch in self.batches or ()])

@@ -40,7 +40,7 @@ from backupsync_worker.data.batches import EndOfData, MicroBatch
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.telemetry.logged_values import LoggedValues
 from backupsync_worker.tensors.accumulation import Skip
-from backupsync_worker.tensors.device import to_device
+from backupsync_worker.tensors.device import describe_shapes, to_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
@@ -179,6 +179,14 @@ class StepRunner:
         self.leave_step()
         self.current_task("repeat").repeat()
         self._send_ready(custom_loop=False)
+
+    @property
+    def batch_shapes(self) -> str:
+        """The shapes of the micro-batch that was being computed last; empty if the job has not loaded it."""
+        task = self._task
+        if task is None or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
+            return ""
+        return describe_shapes(task.latest_data)
 
     @property
     def in_short_batch(self) -> bool:
