@@ -22,6 +22,7 @@ nav:
       - Programs:
           - advanced/gpus.md
           - advanced/bring-your-own-image.md
+          - advanced/data-recipes.md
           - advanced/coming-from-ddp.md
           - repository/examples/README.md
           - repository/examples/reinforcement-learning.md
