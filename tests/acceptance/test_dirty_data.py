@@ -139,7 +139,8 @@ def test_5000_mini_batches_of_which_half_are_unreadable_crash_no_worker(job):
 def test_a_dataset_that_fails_everywhere_fails_the_job(job):
     write(job, unreadable_every=1)
     assert job.run() == 1
-    assert mentions(failed_with(job)[1], "OSError", "raised by dataset")
+    _, message = failed_with(job)
+    assert f"OSError: image file is truncated\nthe error was raised by dataset[{ORDER[0]}]" in message
 
 
 def test_running_out_of_memory_is_called_that_with_the_shapes(job):

@@ -62,7 +62,7 @@ def test_a_broken_item_costs_its_mini_batch_alone_and_is_named(jobs):
     assert job.run() == 0, job.explain()
     assert sorted(numbers_by_pass(job)[0]) == [n for n in range(60) if n != 7]
     (left_out,) = job.lines(LeftOut)
-    assert left_out.error == "OSError: image 7 is truncated"
+    assert left_out.error == "dataset[7] raised OSError: image 7 is truncated"
     assert {m.attempt for m in job.lines(Membership)} == {1}, "no worker should be restarted"
 
 

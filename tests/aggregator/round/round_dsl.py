@@ -122,6 +122,8 @@ class Effects:
 class Job:
     """A round with invariant checks. A rank means its attempt 1; (rank, attempt) names another."""
 
+    dataset_length: int | UnsetType | None = UNSET
+
     def __init__(
         self,
         workers: int = 2,
