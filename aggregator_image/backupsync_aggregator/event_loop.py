@@ -239,6 +239,9 @@ class EventLoop:
     def _take(self, route: bytes, frames: Sequence[zmq.Frame], *, was_held: bool = False) -> None:
         parts = self._parts
         peer = parts.peers.by_route(route)
+        if peer is not None and peer.member in self._silent and not was_held:
+            self._silent -= {peer.member}  # before its gradient can begin an iteration without it
+            self.feed(Tick(self._silent))
         try:
             taken_by_chief = peer is None and parts.chief is not None and parts.chief.take(route, frames)
             if not taken_by_chief:

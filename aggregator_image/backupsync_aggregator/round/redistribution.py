@@ -74,24 +74,21 @@ def describe(state: State) -> str:
 
 
 def note_silent(state: State, silent: frozenset[MemberId]) -> None:
-    """Stop counting on the workers that have missed two heartbeats, and count on the others again."""
+    """Stop counting on the workers that have missed two heartbeats, and count on the others again.
+
+    A gradient does not show that its worker is alive, because it may have been waiting for the shards.
+    """
     if not state.spec.aggregation.redistributes:
         return
     for member in state.unresponsive - silent:
-        note_message(state, member)
+        state.unresponsive.remove(member)
+        state.roster.workers[member].silence_ignored_until = state.now + FALSE_ALARM_SECONDS
+        state.needs_assignment = True
     for member in silent - state.unresponsive:
         worker = state.roster.get(member)
         if worker is not None and state.now >= worker.silence_ignored_until:
             state.unresponsive.add(member)
             replan_without(state, worker)
-
-
-def note_message(state: State, member: MemberId) -> None:
-    """Note that a worker responds."""
-    if member in state.unresponsive:
-        state.unresponsive.remove(member)
-        state.roster.workers[member].silence_ignored_until = state.now + FALSE_ALARM_SECONDS
-        state.needs_assignment = True
 
 
 def replan_without(state: State, worker: WorkerState) -> None:

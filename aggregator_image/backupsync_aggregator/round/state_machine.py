@@ -66,8 +66,6 @@ class Round:
         state.now = now
         state.deadline = None
         state.effects = []
-        if state.unresponsive and isinstance(event, events.Committed | events.BatchAbandoned):
-            redistribution.note_message(state, event.member)
         _HANDLERS[type(event)](state, event)
         _settle(state)
         return state.effects

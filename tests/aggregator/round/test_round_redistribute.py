@@ -269,6 +269,17 @@ def test_the_gradient_of_a_silent_worker_counts_if_it_is_first():
     assert trained(job) == [tickets(0, 1, 2)]
 
 
+def test_a_gradient_that_arrives_after_its_worker_has_died_is_no_sign_of_life():
+    job = job_of(3).start()
+    push(job, 0, 1)
+    job.tick(2, silent=[2])
+    push(job, 2)
+    for rank in (0, 1):
+        job.abandon(rank)
+        job.ready(rank)
+    assert sizes(job) == {0: [9, 9], 1: [9, 9]}
+
+
 def test_a_worker_that_stays_silent_gets_no_share_although_it_is_live():
     job = job_of(3).start()
     push(job, 2)
@@ -283,6 +294,7 @@ def test_a_worker_that_stays_silent_gets_no_share_although_it_is_live():
 def test_after_a_false_alarm_a_worker_may_be_silent_for_a_while(seconds, duplicated):
     job = job_of(2).start()
     job.tick(2, silent=[1])
+    job.tick(0)
     push(job, 1, 0, 0)
     assert bool(job.tick(seconds, silent=[1]).assigned) == duplicated
 
