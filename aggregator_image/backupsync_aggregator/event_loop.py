@@ -373,7 +373,10 @@ class EventLoop:
         needs_silent = self._round.deadline is not None or self._round.fewest_workers > 0
         peers = parts.peers if needs_silent else ()
         silent = frozenset(peer.member for peer in peers if peer.seen < silent_before)
-        self._silent = silent if check_timeouts else silent & self._silent
+        # A silent worker's shard may be gone too. The others must send their gradients to its successor
+        # before they get more work, with which they forget them.
+        awaits_failover = bool(silent) and parts.shards is not None and parts.shards.may_soon_fail_over
+        self._silent = silent if check_timeouts and not awaits_failover else silent & self._silent
         self.feed(Tick(self._silent))
         parts.publisher.publish(self._round, now)
 

@@ -51,6 +51,13 @@ class ShardSupervisor:
         leaving = (part.primary.leaving_since for part in self.parts.all)
         return any(since is not None and since < deadline for since in leaving)
 
+    @property
+    def may_soon_fail_over(self) -> bool:
+        """Whether a part's shard has missed one heartbeat, and is given up if it misses the next."""
+        links = self.links
+        primaries = (part.primary for part in self.parts.all if self._fails_over)
+        return any(not (links.is_responsive(link) or links.is_suspected(link)) for link in primaries)
+
     def poll(self, *, ended: bool) -> None:
         """Handle the shards' messages. Raises ShardLost unless the job has `ended`."""
         self.links.receive()

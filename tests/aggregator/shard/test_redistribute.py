@@ -6,6 +6,7 @@ from simulated_sharded_job import Program, ShardedJob
 from torch import nn
 
 from backupsync.trace import Gradient, Iteration
+from backupsync_aggregator.round import MemberId
 from backupsync_worker.data.batches import Batches
 
 WORKERS = 3
@@ -88,4 +89,23 @@ def test_a_gradient_that_its_worker_no_longer_has_is_computed_again():
         job.network.kill(job.shard(1))
         job.train(3)
         assert "incomplete" in {line.reason for line in job.lines(Gradient)}
+        program.assert_undisturbed()
+
+
+def test_no_gradient_is_computed_again_if_a_machines_worker_is_missed_before_its_shard():
+    program = Regression()
+    with program.job as job:
+        job.start().train(2)
+        job.network.frozen.add("worker 1")
+        job.network.run_until(lambda: accepted(job) == 2)
+        heartbeat_seconds = job.spec.aggregation.wire.heartbeat_seconds
+        job.network.frozen.add(job.shard(1))
+        job.parts.all[1].primary.silent_seconds = 1.5 * heartbeat_seconds
+        job.service._loop._parts.peers.of(MemberId(1, 1)).seen -= 2.5 * heartbeat_seconds
+        job.network.now += 0.1
+        for _ in range(200):
+            job.network.act()
+        job.freeze(job.shard(1))
+        job.train(2)
+        assert "incomplete" not in {line.reason for line in job.lines(Gradient)}
         program.assert_undisturbed()
