@@ -10,7 +10,7 @@ from msgspec import structs
 
 from backupsync.wire.messages import Outcome, Reason
 from backupsync_aggregator.round import events, iterations
-from backupsync_aggregator.round.effects import Apply, Prepare
+from backupsync_aggregator.round.effects import Apply, Prepare, SendOutcome
 from backupsync_aggregator.round.gradient_outcomes import on_committed
 from backupsync_aggregator.round.state import Acceptance, State
 from backupsync_aggregator.round.trace_lines import gradient_line
@@ -64,6 +64,13 @@ def _take_back(state: State, accepted: Acceptance, *, resending: bool) -> None:
     worker.count_dropped()
     if not assignment.requeued:
         state.tickets.give_back(assignment.ticket)
+    if (
+        assignment.share is not None and worker.live
+    ):  # or it would take the same ticket for a repeated message
+        outcome = SendOutcome(
+            worker.member, assignment.iteration, assignment.ticket, Outcome.DROPPED, reason=Reason.INCOMPLETE
+        )
+        state.emit(outcome)
     state.record(
         gradient_line(state, worker, assignment, Outcome.DROPPED, reason=Reason.INCOMPLETE, commit=commit)
     )

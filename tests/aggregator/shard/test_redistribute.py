@@ -6,6 +6,7 @@ from simulated_sharded_job import Program, ShardedJob
 from torch import nn
 
 from backupsync.trace import Gradient, Iteration
+from backupsync.wire.messages import Outcome, Verdict
 from backupsync_aggregator.round import MemberId
 from backupsync_worker.data.batches import Batches
 
@@ -80,15 +81,25 @@ def test_the_survivors_train_the_same_weights_whenever_the_worker_and_the_shard_
 
 def test_a_gradient_that_its_worker_no_longer_has_is_computed_again():
     program = Regression()
+    told = set()
+
+    def note_verdict(_, message):
+        if isinstance(message, Verdict) and message.outcome is Outcome.DROPPED:
+            told.add(message.ticket)
+
     with program.job as job:
         job.start().train(2)
+        send = job.service._executor._messenger.send
+        job.service._executor._messenger.send = lambda *sent: (note_verdict(*sent), send(*sent))
         job.network.frozen.add("worker 1")
         job.network.run_until(lambda: accepted(job) == 2)
         job.network.kill("worker 1")
         job.network.run_until(lambda: accepted(job) == 3)
         job.network.kill(job.shard(1))
         job.train(3)
-        assert "incomplete" in {line.reason for line in job.lines(Gradient)}
+        lost = {line.ticket for line in job.lines(Gradient) if line.reason == "incomplete"}
+        assert lost
+        assert lost <= told, "a worker ignores the ticket that it began last, unless it is told"
         program.assert_undisturbed()
 
 
