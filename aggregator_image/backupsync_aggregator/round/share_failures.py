@@ -55,14 +55,18 @@ def on_failed(state: State, assignment: Assignment, error: str = "") -> Assignme
 
 def on_worker_lost(state: State, assignment: Assignment, why: str) -> Assignment | None:
     """Count the loss against each mini-batch. Only an exception or the last try makes them suspects."""
+    reason = why.removeprefix(DISCONNECTED)
+    has_raised = why.startswith(DISCONNECTED) and is_exception_reason(reason)
+    # Workers that die together are found one after the other, and get each other's shares meanwhile.
+    is_same_loss = state.now - state.last_loss_at < state.spec.aggregation.wire.heartbeat_seconds
+    if not is_same_loss:
+        state.last_loss_at = state.now
     share = assignment.share
     if share is None:
         return assignment
     batch = _batch_that_needs(state, assignment)
-    if batch is None:
+    if batch is None or (is_same_loss and not has_raised):
         return None
-    reason = why.removeprefix(DISCONNECTED)
-    has_raised = why.startswith(DISCONNECTED) and is_exception_reason(reason)
     if share.is_one_mini_batch and (has_raised or state.tickets.is_last_try(share.ticket)):
         return on_failed(state, assignment)
     for ticket in share.tickets:

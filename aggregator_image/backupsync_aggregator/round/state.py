@@ -1,5 +1,6 @@
 """The mutable state that the round's handlers share."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
@@ -170,6 +171,8 @@ class State:
         self.unresponsive: set[MemberId] = set()
         """The live workers that count as missing, because they are silent."""
         self.program_limits = ProgramLimits()
+        self.last_loss_at = -math.inf
+        """When the loss of a worker was last counted against its mini-batches."""
 
         # Evaluation and early stopping
         self.evaluations = EvaluationState(spec.training.evaluation, origin.evaluations)

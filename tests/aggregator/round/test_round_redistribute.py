@@ -115,7 +115,7 @@ def fail(job, rank, error="ValueError: bad"):
 
 
 def crash(job, rank, why):
-    job.on(events.MemberLeft(member(rank), why))
+    job.after(1).on(events.MemberLeft(member(rank), why))
     job.enter(rank)
 
 
@@ -412,6 +412,16 @@ def test_a_faulty_example_in_a_divided_mini_batch_is_not_blamed_on_the_size(fail
     assert set(tickets(4, 6, 7, 8)) <= set(trained(job)[1]) - {70}
     assert not warnings(job)
     assert sizes(job) == {0: [8, 8], 1: [8, 8], 2: [8, 8]}
+
+
+@pytest.mark.parametrize(("seconds_apart", "left_out"), [(0.2, []), (1, [0])])
+def test_workers_that_die_together_count_as_one_loss_of_their_mini_batch(seconds_apart, left_out):
+    job = job_of(8, length=None).start()
+    push(job, 1, 2, 3)
+    for rank in range(4):
+        job.after(seconds_apart).leave(rank)
+    finish_iteration(job)
+    assert [line.ticket for line in job.emitted.lines(LeftOut)] == left_out
 
 
 def test_a_mini_batch_that_one_worker_cannot_read_goes_to_another():
