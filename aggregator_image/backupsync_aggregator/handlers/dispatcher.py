@@ -196,7 +196,7 @@ class Dispatcher:
         committed = events.Committed(peer.member, message, whole=whole, finite=finite and message.finite)
         if message.ready:
             # Fed together, so that the worker that completes an iteration gets its ticket with the others.
-            self._feed(committed, events.MemberReady(peer.member, message.iteration))
+            self._feed(committed, events.MemberReady(peer.member, message.iteration, is_implied=True))
         else:
             self._feed(committed)
         if problem is not None:

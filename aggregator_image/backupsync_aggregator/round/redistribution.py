@@ -8,10 +8,12 @@ is lost (`share_planning.py`). The iteration is complete when every example is i
 
 from typing import Final
 
+from msgspec import UnsetType
+
 from backupsync import reasons
 from backupsync.formatting import format_count
 from backupsync_aggregator.round import share_planning
-from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.events import MemberId, MemberReady
 from backupsync_aggregator.round.global_batch import Division, GlobalBatch
 from backupsync_aggregator.round.job_length import warn_once
 from backupsync_aggregator.round.shares import Share
@@ -38,7 +40,7 @@ def obstacle(state: State) -> tuple[str, str] | None:
         return None
     if not all(worker.takes_shares for worker in state.roster.live_workers()):
         return _OLDER_IMAGE
-    return _OWN_LOADER if state.position_checked and not state.dataset_reported else None
+    return _OWN_LOADER if state.has_own_loader and not state.dataset_reported else None
 
 
 def update_quorum(state: State) -> None:
@@ -56,6 +58,21 @@ def update_quorum(state: State) -> None:
         cause, remedy = problem
         fact = f"the job waits for its missing workers despite the policy Redistribute, because {cause}"
         warn_once(state, reasons.NOT_REDISTRIBUTED, fact, remedy)
+
+
+def on_ready(state: State, worker: WorkerState, event: MemberReady) -> None:
+    """Learn whether the job can choose the examples. A script may pass its dataset only in its first step."""
+    if event.is_implied:
+        return
+    length = event.dataset_length
+    if isinstance(length, UnsetType):
+        state.has_own_loader = state.has_own_loader or worker.commits > 0
+    elif state.dataset_reported and length != state.batching.length:
+        limits = state.program_limits
+        limits.division = min(limits.division, Division.WHOLE_MINI_BATCHES)  # ranges assume the first length
+    state.needs_check = state.needs_check or (
+        state.spec.aggregation.redistributes and not state.dataset_reported
+    )
 
 
 def describe(state: State) -> str:
@@ -118,8 +135,10 @@ def check(state: State) -> None:
 
 def _lacks_workers(state: State) -> bool:
     quorum = state.quorum
-    knows_data = state.position_checked
-    if not (state.begun and quorum.redistributes and knows_data) or state.roster.live < quorum.needed:
+    if (
+        not (state.begun and quorum.redistributes and state.dataset_reported)
+        or state.roster.live < quorum.needed
+    ):
         return False
     expected = state.reachable() + state.present() - state.roster.live
     if state.unresponsive:

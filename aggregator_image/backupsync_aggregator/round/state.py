@@ -115,6 +115,8 @@ class State:
         """The examples that were left of an epoch when the batch sizes changed."""
         self.dataset_reported = False
         """Whether `batching` has the length that a worker has reported to this aggregator."""
+        self.has_own_loader = False
+        """Whether a worker has computed a gradient, and still reports no dataset."""
         self.position_checked = False
         """Whether the checkpoint's tickets have been translated to `batching`."""
         self.data_seen = False

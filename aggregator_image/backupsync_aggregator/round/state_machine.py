@@ -255,7 +255,8 @@ class Round:
                 reasons.SHRUNK,
                 f"each update averages only {state.quorum.required} gradients until more workers are live",
             )
-        if state.quorum.redistributes and state.begun and 0 < live <= state.present() < state.quorum.full:
+        redistributes = state.quorum.redistributes and state.begun and state.dataset_reported
+        if redistributes and 0 < live <= state.present() < state.quorum.full:
             return reasons.REDISTRIBUTED, redistribution.describe(state)
         return reasons.NONE, ""
 
@@ -283,7 +284,7 @@ def _settle(state: State) -> None:
 def _on_ready(state: State, event: events.MemberReady) -> None:
     worker = state.roster.get(event.member)
     if worker is not None:
-        state.needs_check = state.needs_check or not state.position_checked
+        redistribution.on_ready(state, worker, event)
         resuming.on_ready(state, event)
         job_length.check_data_length(state, worker, event.batches_per_epoch)
         assignment.on_ready(state, worker, event.holds)

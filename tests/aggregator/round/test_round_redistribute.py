@@ -345,6 +345,25 @@ def test_a_job_that_cannot_redistribute_waits_and_says_why(length, is_older, cau
     assert cause in job.round.message
 
 
+def test_a_script_that_passes_its_dataset_in_its_first_step_can_start_with_fewer():
+    job = job_of(3, length=UNSET)
+    job.enter(0, 1)
+    assert job.tick(600).assigned == [member(0), member(1)]
+    job.commit(0)
+    job.on(events.MemberReady(member(0), 0, is_implied=True))
+    job.dataset_length = LENGTH
+    job.ready(0)
+    finish_iteration(job)
+    assert (trained(job), warnings(job)) == ([tickets(0, 1, 2)], {})
+
+
+def test_mini_batches_stay_whole_once_a_script_has_changed_its_dataset():
+    job = without(job_of(4), 3)
+    job.on(events.MemberReady(member(0), 1, dataset_length=LENGTH - 1))
+    finish_iteration(job)
+    assert sorted(sizes(job).values()) == [[12], [12], [12, 12]]
+
+
 def test_older_workers_that_take_the_place_of_all_others_finish_the_iteration():
     job = without(job_of(3), 2)
     for rank in range(3):
