@@ -92,7 +92,8 @@ def start(state: State) -> None:
     """Start the evaluation on the worker whose turn it is; if paused or overdue, on any waiting worker."""
     evaluations = state.evaluations
     urgent = state.conclusion is not None or evaluations.pausing or state.iteration > evaluations.requested_in
-    worker = evaluations.choose(state.roster.waiting.values(), state.roster.live_workers(), urgent=urgent)
+    waiting = (worker for worker in state.roster.waiting.values() if worker.member not in state.unresponsive)
+    worker = evaluations.choose(waiting, state.roster.live_workers(), urgent=urgent)
     if worker is None:
         return
     state.roster.waiting.pop(worker.member)

@@ -384,6 +384,13 @@ def test_a_job_without_a_spare_worker_pauses_for_its_evaluations():
     assert sizes(job) == {0: [9, 9], 1: [9, 9]}
 
 
+def test_a_silent_worker_is_not_asked_to_evaluate():
+    job = job_of(3, evaluation={"everyIterations": 1}).start()
+    push(job, 0)
+    job.tick(2, silent=[0])
+    assert push(job, 1, 2).evaluating == [1]
+
+
 # Faults of the data and of the program
 
 
