@@ -5,7 +5,7 @@ full mini-batch in which it starts, and its offset and size in the higher bits. 
 its examples, wherever it is sent or stored.
 """
 
-from typing import Final, NamedTuple, Self
+from typing import Final, Literal, NamedTuple, Self
 
 INDICES: Final = 2**32
 MAX_BATCH_SIZE: Final = 2**15
@@ -13,6 +13,8 @@ MAX_BATCH_SIZE: Final = 2**15
 
 ExampleRanges = tuple[tuple[int, int], ...]
 """The start and stop of each range, in examples since the start of the first shuffled epoch."""
+OrderKind = Literal["list", "keyed", "by-size"]
+"""How epochs are shuffled: with a list, with a keyed permutation, or with that only for a large dataset."""
 
 
 def batch_index(ticket: int) -> int:

@@ -21,6 +21,7 @@ from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.chief import ChiefHandler
 from backupsync_aggregator.handlers.dispatcher import Dispatcher
 from backupsync_aggregator.handlers.handshake import Handshake
+from backupsync_aggregator.handlers.job_order import JobOrder
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.network.admission import RefusalHandler
@@ -74,6 +75,7 @@ class Components:
     chosen: Callable[[], Iterable[Event]]
     """Returns the backup advisor's pending events."""
     scripts: ScriptReports
+    order: JobOrder
     apply_settings: Callable[[LiveSettings], None]
     shards: ShardSupervisor | None = None
     chief: ChiefHandler | None = None
@@ -96,7 +98,7 @@ class EventLoop:
         self._empty_at = parts.clock.now()
         """When the socket was last seen empty."""
         self._dispatcher = Dispatcher(
-            parts.handshake, parts.peers, parts.executor, parts.sender, self.feed, parts.scripts
+            parts.handshake, parts.peers, parts.executor, parts.sender, self.feed, parts.scripts, parts.order
         )
         self._set_desired(desired)
 

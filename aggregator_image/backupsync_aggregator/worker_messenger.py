@@ -1,9 +1,11 @@
 """Builds the messages to workers: tickets, parameters, outcomes, evaluation requests and dismissals."""
 
+from collections.abc import Callable
 from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
+from backupsync.batch_ranges import OrderKind
 from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import ITEM_BYTES, Schema, shared_buffers
@@ -20,7 +22,15 @@ LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "
 class Messenger:
     """Sends each worker what it needs, given the layout and the parameters that it already has."""
 
-    def __init__(self, peers: Peers, sender: Sender, spec: WireSpec, epoch: int) -> None:
+    def __init__(
+        self,
+        peers: Peers,
+        sender: Sender,
+        spec: WireSpec,
+        epoch: int,
+        order: Callable[[], OrderKind | UnsetType],
+    ) -> None:
+        self._order = order
         self._peers = peers
         self._sender = sender
         self._spec = spec
@@ -82,6 +92,7 @@ class Messenger:
             state=self._state if reads_state else UNSET,
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
+            order=self._order(),
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive

@@ -24,6 +24,8 @@ FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpo
 """Matches the files of a checkpoint in any format."""
 PROGRESS: Final = "backupsync-progress.json"
 """In a job with a chief: the counters that the next aggregator continues."""
+ORDER: Final = "order"
+"""The key of the `OrderKind` in a job's progress, which lacks it if that is the list."""
 CLAIMS: Final = "claims"
 SCRATCH: Final = ".writing-"
 """Prefix of files and directories that are still being written."""

@@ -16,6 +16,8 @@ from msgspec import Struct
 from backupsync.checkpoints.layout import is_checkpoint_file
 
 SHARDED_FORMAT: Final = 2
+KEYED_FORMAT: Final = 3
+"""Format 1 or 2 of a job with a keyed order, which a reader of only those would continue in another order."""
 _COPY_BYTES: Final = 16 * 1024 * 1024
 
 
@@ -36,6 +38,13 @@ class StoredTensor(Struct, frozen=True):
     """As safetensors names it."""
     shape: tuple[int, ...]
     pieces: tuple[StoredPiece, ...]
+
+
+def is_sharded(document: Mapping[str, Any]) -> bool:
+    """Whether shards have written the checkpoint of this document."""
+    if document.get("format") == KEYED_FORMAT:
+        return "tensors" in document
+    return document.get("format") == SHARDED_FORMAT
 
 
 def safetensors_header(

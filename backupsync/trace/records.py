@@ -100,6 +100,8 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     ranges: tuple[tuple[int, int], ...] | UnsetType = UNSET
     """After a line `regrouped`, the examples that it read in place of those of its ticket. Each range is a
     start and a stop, in examples since the start of the first shuffled epoch."""
+    keyed: bool | UnsetType = UNSET
+    """True if its examples were chosen by the keyed permutation of a large dataset; omitted otherwise."""
     batches: tuple[tuple[int, tuple[tuple[int, int], ...]], ...] | UnsetType = UNSET
     """While workers are missing, the batches that it accumulated, unless that was one whole mini-batch. Each
     has its ticket, of which `ticket` is the first, and its `ranges`, or none for its usual examples."""

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from backupsync.batch_ranges import OrderKind
 from backupsync.busy_threads import ThreadLoad
 
 PROTOCOL: Final = 14
@@ -64,6 +65,8 @@ THREADS: Final = 13
 """First version in which a worker reports how busy its program's other threads are."""
 SHARES: Final = 14
 """First version in which a worker can accumulate several batches into one gradient."""
+KEYED_ORDER: Final = 14
+"""First version in which a worker can shuffle with a keyed permutation."""
 
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
@@ -338,6 +341,8 @@ class Commit(Message, tag="commit", frozen=True):
     """With a chief, why the script skipped the mini-batch. There is no gradient. Since version 8."""
     threads: ThreadLoads | UnsetType = UNSET
     """The program's other threads that are not idle, the busiest first. Since version 13."""
+    keyed: bool | UnsetType = UNSET
+    """Its examples were chosen by the keyed permutation. Since version 14."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):
@@ -586,6 +591,8 @@ class Assign(Message, tag="assign", frozen=True):
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
     """While workers are missing, the tickets to accumulate into one gradient, of which `ticket` is the first.
     Since version 14."""
+    order: OrderKind | UnsetType = UNSET
+    """How to shuffle a map-style dataset; omitted for `list`. Since version 14."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):

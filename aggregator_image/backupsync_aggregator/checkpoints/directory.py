@@ -28,6 +28,7 @@ from backupsync.checkpoints.layout import (
     AGGREGATOR_STATE,
     CLAIMS,
     DOCUMENT,
+    ORDER,
     SCRATCH,
     STATE,
     SUMS,
@@ -37,7 +38,7 @@ from backupsync.checkpoints.layout import (
     highest_claim,
     is_checkpoint_file,
 )
-from backupsync.checkpoints.shard_files import SHARDED_FORMAT, merge_shard_files
+from backupsync.checkpoints.shard_files import KEYED_FORMAT, is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
 from backupsync.wire.schema import Schema
@@ -341,14 +342,19 @@ def write_checkpoint(
         if leftover.name not in contents.written:
             leftover.unlink()
     metadata = contents.document | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
+    files = {contents.file: contents.tensors}
+    if progress.get(ORDER) == "keyed":
+        metadata["format"] = KEYED_FORMAT
+        # Without this file, an older version would call the checkpoint damaged, and load an earlier one.
+        files.setdefault(STATE, {})
     text = json.dumps(metadata, indent=None if contents.written else 1)
     sums = {
         **contents.written,
-        contents.file: write_tensors(folder / contents.file, contents.tensors, {"format": "pt"}),
+        **{name: write_tensors(folder / name, tensors, {"format": "pt"}) for name, tensors in files.items()},
         DOCUMENT: write_pieces(folder / DOCUMENT, [text.encode()], {}),
     }
     write_pieces(folder / SUMS, [f"{digest}  {name}\n".encode() for name, digest in sums.items()], {})
-    return [contents.file, DOCUMENT, SUMS]
+    return [*files, DOCUMENT, SUMS]
 
 
 def load_first_intact(
@@ -384,9 +390,9 @@ def load_first_intact(
 
 
 def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return a checkpoint's document and its mapped tensors, in format 1. Raises like `verify_checkpoint`."""
+    """Return a checkpoint's document and its mapped tensors, all merged. Raises like `verify_checkpoint`."""
     document = verify_checkpoint(folder)
-    if document.get("format") != SHARDED_FORMAT:
+    if not is_sharded(document):
         return document, load_file(folder / STATE)
     try:
         with tempfile.TemporaryDirectory(prefix="backupsync-") as scratch:

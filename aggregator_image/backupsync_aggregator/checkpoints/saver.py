@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN, PROGRESS
+from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN, ORDER, PROGRESS
 from backupsync.errors import CheckpointError
 from backupsync.spec.storage import BestSpec
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
@@ -35,6 +35,9 @@ _SLOW_SHARE: Final = 0.25
 """The job warns once checkpoints have taken both this many seconds in total and this share of its time."""
 _FINAL_RETRY_SECONDS: Final = 300.0
 _PROGRESS_BYTES: Final = 1 << 24
+_KEYED_PROGRESS: Final = {"format": 2, "batching": "keyed"}
+"""Marks the progress file of a job with a keyed order. Older versions read no `format`, but they fail on this
+`batching`, and so cannot continue in another order."""
 
 _log = logging.getLogger(__name__)
 
@@ -85,7 +88,7 @@ def read_progress(directory: Checkpoints | None) -> Progress:
         progress: Progress = json.loads(directory.head(PROGRESS, _PROGRESS_BYTES)) if directory else {}
     except ValueError:
         return {}
-    return progress
+    return {key: value for key, value in progress.items() if key not in _KEYED_PROGRESS}
 
 
 class Saver:
@@ -163,7 +166,10 @@ class Saver:
         """Write what a job with a chief keeps besides the script's checkpoints. A failure is only logged."""
 
         def write(folder: Path) -> list[str]:
-            (folder / PROGRESS).write_text(json.dumps(self._hooks.progress()), encoding="utf-8")
+            progress = self._hooks.progress()
+            if progress.get(ORDER) == "keyed":
+                progress |= _KEYED_PROGRESS
+            (folder / PROGRESS).write_text(json.dumps(progress), encoding="utf-8")
             return [PROGRESS]
 
         self.interval.restart(iteration)

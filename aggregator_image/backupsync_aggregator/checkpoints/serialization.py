@@ -8,7 +8,7 @@ import torch
 
 from backupsync import __version__
 from backupsync.checkpoints.layout import STATE, state_key_prefix
-from backupsync.checkpoints.shard_files import SHARDED_FORMAT
+from backupsync.checkpoints.shard_files import KEYED_FORMAT, SHARDED_FORMAT
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
@@ -161,10 +161,10 @@ def _with_reference(spec: JobSpec, workers: int | None) -> JobSpec:
 
 
 def _schema_of(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
-    if document.get("format") != FORMAT:
+    if document.get("format") not in (FORMAT, KEYED_FORMAT):
         raise CheckpointError(
-            f"checkpoint: has format {document.get('format')}, but this version reads formats {FORMAT} and "
-            f"{SHARDED_FORMAT}"
+            f"checkpoint: has format {document.get('format')}, but this version reads formats {FORMAT}, "
+            f"{SHARDED_FORMAT} and {KEYED_FORMAT}"
         )
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
     wanted = optimizer_of(spec)

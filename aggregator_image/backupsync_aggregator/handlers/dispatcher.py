@@ -12,6 +12,7 @@ from backupsync.wire import messages as wire
 from backupsync.wire.frames import Buffer, FrameError, Rejected, decode_from_worker
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.handshake import Handshake
+from backupsync_aggregator.handlers.job_order import JobOrder
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.transport import Sender
@@ -42,6 +43,7 @@ class Dispatcher:
         sender: Sender,
         feed: EventSink,
         scripts: ScriptReports,
+        order: JobOrder,
     ) -> None:
         self._handshake = handshake
         self._peers = peers
@@ -49,6 +51,7 @@ class Dispatcher:
         self._sender = sender
         self._feed = feed
         self._scripts = scripts
+        self._job_order = order
         self._span = (0.0, 0.0)
         """The time span in which the current message arrived."""
         self._from_member: dict[type, Callable[[Peer, Any, Buffer | None], None]] = {
@@ -191,6 +194,8 @@ class Dispatcher:
             whole = False
             finite = True
             problem = rejected
+        if not self._job_order.take(message):
+            whole = False  # so the round refuses it, and takes its ticket back
         self._answered(peer, message)
         self._scripts.committed(peer.hello.rank, message)
         committed = events.Committed(peer.member, message, whole=whole, finite=finite and message.finite)

@@ -64,6 +64,8 @@ class HandshakeCallbacks(NamedTuple):
     """Called with a worker's name and the digests of its program's files."""
     on_schema: Callable[[Schema], None]
     """Called before the initial state is requested."""
+    on_admit: Callable[[wire.Hello], None]
+    """Called for a worker that has passed all other checks. Raises Rejected to refuse it."""
 
 
 class Handshake:
@@ -206,6 +208,7 @@ class Handshake:
         )
         schema = admission.check_model(hello, proof, identity.wire)
         self._check_same(schema, hello.rank)
+        self._callbacks.on_admit(hello)
         if current is not None:
             self._supersede(current, peer)
         peer.schema = schema

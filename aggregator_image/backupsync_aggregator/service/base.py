@@ -44,6 +44,7 @@ from backupsync_aggregator.handlers.handshake import (
     HandshakeConfig,
     ReceivedState,
 )
+from backupsync_aggregator.handlers.job_order import JobOrder
 from backupsync_aggregator.handlers.program_warnings import ProgramVersions, ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.launch_settings import desired_of, header_of, trace_of, windows_of
@@ -115,6 +116,7 @@ class Service(ABC):
         self._weights = StartingWeights(spec, directory, source)
         self._program = ProgramVersions(progress.get("program", {}), resumed_at=progress.get("iteration", 0))
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
+        self._order = JobOrder(progress)
         round_ = self._create_round(progress)
         self._round = round_
         self._clock = (
@@ -223,7 +225,7 @@ class Service(ABC):
         sender = Sender(link, launch.epoch, wire.chunk_bytes)
         refusals = RefusalLog()
         refuser = RefusalHandler(sender, self._metrics, refusals)
-        self._messenger = Messenger(peers, sender, wire, launch.epoch)
+        self._messenger = Messenger(peers, sender, wire, launch.epoch, self._order.for_ticket)
         self._executor = Executor(peers, self._messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
@@ -235,6 +237,7 @@ class Service(ABC):
             self._weights.message,
             self._compare_program,
             self._memory.on_schema,
+            self._order.admit,
         )
         self._handshake = Handshake(identity, peers, sender, self._executor, refuser, callbacks)
         script = self._spec.program.target is not None
@@ -281,6 +284,7 @@ class Service(ABC):
             chosen=self._advisor.due,
             apply_settings=self._apply_settings,
             scripts=scripts,
+            order=self._order,
             shards=self._shards,
             chief=chief,
         )
@@ -370,6 +374,7 @@ class Service(ABC):
             "at": self._clock.now(),
             "membership": sorted(list(member) for member in self._handshake.desired),
             "batches_per_epoch": self._current_batches(),
+            **self._order.saved(),
             **self._saved_batching(),
             **self._saved_evaluations(),
             "initial_digest": self._initial_digest,

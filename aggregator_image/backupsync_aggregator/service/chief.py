@@ -28,6 +28,9 @@ class ChiefService(Service):
 
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter) -> None:
         super().__init__(launch, spec, claim.directory, read_progress(claim.directory), memory)
+        self._follows_aggregator = claim.followed
+        # The script may write a checkpoint at any step, so the order cannot wait for the next interval.
+        self._order.on_keyed = lambda: self._saver.save_progress(self._round.iteration)
 
     def _create_round(self, progress: dict[str, Any]) -> Round:
         origin = origin_from_progress(progress, self._launch.epoch)
@@ -64,6 +67,8 @@ class ChiefService(Service):
 
     def _follow_chief(self, iteration: int, position: DataPosition) -> None:
         """Continue at the chief's step. After a suspension, the stored position is better than its guess."""
+        if iteration and self._follows_aggregator:  # that one would have stored a keyed order
+            self._order.use_list_unless_fixed()
         if position.estimated and iteration == self._round.iteration:
             position = self._position()
         self._feed(ChiefJoined(iteration, position.examples, position.next_ticket, position.returned))

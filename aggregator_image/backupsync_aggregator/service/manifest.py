@@ -85,6 +85,7 @@ class ManifestService(Service):
         now = self._real_clock.now()
         if self._launch.replay_file is not None:
             traced = History.read(read_trace(Path(self._launch.replay_file)))
+            self._order.follow_trace(traced.gradients)
             done = progress.get("iteration", 0)
             examples = progress.get("examples", 0)
             return ReplayRound(traced.gradients, traced.iterations, now, iteration=done, examples=examples)

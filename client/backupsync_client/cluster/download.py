@@ -22,7 +22,7 @@ from backupsync.checkpoints.layout import (
     newest_checkpoint_files,
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
-from backupsync.checkpoints.shard_files import SHARDED_FORMAT, merge_shard_files
+from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
 from backupsync.errors import CheckpointError
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
@@ -161,7 +161,7 @@ def _whole_checkpoint(folder: Path) -> dict[str, Any]:
     """Verify a checkpoint, merge the files of its shards into `STATE`, and return its document."""
     _verify(folder)
     document: dict[str, Any] = json.loads((folder / DOCUMENT).read_bytes())
-    if document.get("format") != SHARDED_FORMAT:
+    if not is_sharded(document):
         return document
     (folder / STATE).unlink(missing_ok=True)  # left in a store by an attempt that failed
     try:

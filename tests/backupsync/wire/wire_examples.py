@@ -111,6 +111,10 @@ FROM_WORKER: dict[str, FromWorker] = {
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
         outputs=((b"\x01", 32.0),),
     ),
+    "commit/keyed": Commit(
+        epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.5, loss=2.25,
+        keyed=True,
+    ),
     "commit/skipped": Commit(
         epoch=2, attempt=1, iteration=7, ticket=42, scale=1.0, examples=32, finite=True, norm=0.0, loss=0.0,
         skipped="out of memory",
@@ -167,6 +171,7 @@ FROM_AGGREGATOR: dict[str, FromAggregator] = {
     "verdict/accepted": Verdict(iteration=7, ticket=42, outcome=Outcome.ACCEPTED, place=2),
     "verdict/dropped": Verdict(iteration=7, ticket=42, outcome=Outcome.DROPPED, reason=Reason.LATE),
     "assign/ranges": Assign(2, 7, 42, 43, False, ranges={42: ((8, 16), (40, 64)), 43: ((64, 96),)}),
+    "assign/order": Assign(2, 7, 42, None, False, order="keyed"),
     "assign/batches": Assign(2, 7, 42, None, False, ranges={43: ((64, 90),)}, batches=(42, 43)),
     "stale": Stale(iteration=7),
     "evaluate": Evaluate(iteration=50, averaged=True),

@@ -20,11 +20,12 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
-from backupsync.batch_ranges import BatchRange, ExampleRanges, batch_index
+from backupsync.batch_ranges import BatchRange, ExampleRanges, OrderKind, batch_index
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, Sizes
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
+from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
@@ -40,7 +41,7 @@ from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.seeding import fork_rng, stream_seed
+from backupsync_worker.tensors.seeding import fork_rng
 
 _FATAL: Final = (ProgramError, MemoryError, torch.OutOfMemoryError, LoaderDied)
 """Errors that any other mini-batch would raise too."""
@@ -114,12 +115,10 @@ class Batches:
         self._step_size = batch_size
         self._batch_size = batch_size * steps
         """The examples of a ticket, over all its local steps."""
-        self._seed = seed
         self._progress = progress
         self._notice = notice
         self._warned: set[str] = set()
         self._dataset = dataset
-        self._shuffle = shuffle
         self._create_pool = create_pool
         self._loader = loader or LoaderSpec()
         self._device = device or torch.device("cpu")
@@ -167,7 +166,7 @@ class Batches:
         self._has_read = False
         self._unreadable: set[int] = set()
         """Tickets that failed since the last successful read."""
-        self._order = functools.lru_cache(maxsize=2)(self._permutation)
+        self._order = EpochOrder(self._length or 0, seed, shuffle=shuffle and self._length is not None)
 
     @property
     def batches_per_epoch(self) -> int | None:
@@ -181,6 +180,18 @@ class Batches:
         """The examples in the dataset; None for a stream."""
         return self._length
 
+    @property
+    def is_keyed(self) -> bool:
+        """Whether the keyed permutation chooses the examples."""
+        return self._order.is_keyed
+
+    def set_order(self, kind: OrderKind) -> None:
+        """Shuffle with the job's kind of order from now on."""
+        was_keyed = self.is_keyed
+        self._order.kind = kind
+        if self.is_keyed != was_keyed:
+            self._drop(list(self._pending))
+
     def set_ranges(self, ranges: Mapping[int, ExampleRanges]) -> None:
         """Make these tickets read these examples, and all others their usual ones."""
         self._drop([ticket for ticket in self._pending if ranges.get(ticket) != self._ranges.get(ticket)])
@@ -193,14 +204,9 @@ class Batches:
         """Return the example indices of `ticket`, in order (map-style datasets only)."""
         assert self._length is not None
         if ticket in self._ranges:
-            indices = []
-            for start, stop in self._ranges[ticket]:
-                for position in range(start, stop):
-                    epoch, place = divmod(position, self._length)
-                    indices.append(int(self._order(epoch)[place]))
-            return indices
+            return self._order.indices_in(self._ranges[ticket])
         epoch, places = self._locate(ticket)
-        return self._order(epoch)[places].tolist()
+        return self._order.indices(epoch, places.start, places.stop)
 
     def _epoch_of(self, ticket: int) -> int:
         """Return the epoch of a ticket's first example."""
@@ -465,10 +471,3 @@ class Batches:
         )
         self._loaders_collate = False
         self._pending = {}
-
-    def _permutation(self, epoch: int) -> torch.Tensor:
-        generator = torch.Generator().manual_seed(stream_seed(self._seed, "permutation", epoch))
-        assert self._length is not None
-        if not self._shuffle:
-            return torch.arange(self._length)
-        return torch.randperm(self._length, generator=generator)

@@ -547,6 +547,7 @@ class GradientTask:
             outputs=tuple(output for log in logs for output in log.outputs) or UNSET,
             skipped=computed.skipped or UNSET,
             threads=threads or UNSET,
+            keyed=(self.source is not None and self.source.is_keyed) or UNSET,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)

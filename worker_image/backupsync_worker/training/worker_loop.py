@@ -232,6 +232,7 @@ class WorkerLoop:
         self._member.enter("data")
         if task.is_first_batch:
             self._note_unapplied(self._batches)
+        self._batches.set_order(task.assign.order or "list")
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket
         with task.watch.measure("data"), shared_loader_seed():

@@ -1,0 +1,70 @@
+"""A dataset of any length that takes no memory, as a program and in two kinds of script."""
+
+import sys
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch.utils.data import DataLoader, Dataset
+
+import backupsync
+from backupsync.wire.messages import KEYED_ORDER
+from backupsync_worker.connection import join
+
+
+class Indices(Dataset):
+    def __init__(self, length):
+        self.length = length
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        return index
+
+
+class Marks(backupsync.Program):
+    """With SGD, each example adds the same exact amount to the weight at its index modulo 251."""
+
+    def __init__(self, length):
+        self.length = length
+        if Path(__file__).with_name("older").exists():  # the worker joins as one of an older version
+            join.SUPPORTED_PROTOCOLS = (KEYED_ORDER - 1,)
+
+    def model(self):
+        return torch.nn.ParameterDict({"marks": torch.nn.Parameter(torch.zeros(251))})
+
+    def dataset(self):
+        return Indices(self.length)
+
+    def loss(self, model, batch):
+        return -model["marks"][batch % 251].mean()
+
+
+def pass_the_dataset_late(length):
+    program = Marks(length)
+    model = program.model()
+    dataset = program.dataset()
+    with backupsync.join() as session:
+        session.attach(model)
+        for _ in session:
+            session.push(program.loss(model, session.batch(dataset)))
+
+
+def train_with_a_chief(length, first_step):
+    """Train for four steps, and save what they have added to the weights."""
+    torch.manual_seed(0)
+    program = Marks(length)
+    model, loader = backupsync.prepare(program.model(), DataLoader(program.dataset(), 8, shuffle=True))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    for step, batch in zip(range(first_step, first_step + 4), loader, strict=False):
+        optimizer.zero_grad()
+        backupsync.backward(lambda batch=batch: program.loss(model, batch), step=step)
+        optimizer.step()
+    save_file(model.state_dict(), Path(__file__).with_name("model.safetensors"))
+
+
+if __name__ == "__main__":
+    numbers = [int(argument) for argument in sys.argv[1:]]
+    train = train_with_a_chief if len(numbers) == 2 else pass_the_dataset_late
+    train(*numbers)

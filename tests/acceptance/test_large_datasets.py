@@ -1,0 +1,171 @@
+"""Jobs on more than ten million examples: new ones are keyed, and stored ones keep their list."""
+
+import json
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+import torch
+from message_facts import mentions
+from safetensors.torch import load_file
+from threaded_job import failed_with
+
+from backupsync.checkpoints.layout import DOCUMENT, MODEL, PROGRESS, STATE
+from backupsync.spec import load_manifest
+from backupsync.trace import Gradient
+from backupsync_aggregator.service.base import origin_from_progress
+from backupsync_client.local.replay import replay
+from backupsync_worker.chief.worker_training import script_seed
+from backupsync_worker.data.order import EpochOrder
+
+BILLION = 10**9
+ABOVE_LIMIT = 10_000_001
+BATCH = 8
+STORED = Path(__file__).parents[1] / "versions" / "data" / "twenty-million"
+"""Commit e0e37409 wrote this checkpoint after four iterations, and the model after eight."""
+
+
+def write(job, length=BILLION, iterations=4, **sections):
+    defaults = {
+        "program": {"entrypoint": "large_dataset:Marks", "args": {"length": length}},
+        "aggregation": {"workers": 1},
+        "training": {"iterations": iterations, "batchSize": BATCH, "optimizer": {"name": "SGD", "lr": 1.0}},
+    }
+    return job.write(
+        **{name: defaults.get(name, {}) | sections.get(name, {}) for name in defaults | sections}
+    )
+
+
+def marks_of(kind, length, tickets, seed=0):
+    """What these tickets add to the weights, with one of them in each update."""
+    indices = EpochOrder(length, seed, kind=kind).indices(0, tickets.start * BATCH, tickets.stop * BATCH)
+    return torch.bincount(torch.tensor(indices) % 251, minlength=251) / BATCH
+
+
+def weights(folder):
+    return load_file(folder / MODEL)["marks"]
+
+
+def newest_checkpoint(job):
+    return max(job.home.checkpoints.glob("checkpoint-*"))
+
+
+def format_of(checkpoint):
+    return json.loads((checkpoint / DOCUMENT).read_text())["format"]
+
+
+def replays(job):
+    return replay(load_manifest(job.manifest), job.manifest, job.home.trace_file, job.home.checkpoints) == 0
+
+
+def test_a_billion_examples_train_resume_and_replay_in_the_keyed_order(jobs):
+    job = write(jobs("billion"))
+    assert job.run() == 0, job.explain()
+    assert format_of(newest_checkpoint(job)) == 3
+    assert write(job, iterations=8).run(resume=True) == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(8)))
+    assert all(line.keyed for line in job.lines(Gradient))
+    assert replays(job)
+
+
+def test_shards_write_a_checkpoint_that_an_older_version_refuses_and_this_one_resumes(jobs):
+    job = write(jobs("sharded"), aggregation={"shards": 2})
+    assert job.run() == 0, job.explain()
+    assert format_of(newest_checkpoint(job)) == 3
+    assert load_file(newest_checkpoint(job) / STATE) == {}, "it reads this file before it checks the format"
+    assert write(job, iterations=8).run(resume=True) == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(8)))
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"worker": {"processes": 2}},
+        {"training": {"loader": {"workers": 1}}},
+        {"program": {"entrypoint": None, "args": {}, "script": "large_dataset.py", "argv": [str(BILLION)]}},
+    ],
+    ids=["processes", "loader", "script"],
+)
+def test_every_way_to_read_a_dataset_has_the_same_order(jobs, sections):
+    job = write(jobs("ways"), **sections)
+    assert job.run() == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(4)))
+    assert format_of(newest_checkpoint(job)) == 3
+
+
+def test_virtual_time_has_the_same_order(jobs):
+    job = write(jobs("virtual"))
+    profile = job.directory / "profile.yaml"
+    profile.write_text("stepSeconds: 0.1\n")
+    assert job.run(profile, virtual=True) == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), marks_of("keyed", BILLION, range(4)))
+    assert format_of(newest_checkpoint(job)) == 3
+
+
+def run_with_chief(job, length, first_step):
+    job.write_with_chief("large_dataset.py", str(length), str(first_step), aggregation={"workers": 1})
+    assert job.run(resume=first_step > 0) == 0, job.explain()
+
+
+def test_a_job_with_a_chief_stores_its_keyed_order_so_that_an_older_version_fails_on_it(jobs):
+    job = jobs("chief")
+    for first_step in (0, 4):
+        run_with_chief(job, BILLION, first_step)
+        expected = marks_of("keyed", BILLION, range(first_step, first_step + 4), script_seed(0, 0))
+        assert torch.equal(weights(job.directory), expected)
+    progress = json.loads((job.home.checkpoints / PROGRESS).read_text())
+    assert (progress["format"], progress["order"]) == (2, "keyed")
+    with pytest.raises(msgspec.ValidationError):  # older versions pass it the file as it is
+        origin_from_progress(progress, epoch=3)
+
+
+def test_a_job_with_a_chief_that_has_stored_no_progress_keeps_the_list(jobs):
+    job = jobs("chief")
+    run_with_chief(job, 1000, first_step=0)
+    (job.home.checkpoints / PROGRESS).unlink()
+    run_with_chief(job, ABOVE_LIMIT, first_step=4)
+    assert not any(line.keyed for line in job.lines(Gradient))
+
+
+def test_a_job_that_starts_with_an_older_worker_uses_the_list(jobs):
+    job = write(jobs("mixed"), ABOVE_LIMIT)
+    (job.directory / "older").touch()
+    assert job.run() == 0, job.explain()
+    (job.directory / "older").unlink()
+    assert write(job, ABOVE_LIMIT, iterations=8).run(resume=True) == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), marks_of("list", ABOVE_LIMIT, range(8)))
+    assert replays(job)
+
+
+def test_a_keyed_job_does_not_train_with_an_older_worker(jobs):
+    job = write(jobs("downgraded"))
+    assert job.run() == 0, job.explain()
+    (job.directory / "older").touch()
+    assert write(job, iterations=8).run(resume=True) == 1
+    _, message = failed_with(job)
+    assert mentions(message, "keyed permutation", "upgrade")
+    assert job.traced_iterations() == 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "after", "version"), [("list", 1000, ABOVE_LIMIT, 1), ("keyed", ABOVE_LIMIT, 1000, 3)]
+)
+def test_a_job_keeps_its_kind_of_order_when_its_dataset_crosses_the_limit(jobs, kind, before, after, version):
+    job = write(jobs("resized"), before)
+    assert job.run() == 0, job.explain()
+    assert write(job, after, iterations=8).run(resume=True) == 0, job.explain()
+    expected = marks_of(kind, before, range(4)) + marks_of(kind, after, range(4, 8))
+    assert torch.equal(weights(job.home.checkpoints), expected)
+    assert format_of(newest_checkpoint(job)) == version
+
+
+def test_an_older_checkpoint_with_twenty_million_examples_continues_to_the_same_weights(jobs):
+    job = write(jobs("older"), length=1000, iterations=1)
+    assert job.run() == 0, job.explain()  # only to have a job that can be resumed
+    (checkpoint,) = STORED.glob("checkpoint-*")
+    shutil.copytree(checkpoint, job.home.checkpoints / checkpoint.name)
+    assert write(job, length=20_000_000, iterations=8).run(resume=True) == 0, job.explain()
+    assert torch.equal(weights(job.home.checkpoints), weights(STORED))
+    assert format_of(newest_checkpoint(job)) == 1
+    assert not any(line.keyed for line in job.lines(Gradient))

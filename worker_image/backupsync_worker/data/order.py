@@ -1,0 +1,108 @@
+"""The order of a map-style dataset's examples in each epoch, as a pure function of the seed.
+
+A shuffled order is either a list from `torch.randperm`, whose time and memory grow with the dataset, or a
+keyed permutation, which computes only the indices that are asked for. Checkpoints and traces depend on both,
+so neither may ever change.
+"""
+
+import functools
+import math
+from typing import Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from backupsync.batch_ranges import ExampleRanges, OrderKind
+from backupsync_worker.tensors.seeding import stream_seed
+
+MAX_LISTED_EXAMPLES: Final = 10_000_000
+"""Up to here, a list takes at most 80 MB and a few seconds per epoch, and older workers can still join."""
+_ROUNDS: Final = 8
+"""With up to three rounds of a Feistel network, neighbouring places have related indices. The others are a
+margin for short datasets."""
+
+Numbers = NDArray[np.uint64]
+
+
+class EpochOrder:
+    """Says which examples are at given places of an epoch."""
+
+    def __init__(self, length: int, seed: int, *, shuffle: bool = True, kind: OrderKind = "by-size") -> None:
+        self._length = length
+        self._seed = seed
+        self._shuffle = shuffle
+        self.kind = kind
+        # A ticket and the one that is prefetched may belong to two epochs.
+        self._list = functools.lru_cache(maxsize=2)(self._build_list)
+        self._permutation = functools.lru_cache(maxsize=2)(functools.partial(KeyedPermutation, length, seed))
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether the indices come from the keyed permutation."""
+        if self.kind == "by-size":
+            return self._shuffle and self._length > MAX_LISTED_EXAMPLES
+        return self._shuffle and self.kind == "keyed"
+
+    def indices(self, epoch: int, start: int, stop: int) -> list[int]:
+        """Return the indices at the places from `start` to before `stop`."""
+        if not self._shuffle:
+            return list(range(start, stop))
+        if self.is_keyed:
+            return self._permutation(epoch).indices(start, stop)
+        return self._list(epoch)[start:stop].tolist()
+
+    def indices_in(self, ranges: ExampleRanges) -> list[int]:
+        """Return the indices of ranges that count from the start of the first epoch, and may span several."""
+        indices = []
+        for start, stop in ranges:
+            position = start
+            while position < stop:
+                epoch, place = divmod(position, self._length)
+                count = min(stop - position, self._length - place)
+                indices += self.indices(epoch, place, place + count)
+                position += count
+        return indices
+
+    def _build_list(self, epoch: int) -> torch.Tensor:
+        generator = torch.Generator().manual_seed(stream_seed(self._seed, "permutation", epoch))
+        return torch.randperm(self._length, generator=generator)
+
+
+class KeyedPermutation:
+    """A pseudorandom permutation of `range(length)`, which needs no memory for it.
+
+    A Feistel network permutes the cells of the smallest square that holds `length`. A result beyond `length`
+    is permuted again until it is within, which keeps the mapping one-to-one (cycle walking).
+    """
+
+    def __init__(self, length: int, seed: int, epoch: int) -> None:
+        self._length = np.uint64(length)
+        self._side = np.uint64(math.isqrt(length - 1) + 1)
+        self._keys = [
+            np.uint64(stream_seed(seed, "keyed-permutation", epoch, number)) for number in range(_ROUNDS)
+        ]
+
+    def indices(self, start: int, stop: int) -> list[int]:
+        """Return the indices at the places from `start` to before `stop`, which is at most the length."""
+        numbers = self._permute_square(np.arange(start, stop, dtype=np.uint64))
+        while (beyond := numbers >= self._length).any():
+            numbers[beyond] = self._permute_square(numbers[beyond])
+        indices: list[int] = numbers.tolist()
+        return indices
+
+    def _permute_square(self, numbers: Numbers) -> Numbers:
+        rows, columns = np.divmod(numbers, self._side)
+        for key in self._keys:
+            shifted = (rows + _hash(columns + key) % self._side) % self._side
+            rows = columns
+            columns = shifted
+        permuted: Numbers = rows * self._side + columns
+        return permuted
+
+
+def _hash(numbers: Numbers) -> Numbers:
+    """Apply the output function of SplitMix64, which is the same in every version of NumPy."""
+    numbers = (numbers ^ (numbers >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    numbers = (numbers ^ (numbers >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return numbers ^ (numbers >> np.uint64(31))
