@@ -267,7 +267,7 @@ def _set_ready_to_train(
         if not any(c.type == "Ready" and c.reason == agg.reason for c in draft.status.conditions):
             message = f"{agg.message}; training continues"
             draft.emit_event("Warning", reasons.CHECKPOINT_FAILED, message)
-    usual = reasons.REDISTRIBUTED if draft.is_redistributing else phase
+    usual = reasons.REDISTRIBUTED if draft.is_redistributing and agg.phase == "Training" else phase
     reason = agg.reason if agg.reason in _PERSISTENT_REASONS else usual
     was_reported = any(c.type == "Ready" and c.reason == reason for c in draft.status.conditions)
     if reason == reasons.REDISTRIBUTED and was_reported and agg.reason not in (reason, reasons.NONE):
