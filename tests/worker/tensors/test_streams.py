@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import ChainDataset, IterableDataset
 
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data import readers
+from backupsync_worker.data import stream_cache, stream_reader
 from backupsync_worker.data.batches import Batches, EndOfData
 
 
@@ -141,7 +141,7 @@ def test_workers_that_come_and_go_share_a_shuffled_stream_without_repeating_or_s
 @pytest.mark.parametrize("kept", [0, 1 << 20])
 def test_a_mini_batch_that_another_worker_was_late_with_is_the_same_here(monkeypatch, kept):
     expected = until_the_end(Batches(Shuffled(40), 4, seed=1, passes=2))
-    monkeypatch.setattr(readers, "CACHE_BYTES", kept)
+    monkeypatch.setattr(stream_cache, "CACHE_BYTES", kept)
     batches = Batches(Shuffled(40), 4, seed=1, passes=2)
     order = [9, 4, 5, 10, 19, 12, 2, 0, 18, 19]
     assert [read(batches, ticket) for ticket in order] == [expected[ticket] for ticket in order]
@@ -160,7 +160,7 @@ def test_examples_that_collate_modifies_are_intact_when_read_again():
 
 
 def test_reading_far_ahead_reports_progress(monkeypatch):
-    monkeypatch.setattr(readers, "PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr(stream_reader, "PROGRESS_SECONDS", 0.0)
     steps: list[None] = []
     batches = Batches(Counting(100), 2, seed=1, progress=lambda: steps.append(None))
     assert read(batches, 30) == [60, 61]

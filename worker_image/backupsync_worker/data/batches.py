@@ -32,12 +32,12 @@ from backupsync_worker.data.readers import (
     MapReader,
     Reading,
     ShardPosition,
-    StreamReader,
     Task,
     length_of,
     own_shard,
 )
 from backupsync_worker.data.short_batch import ShortBatch
+from backupsync_worker.data.stream_reader import StreamReader
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS

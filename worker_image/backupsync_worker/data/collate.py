@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from backupsync.errors import ProgramError
-from backupsync_worker.data.readers import StreamExamples
+from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -1,0 +1,115 @@
+"""Keeps a stream's most recent mini-batches within a limit on the memory that they really take."""
+
+import copy
+import dataclasses
+import sys
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import numpy as np
+import torch
+
+CACHE_BYTES: Final = 256 << 20
+"""Cache size for recently skipped examples, which may be reassigned from a late or lost worker."""
+_UNKNOWN_TYPE_BYTES: Final = 1 << 20
+"""The least that an object counts for if it may hold memory that Python does not see."""
+_TENSOR_BYTES: Final = 640
+"""What a tensor takes besides its elements: the Python object, the tensor and its storage in C++."""
+_ARRAY_BYTES: Final = 192
+"""The same for a NumPy array or scalar."""
+_ALLOCATION_BYTES: Final = 16
+"""What the allocator adds to the size of a Python object."""
+_ENTRY_BYTES: Final = 256
+"""What the cache itself takes for each mini-batch."""
+_PIXEL_BYTES: Final = 4
+"""PIL stores a colour pixel in four bytes."""
+
+
+class StreamExamples(list[Any]):
+    """The examples of a stream's mini-batch with their epoch, which only the reading process knows."""
+
+    epoch = 0
+
+    def copied(self) -> "StreamExamples":
+        """Return shallow copies of the examples, because `collate` may modify them."""
+        examples = StreamExamples(copy.copy(one) if isinstance(one, dict | list) else one for one in self)
+        examples.epoch = self.epoch
+        return examples
+
+
+class BatchCache:
+    """The most recently read mini-batches, up to `CACHE_BYTES`."""
+
+    def __init__(self) -> None:
+        self._batches: OrderedDict[int, tuple[int, StreamExamples]] = OrderedDict()
+        self._bytes = 0
+
+    def get(self, number: int) -> StreamExamples | None:
+        """Return a copy of a mini-batch, if the cache has it."""
+        if number not in self._batches:
+            return None
+        _, examples = self._batches[number]
+        return examples.copied()
+
+    def add(self, number: int, examples: StreamExamples) -> None:
+        """Add a mini-batch, evicting the oldest ones if needed."""
+        if number in self._batches:
+            return
+        size = _ENTRY_BYTES + size_of(examples)
+        self._batches[number] = size, examples
+        self._bytes += size
+        while self._bytes > CACHE_BYTES:
+            _, (size, _) = self._batches.popitem(last=False)
+            self._bytes -= size
+
+
+_counted_bases: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
+"""The arrays and storages of which a view has been counted, by `id`."""
+
+
+def size_of(example: Any) -> int:
+    """Estimate the bytes that an example keeps in memory; unknown types count as large."""
+    if isinstance(example, str | bytes | bytearray | int | float | None):
+        return sys.getsizeof(example) + _ALLOCATION_BYTES
+    if isinstance(example, torch.Tensor) and example.layout == torch.strided:
+        return _TENSOR_BYTES + example.nbytes + _base_bytes(example.untyped_storage(), example.nbytes)
+    if isinstance(example, np.ndarray | np.generic):
+        items = sum(map(size_of, example.flat)) if example.dtype.hasobject else 0
+        return _ARRAY_BYTES + example.nbytes + items + _base_bytes(example.base, example.nbytes)
+    if isinstance(example, Mapping):
+        own_bytes = max(sys.getsizeof(example), sys.getsizeof({}))
+        return own_bytes + sum(map(size_of, example)) + sum(map(size_of, example.values()))
+    if isinstance(example, list | tuple | set | frozenset):
+        return sys.getsizeof(example) + _ALLOCATION_BYTES + sum(map(size_of, example))
+    return _object_bytes(example)
+
+
+def _base_bytes(base: Any, view_bytes: int) -> int:
+    """Return the size of the array or storage that a view keeps alive, for the first view of it.
+
+    It counts for at most half of the cache, so that the first row of a large file does not evict all others.
+    """
+    if isinstance(base, np.memmap) or not isinstance(base, np.ndarray | torch.UntypedStorage):
+        return 0
+    size: int = base.nbytes if isinstance(base, np.ndarray) else base.nbytes()
+    if size <= view_bytes or id(base) in _counted_bases:
+        return 0
+    _counted_bases[id(base)] = base
+    return min(size, CACHE_BYTES // 2)
+
+
+def _object_bytes(example: Any) -> int:
+    if isinstance(example, torch.Tensor):  # a sparse one has no `nbytes`
+        return _UNKNOWN_TYPE_BYTES
+    if isinstance(size := getattr(example, "nbytes", None), int):
+        return _TENSOR_BYTES + size
+    if hasattr(example, "getbands"):  # a PIL image
+        return max(_UNKNOWN_TYPE_BYTES, _PIXEL_BYTES * int(example.width * example.height))
+    attributes = list(getattr(example, "__dict__", {}).values())
+    if dataclasses.is_dataclass(example):
+        attributes = [getattr(example, field.name, None) for field in dataclasses.fields(example)]
+    # Other attributes may refer to the whole dataset, or back to the example.
+    data = [value for value in attributes if isinstance(value, torch.Tensor | np.ndarray | str | bytes)]
+    return max(_UNKNOWN_TYPE_BYTES, sum(map(size_of, data)))
