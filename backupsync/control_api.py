@@ -158,6 +158,8 @@ class MemberStatus(WorkerMetrics, frozen=True, kw_only=True):
     busy_p50_seconds: float | None = None
     """Median time from sending the parameters to COMMIT in the last window, on the aggregator's clock."""
     last_outcome: str | None = None
+    is_catching_up: bool = False
+    """Whether it is still reading its stream up to the job's position, and so cannot stand in for another."""
     silent_seconds: float | None = None
     """In a DDP job, for how long neither its agent nor its ranks have been heard, while other workers were.
     None until that has lasted for `wire.timeoutSeconds`; from then on, `state` is Lost."""

@@ -75,6 +75,8 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     standstill_note: str | None = None
     """What the job waits for, after a minute without progress. In a DDP job, each rank's line, if none waits
     for another. This may be normal, so it is no hang, and `runPolicy.hangTimeoutSeconds` ignores it."""
+    catching_up: str | None = None
+    """Which workers are still reading their stream up to the job's position, and how far they are."""
 
 
 class WorkerMetrics(Struct, frozen=True, kw_only=True):

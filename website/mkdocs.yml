@@ -36,6 +36,7 @@ nav:
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
           - advanced/spot-machines.md
+          - advanced/streams.md
           - advanced/save-on-sigterm.md
           - advanced/volume-size.md
           - advanced/memory.md

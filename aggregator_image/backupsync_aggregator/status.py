@@ -248,7 +248,9 @@ class StatusPublisher:
         remarks = self._remarks.now(round_, now, self.settings, over=executor.finished is not None)
         remarks += self._sources.scripts.startup_warnings(joined=bool(round_.members or self._sources.peers))
         chief = self._sources.chief.status() if self._sources.chief else None
-        should_advance = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
+        catching_up = catching_up_note(round_.members) if phase == "Training" else None
+        is_training = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
+        should_advance = is_training and catching_up is None
         return AggregatorStatus(
             job=self._identity.name,
             uid=self._identity.uid,
@@ -286,6 +288,7 @@ class StatusPublisher:
             parts=self._sources.shards.part_statuses() if self._sources.shards else (),
             chief=chief,
             standstill_note=standstill_note(recorder.pause_seconds(now), chief) if should_advance else None,
+            catching_up=catching_up,
             refusals=self._sources.refusals.all(),
             left_out=recorder.counters.left_out,
             remarks=remarks,
@@ -329,6 +332,7 @@ class StatusPublisher:
                     commits=view.commits,
                     busy_p50_seconds=self._sources.recorder.busy_p50(member),
                     last_outcome=view.last_outcome,
+                    is_catching_up=view.catching_up is not None,
                 )
             )
         return tuple(statuses)
@@ -343,6 +347,17 @@ def standstill_note(pause_seconds: float, chief: ChiefStatus | None) -> str | No
         place = f" ({chief.busy_at:.500})" if chief.busy_at else ""
         cause = f"the workers wait for the chief{place}"
     return f"no iteration has ended for {format_duration(pause_seconds)}: {cause}; {MAY_BE_NORMAL}"
+
+
+def catching_up_note(members: Mapping[MemberId, MemberView]) -> str | None:
+    """Say which workers are catching up with their stream, and how far the last of them is."""
+    behind = {member.rank: view.catching_up for member, view in members.items() if view.catching_up}
+    if not behind:
+        return None
+    position, target = max(behind.values(), key=lambda progress: progress[1] - progress[0])
+    who = f"{len(behind)} workers are" if len(behind) > 1 else f"worker {min(behind)} is"
+    last = "the last is " if len(behind) > 1 else ""
+    return f"{who} catching up with the stream: {last}at mini-batch {position:,} of {target:,}"
 
 
 def _with_earlier_counts(

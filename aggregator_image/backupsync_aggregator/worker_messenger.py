@@ -77,6 +77,8 @@ class Messenger:
         )
         companded = self._spec.packs and not effect.linear_levels and peer.hello.protocol >= wire.COMPANDED
         reads_state = peer.hello.protocol >= wire.CHIEF_STATE
+        stream = effect.stream if peer.hello.protocol >= wire.STREAM_STATES else None
+        shard_position = None if stream is None else stream.shard_position
         assign = wire.Assign(
             self._epoch,
             effect.iteration,
@@ -93,6 +95,8 @@ class Messenger:
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
             order=self._order(),
+            stream_state=UNSET if stream is None else stream.state,
+            shard_position=UNSET if shard_position is None else shard_position,
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive

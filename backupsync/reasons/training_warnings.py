@@ -110,8 +110,17 @@ WORKERS_NEVER_ACCEPTED = groups.TRAINING_WARNINGS.declare(
 SHARE_TAKEN_OVER = groups.TRAINING_WARNINGS.declare(
     "ShareTakenOver",
     "The stream is sharded with `shard(rank, total)`, and a worker restarted. It estimates its position in "
-    "its shard, so some examples are repeated or skipped.",
-    remedy="If every example matters, remove `shard`; every worker then reads the whole stream.",
+    "its shard, or has restored a state without the shuffle buffer, so some examples are repeated or "
+    "skipped.",
+    remedy="If every example matters, give the shard [a complete state](../advanced/streams.md), or remove "
+    "`shard`; every worker then reads the whole stream.",
+)
+STREAM_READ_AGAIN = groups.TRAINING_WARNINGS.declare(
+    "StreamReadAgain",
+    "The stream has `state_dict()`, but its state is too large, cannot be encoded, or does not restore the "
+    "same order. After a stop or a lost worker, the stream is read again from its start.",
+    remedy="Keep only the position in the state. If the stream has a shuffle buffer, "
+    "[shard it](../advanced/streams.md#shard-a-stream).",
 )
 SLOW_BATCHES_DIFFER = groups.TRAINING_WARNINGS.declare(
     "SlowBatchesDiffer",

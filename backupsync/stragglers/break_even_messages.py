@@ -57,7 +57,7 @@ def describe_not_slow(
             f"the workers are first compared after at most {BLOCK} iterations",
         )
     if not member.ready:
-        return "Uncertain", "it is not connected to the aggregator"
+        return "Uncertain", member.why_not_ready
     if follow_up is not None and is_new_process(follow_up, member):
         return "Recovering", "it has taken over from a slow worker, and its speed is being measured"
     return "Healthy", "it is not slow, or not for a cause that a new pod could cure"

@@ -66,7 +66,7 @@ def _reading(
 
 def _gap(spec: StragglerSpec, member: MemberView, sample: WorkerSample) -> str:
     if not member.ready:
-        return "it is not connected to the aggregator"
+        return member.why_not_ready
     if sample.samples < 1 or not (math.isfinite(sample.busy_p50) and sample.busy_p50 > 0):
         return "it completed no mini-batch in this metrics window"
     # A very slow worker completes few mini-batches. If it is nearly always late, few samples are enough.

@@ -28,12 +28,21 @@ class MemberView(Struct, frozen=True, kw_only=True):
     """Empty for a process, and for a pod that is not scheduled yet."""
     ready: bool = True
     """The aggregator reports it as live. A surge replica is ready once it runs."""
+    is_catching_up: bool = False
+    """It is live, but not ready, because it is still reading its stream up to the job's position."""
     candidate: bool = False
     """A surge replica, which runs beside the worker that it replaces and is never assessed."""
     waits_for: str = ""
     """What keeps a surge replica from getting a node, with the remedy; empty if nothing does."""
     yields_to: str = ""
     """For a surge replica, which more important pod finds no room; empty if there is none."""
+
+    @property
+    def why_not_ready(self) -> str:
+        """Why a worker that is not `ready` cannot be assessed."""
+        if self.is_catching_up:
+            return "it is catching up with its stream"
+        return "it is not connected to the aggregator"
 
 
 class JobView(Struct, frozen=True, kw_only=True):

@@ -22,7 +22,8 @@ CAUSES: Final = {
     "data": Wording(
         "data loading",
         "use more loader processes (training.loader.workers, or num_workers in your own DataLoader), "
-        "prefetch more batches, or move the data to faster storage",
+        "prefetch more batches, or move the data to faster storage; a stream has at most one loader "
+        "process, so shard it",
     ),
     "batches": Wording(
         "uneven batches",

@@ -67,7 +67,10 @@ SHARES: Final = 14
 """First version in which a worker can accumulate several batches into one gradient."""
 KEYED_ORDER: Final = 14
 """First version in which a worker can shuffle with a keyed permutation."""
+STREAM_STATES: Final = 14
+"""First version in which a worker reports its place in a stream, and can continue from another's."""
 
+MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
@@ -267,6 +270,30 @@ class Progress(Message, tag="progress", frozen=True):
     """The tensor elements in the mini-batch; 0 if unknown."""
     remaining: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     """Expected seconds until COMMIT; None when the mini-batch has just been loaded."""
+
+
+class CatchingUp(Message, tag="catching-up", frozen=True):
+    """The worker is still reading its stream up to its ticket's mini-batch. Since version 14."""
+
+    position: Index
+    target: Index
+
+
+class StreamState(Message, tag="stream-state", frozen=True):
+    """A state from which a worker can read mini-batch `first` of the stream. Since version 14."""
+
+    first: Index
+    data: Annotated[bytes, Meta(max_length=MAX_STREAM_STATE_BYTES)]
+    """Only workers decode it."""
+    is_shard: bool
+    """It is of this rank's shard, and not of a stream that all workers share."""
+
+
+class ShardRead(Message, tag="shard-read", frozen=True):
+    """The worker's shard of a stream continues at `position` if `ticket` is applied. Since version 14."""
+
+    ticket: Index
+    position: Index
 
 
 class Chunk(Message, tag="chunk", frozen=True):
@@ -593,6 +620,11 @@ class Assign(Message, tag="assign", frozen=True):
     Since version 14."""
     order: OrderKind | UnsetType = UNSET
     """How to shuffle a map-style dataset; omitted for `list`. Since version 14."""
+    stream_state: bytes | UnsetType = UNSET
+    """Until the worker's first gradient, a state of the stream before every unfinished ticket. Since version
+    14."""
+    shard_position: Index | UnsetType = UNSET
+    """With the state of a shard, its first mini-batch that is in no update. Since version 14."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):
@@ -644,6 +676,9 @@ FromWorker = (
     | Ready
     | ParameterOrder
     | Progress
+    | CatchingUp
+    | StreamState
+    | ShardRead
     | Chunk
     | Buffers
     | Commit

@@ -98,10 +98,10 @@ def chief_wait(chief: ChiefStatus | None) -> str:
 
 
 def hang_text(progress: TrainingMetrics) -> str:
-    """Describe a hang, or ranks that do not move, in one line; empty if there is neither."""
+    """Describe a hang, ranks that do not move or workers that catch up, in one line; empty if none."""
     if progress.hang:
         return f"training stands still: {printable(progress.hang.message)}"
-    return printable(progress.standstill_note or "")
+    return printable(progress.standstill_note or progress.catching_up or "")
 
 
 def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[str]:

@@ -271,7 +271,17 @@ def _at_risk(job: JobFacts) -> _Answer | None:
             return _from_condition("is training, and cannot be suspended", condition)
         if condition.reason == reasons.SHRUNK:
             return _from_condition("is training with too few workers", condition)
-    return _crashing(job) or _redistributing(job)
+    return _crashing(job) or _catching_up(job) or _redistributing(job)
+
+
+def _catching_up(job: JobFacts) -> _Answer | None:
+    if job.progress is None or not job.progress.catching_up:
+        return None
+    next_step = (
+        "wait; until then, the job trains only if it has enough other workers. docs/advanced/streams.md says "
+        "how a stream can continue near its place"
+    )
+    return _Answer("has workers that cannot train yet", job.progress.catching_up, next_step)
 
 
 def _redistributing(job: JobFacts) -> _Answer | None:

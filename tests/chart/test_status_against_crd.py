@@ -89,6 +89,7 @@ MEMORY = JobStatus(
  gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
         time_breakdown=largest_breakdown(), hang=Hang(ranks=(1,), workers=(1,), message="m", remedy="r"),
+        catching_up="worker 1 is catching up with the stream: at mini-batch 5 of 90",
         standstill_note="no rank has moved",
         settings=LiveSettings(window_iterations=60, window_seconds=120.0, suspend_grace_seconds=60.0),
         shards=(ShardStatus(index=0, attempt=1, state="Live", step_seconds=0.1, delay_seconds=0.0),),

@@ -21,7 +21,7 @@ LIGHTNING = """_build_kwargs _call_callback_hooks _call_lightning_module_hook _c
     _results _should_accumulate _signal_connector _trainer"""
 NAMES = {
     "accelerate": "_custom_objects _goes_first _is_accelerate_prepared _shared_state",
-    "datasets": "_distributed",
+    "datasets": "_distributed _ex_iterable",
     "hydra-core": "",  # we replace an import of hydra.core.utils
     "kopf": "_cogs _core",
     "lightning": LIGHTNING,

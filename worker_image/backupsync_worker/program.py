@@ -60,9 +60,11 @@ class Program(ABC):
         """Load the training data.
 
         Every worker reads the whole of an `IterableDataset` and keeps only its share. A stream that is slow
-        to read can define `shard(self, rank, total)`, which returns one worker's shard. After a crash or a
-        stop, the new worker can only estimate its position in that shard. Shards overlap once the job is
-        scaled, and a replay gives different results.
+        to read can define `shard(self, rank, total)`, which returns one worker's shard. Shards overlap once
+        the job is scaled, and a replay gives different results.
+
+        After a crash or a stop, a stream with `state_dict` and `load_state_dict` continues near its place.
+        Any other is read again from its start, and the position in a shard is then only estimated.
 
         `spec.training.loader.workers` processes prefetch data and run `collate`. As in torch, changes to the
         dataset reach them in the next pass. They get their copy of a stream once, at the start.

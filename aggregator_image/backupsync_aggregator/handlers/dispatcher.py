@@ -61,6 +61,9 @@ class Dispatcher:
             wire.Ready: self._on_ready,
             wire.ParameterOrder: self._on_order,
             wire.Progress: self._on_progress,
+            wire.CatchingUp: self._on_catching_up,
+            wire.StreamState: self._on_stream_state,
+            wire.ShardRead: self._on_shard_read,
             wire.Chunk: self._on_chunk,
             wire.Buffers: self._on_chunk,
             wire.Commit: self._on_commit,
@@ -179,6 +182,15 @@ class Dispatcher:
         self._feed(
             events.Progress(peer.member, message.iteration, message.ticket, message.size, message.remaining)
         )
+
+    def _on_catching_up(self, peer: Peer, message: wire.CatchingUp, _: Buffer | None) -> None:
+        self._feed(events.CatchingUp(peer.member, message.position, message.target))
+
+    def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
+        self._feed(events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard))
+
+    def _on_shard_read(self, peer: Peer, message: wire.ShardRead, _: Buffer | None) -> None:
+        self._feed(events.ShardRead(peer.member, message.ticket, message.position))
 
     def _on_chunk(self, peer: Peer, message: wire.Chunk | wire.Buffers, payload: Buffer | None) -> None:
         self._gradients(peer).put(peer.member, message, payload)

@@ -10,6 +10,7 @@ from backupsync_aggregator.round import (
     share_failures,
     share_planning,
     small_batches,
+    streams,
 )
 from backupsync_aggregator.round.effects import AssignTicket, SendOutcome
 from backupsync_aggregator.round.state import State
@@ -105,6 +106,7 @@ def _assign(
             loss=state.mean_loss,
             ranges=ranges or None,
             batches=() if share is None else tuple(batch.ticket for batch in share.batches),
+            stream=streams.start_for(state, worker),
         )
     )
 
@@ -172,6 +174,7 @@ def revoke(state: State, worker: WorkerState, *, notify: bool, why: str = "") ->
     """Take back the tickets of a worker that has left (for the reason `why`) or was dismissed."""
     state.release_reserved(worker)
     state.unresponsive.discard(worker.member)
+    streams.end_catching_up(state, worker.member)
     redistribution.replan_without(state, worker)
     assignment = worker.assignment
     if assignment is None:

@@ -10,6 +10,7 @@ from backupsync.spec import JobSpec
 from backupsync.trace import Line
 from backupsync.wire.messages import Outcome, Reason
 from backupsync_aggregator.round.events import MemberId
+from backupsync_aggregator.round.stream_states import StreamStart
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,7 @@ class AssignTicket:
     """The examples of `ticket`, `next_ticket` and `batches`, for each that does not read its usual ones."""
     batches: tuple[int, ...] = ()
     """For a share that is not one whole mini-batch, the tickets of its batches. The first is `ticket`."""
+    stream: StreamStart | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from backupsync_aggregator.round.worker_state import WorkerState
 
 def has_spare_worker(state: State) -> bool:
     """Whether N gradients can be collected without one worker."""
-    return state.roster.live - 1 >= state.quorum.required
+    return state.caught_up() - 1 >= state.quorum.required
 
 
 def request_if_due(state: State) -> None:

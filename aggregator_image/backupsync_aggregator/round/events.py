@@ -91,6 +91,34 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
+class CatchingUp:
+    """A worker has read its stream up to mini-batch `position`, and needs mini-batch `target`."""
+
+    member: MemberId
+    position: int
+    target: int
+
+
+@dataclass(frozen=True, slots=True)
+class StreamStateTaken:
+    """A worker has sent a state from which mini-batch `first` of the stream, or of its shard, can be read."""
+
+    member: MemberId
+    first: int
+    data: bytes
+    is_shard: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ShardRead:
+    """A worker's shard of a stream continues at `position` if the gradient of `ticket` is applied."""
+
+    member: MemberId
+    ticket: int
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
 class Committed:
     """A worker committed a gradient, and the parameter store has checked it."""
 
@@ -232,6 +260,9 @@ Event = (
     | MemberLeft
     | MemberReady
     | Progress
+    | CatchingUp
+    | StreamStateTaken
+    | ShardRead
     | Committed
     | Prepared
     | GradientResent

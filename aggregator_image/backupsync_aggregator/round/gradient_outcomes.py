@@ -40,6 +40,7 @@ def on_committed(state: State, event: events.Committed) -> None:
         return
     worker.assignment = None
     worker.commits += 1
+    worker.has_computed = True
     adaptive_wait.note_answer(state, worker, assignment)
     if state.conclusion is not None:
         _drop(state, worker, assignment, event.commit, Reason.ENDED)

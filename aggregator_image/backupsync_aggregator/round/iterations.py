@@ -38,6 +38,7 @@ def complete(state: State) -> None:
     line = iteration_line(state, contributions)
     state.record(line)
     state.after_update(line.loss)
+    state.stream_states.note_applied((part.member.rank, part.ticket) for part in contributions)
     if state.spec.aggregation.abandon_late and not state.is_async:
         for worker in state.computing():
             state.emit(NotifyStale(worker.member, state.iteration))
@@ -184,7 +185,7 @@ def _between_iterations(state: State) -> None:
     state.quorum.open()
     batch_sizes.rebalance(state)
     evaluation_scheduler.request_if_due(state)
-    is_short = state.quorum.is_short(state.roster.live - len(state.unresponsive))
+    is_short = state.quorum.is_short(state.roster.live - len(state.missing))
     state.needs_check = state.needs_check or is_short
     state.needs_assignment = True
 

@@ -120,6 +120,7 @@ def replan_without(state: State, worker: WorkerState) -> None:
 
 def check(state: State) -> None:
     """Begin to redistribute if the iteration cannot complete otherwise, and replace skipped mini-batches."""
+    _note_lagging(state)
     if state.global_batch is None and _lacks_workers(state):
         _begin(state)
     batch = state.global_batch
@@ -133,6 +134,20 @@ def check(state: State) -> None:
     state.needs_assignment = True
 
 
+def _note_lagging(state: State) -> None:
+    """Stop counting on the workers that catch up with their stream, as long as enough others can train."""
+    if not state.catching_up and not state.lagging:
+        return
+    absent = state.catching_up.keys() | state.unresponsive
+    workers = state.roster.live_workers()
+    training = {worker.member.rank for worker in workers if not (worker.member in absent or worker.exhausted)}
+    can_train = state.quorum.redistributes and len(training) >= state.quorum.fewest
+    before = state.lagging
+    state.lagging = set(state.catching_up) if can_train else set()
+    for member in state.lagging - before:
+        replan_without(state, state.roster.workers[member])
+
+
 def _lacks_workers(state: State) -> bool:
     quorum = state.quorum
     if (
@@ -141,9 +156,9 @@ def _lacks_workers(state: State) -> bool:
     ):
         return False
     expected = state.reachable() + state.present() - state.roster.live
-    if state.unresponsive:
+    if missing := state.missing:
         responding = {worker.member.rank for worker in state.responding()}
-        silent_ranks = {member.rank for member in state.unresponsive}
+        silent_ranks = {member.rank for member in missing}
         expected -= len(silent_ranks - responding - state.accepted_ranks.keys())
     return expected < quorum.goal
 
@@ -159,7 +174,7 @@ def _begin(state: State) -> None:
     state.unrecorded = [
         accepted._replace(assignment=_as_share(state, accepted.assignment)) for accepted in state.unrecorded
     ]
-    for worker in sorted(state.computing(), key=lambda worker: worker.member in state.unresponsive):
+    for worker in sorted(state.computing(), key=lambda worker: worker.member in state.missing):
         assert worker.assignment is not None
         if len(batch.lengths) < state.quorum.goal:
             batch.add(share_planning.whole_piece(state, worker.assignment.ticket))

@@ -17,7 +17,7 @@ def next_share(state: State, worker: WorkerState) -> Share | None:
     """Return the share that an idle worker computes now, if there is one."""
     batch = state.global_batch
     assert batch is not None
-    if worker.member in state.unresponsive or state.roster.live < state.quorum.fewest:
+    if worker.member in state.missing or state.roster.live < state.quorum.fewest:
         return None
     if batch.needs_plan:
         _plan(state, batch)
@@ -36,7 +36,7 @@ def _takes_any_share(worker: WorkerState) -> bool:
 def _plan(state: State, batch: GlobalBatch) -> None:
     """Divide the examples that nobody is computing."""
     workers = list(filter(_takes_any_share, state.responding()))
-    batch.replaced |= state.unresponsive
+    batch.replaced |= state.missing
     pieces = _open_pieces(state, batch)
     while not workers and not all(piece.is_whole for piece in pieces):  # the others take only whole ones
         for piece in pieces:

@@ -19,6 +19,7 @@ from backupsync_aggregator.round.global_batch import GlobalBatch, ProgramLimits
 from backupsync_aggregator.round.quorum import Quorum
 from backupsync_aggregator.round.shares import Share
 from backupsync_aggregator.round.sized_tickets import SizedTickets
+from backupsync_aggregator.round.stream_states import SavedStream, StreamStates
 from backupsync_aggregator.round.tickets import TicketAllocator
 from backupsync_aggregator.round.worker_state import Assignment, Roster, WorkerState
 
@@ -63,6 +64,7 @@ class Origin:
     evaluations: SavedEvaluations = field(default_factory=SavedEvaluations)
     early_end: Conclusion | None = None
     """Why training had ended early, if the job was still waiting for its final evaluation."""
+    stream: SavedStream = field(default_factory=SavedStream)
 
     @property
     def position(self) -> TicketPosition:
@@ -123,6 +125,9 @@ class State:
         """Whether a worker has reported its mini-batches per epoch to this aggregator."""
         self.exhausted_seen = False
         """Whether any worker has reached the end of its data."""
+        self.stream_states = StreamStates(origin.stream)
+        self.catching_up: dict[MemberId, tuple[int, int]] = {}
+        """The workers that are far behind in their stream, with their position and their target."""
         self.warned: set[str] = set()
         """Reasons of the data warnings already recorded."""
 
@@ -172,6 +177,8 @@ class State:
         """Set from the moment at which the current iteration has too few workers, until it completes."""
         self.unresponsive: set[MemberId] = set()
         """The live workers that count as missing, because they are silent."""
+        self.lagging: set[MemberId] = set()
+        """Those that count as missing, because they are catching up while others can train."""
         self.program_limits = ProgramLimits()
         self.last_loss_at = -math.inf
         """When the loss of a worker was last counted against its mini-batches."""
@@ -299,9 +306,22 @@ class State:
             if worker.assignment and worker.assignment.iteration == self.iteration
         )
 
+    @property
+    def missing(self) -> set[MemberId]:
+        """The live workers whose mini-batches are redistributed."""
+        return self.unresponsive | self.lagging
+
     def responding(self) -> list[WorkerState]:
         """Return the live workers that do not count as missing."""
-        return [worker for worker in self.roster.live_workers() if worker.member not in self.unresponsive]
+        missing = self.missing
+        return [worker for worker in self.roster.live_workers() if worker.member not in missing]
+
+    def caught_up(self) -> int:
+        """Count the live ranks, without those that are catching up with their stream."""
+        if not self.catching_up:
+            return self.roster.live
+        workers = self.roster.live_workers()
+        return len({worker.member.rank for worker in workers if worker.member not in self.catching_up})
 
     def present(self) -> int:
         """Count the ranks that are live or that left at the end of their data; neither kind is missing."""

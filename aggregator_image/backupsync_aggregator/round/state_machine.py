@@ -27,6 +27,7 @@ from backupsync_aggregator.round import (
     membership,
     redistribution,
     resuming,
+    streams,
     termination,
 )
 from backupsync_aggregator.round.data_position import Batching, Remainder
@@ -34,6 +35,7 @@ from backupsync_aggregator.round.effects import Dismiss, Effect
 from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.job_length import examples_total, iterations_total
 from backupsync_aggregator.round.state import Conclusion, Origin, Plateau, State
+from backupsync_aggregator.round.stream_states import SavedStream
 from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.round.trace_lines import warning_line
 from backupsync_aggregator.round.worker_state import MemberView
@@ -66,6 +68,8 @@ class Round:
         state.now = now
         state.deadline = None
         state.effects = []
+        if isinstance(event, events.Committed | events.BatchAbandoned | events.DataExhausted):
+            streams.end_catching_up(state, event.member)
         _HANDLERS[type(event)](state, event)
         _settle(state)
         return state.effects
@@ -142,7 +146,14 @@ class Round:
     @property
     def members(self) -> Mapping[events.MemberId, MemberView]:
         """A snapshot of every worker that has joined."""
-        return {member: worker.view() for member, worker in self._state.roster.workers.items()}
+        state = self._state
+        workers = state.roster.workers.items()
+        return {member: worker.view(state.catching_up.get(member)) for member, worker in workers}
+
+    @property
+    def stream(self) -> SavedStream:
+        """The states of the stream for a checkpoint."""
+        return self._state.stream_states.saved(streams.first_unfinished(self._state))
 
     @property
     def next_ticket(self) -> int:
@@ -317,6 +328,9 @@ _HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     events.MemberLeft: membership.on_left,
     events.MemberReady: _on_ready,
     events.Progress: adaptive_wait.on_progress,
+    events.CatchingUp: streams.on_catching_up,
+    events.StreamStateTaken: streams.on_state,
+    events.ShardRead: streams.on_shard_read,
     events.Committed: gradient_outcomes.on_committed,
     events.Prepared: failover.on_prepared,
     events.GradientResent: failover.on_resent,

@@ -72,6 +72,8 @@ class MemberView:
     last_outcome: str | None
     assignment: AssignmentView | None
     evaluating: bool
+    catching_up: tuple[int, int] | None = None
+    """Its position in its stream and its target, while it is far behind."""
 
 
 @dataclass(slots=True)
@@ -96,6 +98,8 @@ class WorkerState:
     fenced: bool = False
     takes_shares: bool = False
     """Whether its version of BackupSync can compute a `Share`."""
+    has_computed: bool = False
+    """Whether it has committed a gradient since it last joined."""
     silence_ignored_until: float = 0.0
     holds: int = -1
     """Iteration of the parameters it has."""
@@ -139,7 +143,7 @@ class WorkerState:
         self.dropped += 1
         self.last_outcome = Outcome.DROPPED.value
 
-    def view(self) -> MemberView:
+    def view(self, catching_up: tuple[int, int] | None = None) -> MemberView:
         """Return a read-only snapshot."""
         state: Literal["Live", "Candidate", "Lost", "Fenced"]
         if self.fenced:
@@ -163,6 +167,7 @@ class WorkerState:
             if assignment is None
             else AssignmentView(assignment.iteration, assignment.ticket, assignment.since),
             evaluating=self.evaluating,
+            catching_up=catching_up,
         )
 
 
@@ -225,6 +230,7 @@ class Roster:
             worker.speed = Speed()
         worker.start = start
         worker.holds = -1
+        worker.has_computed = False
         worker.fenced = False
         if not worker.live:
             worker.live = True

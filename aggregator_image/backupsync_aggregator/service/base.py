@@ -58,6 +58,7 @@ from backupsync_aggregator.round.data_position import Batching, Remainder
 from backupsync_aggregator.round.evaluation_state import SavedEvaluations
 from backupsync_aggregator.round.events import Event
 from backupsync_aggregator.round.state import Conclusion, Plateau
+from backupsync_aggregator.round.stream_states import SavedStream
 from backupsync_aggregator.round.tickets import GivenUp
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import AnyChiefStore, Store, StoreFactory
@@ -398,6 +399,7 @@ class Service(ABC):
         return {
             "batching": msgspec.to_builtins(self._round.batching),
             "remainder": msgspec.to_builtins(self._round.remainder),
+            "stream": msgspec.to_builtins(self._round.stream, str_keys=True),
         }
 
     def _saved_evaluations(self) -> dict[str, Any]:
@@ -440,6 +442,7 @@ def origin_from_progress(progress: dict[str, Any], epoch: int) -> Origin:
         remainder=msgspec.convert(progress.get("remainder"), Remainder | None),
         evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
         early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
+        stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
     )
 
 

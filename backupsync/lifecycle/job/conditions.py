@@ -241,6 +241,8 @@ def _set_ready_to_train(
     workers = f"{live} live worker{'' if live == 1 else 's'}; an iteration needs {needed}"
     if agg.reason == reasons.REDISTRIBUTED:
         workers = agg.message
+    if catching_up := sum(member.is_catching_up for member in agg.members):
+        workers += f"; {catching_up} {'is' if catching_up == 1 else 'are'} catching up with the stream"
     crash_loops = _describe_crash_loops(draft)
     shards = describe_shard_wait(draft)
     missing = [] if shards else draft.missing_shards

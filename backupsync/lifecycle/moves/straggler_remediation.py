@@ -199,7 +199,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent) -> MemberView:
     if member.candidate:
         ready = replica is not None and replica.phase == "Running"
     else:
-        ready = reported is not None and reported.state == "Live"
+        ready = reported is not None and reported.state == "Live" and not reported.is_catching_up
     # Metrics carry the aggregator's count. The backend's count may have been reset.
     starts = max(member.starts, replica.starts if replica is not None else 0)
     is_drained = member.candidate and any(m.successor and m.rank == member.rank for m in draft.status.moves)
@@ -209,6 +209,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent) -> MemberView:
         start=starts if reported is None else reported.start,
         node="" if replica is None else replica.node,
         ready=ready,
+        is_catching_up=reported is not None and reported.is_catching_up,
         candidate=member.candidate,
         waits_for=describe_wait(draft, member) if member.candidate else "",
         yields_to=describe_more_important_pod(draft) if member.candidate and not is_drained else "",

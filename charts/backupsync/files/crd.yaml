@@ -3386,6 +3386,12 @@ spec:
                       ignores it.
                     type: string
                     maxLength: 1024
+                  catchingUp:
+                    description: >-
+                      Which workers are still reading their stream up to the job's position, and how far
+                      they are.
+                    type: string
+                    maxLength: 1024
                   iterations:
                     description: Total number of updates, exact or estimated, if known.
                     type: integer

@@ -253,7 +253,7 @@ def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
     if status is None:
         return None
     members = tuple(
-        (member.rank, member.attempt, member.start, member.state, member.commits > 0)
+        (member.rank, member.attempt, member.start, member.state, member.commits > 0, member.is_catching_up)
         for member in status.members
     )
     return (

@@ -316,6 +316,15 @@ def test_a_backup_that_covers_for_a_lost_worker_covers_for_no_slow_one():
     assert (world.run(400).fewest_live, world.events("StragglerDeleted")) == (2, [])
 
 
+@pytest.mark.parametrize("is_catching_up", [False, True])
+def test_a_worker_that_catches_up_with_its_stream_covers_for_no_slow_one(is_catching_up):
+    world = Cluster({"fast": 2, "slow": 1, "new": 1}, 2, 1, pod_quota=3)
+    members = world.aggregator.members
+    members[0, 1] = structs.replace(members[0, 1], is_catching_up=is_catching_up)
+    assert bool(world.run(400).events("StragglerDeleted")) != is_catching_up
+    assert ("1 is catching up" in world.condition("Ready").message) == is_catching_up
+
+
 def test_a_ddp_job_under_a_full_quota_trains_on_with_its_slow_pod_beside_a_competitor():
     job = DdpJob(4, 0).start(nodes=4)
     job.pod_limit = job.pod_count()
@@ -394,7 +403,7 @@ def test_a_worker_that_recovers_while_it_waits_for_its_turn_is_not_deleted():
     (waiting,) = [pod for pod in world.run(100).worker_pods() if pod.node == "slow"]
     world.replicas[waiting.id] = structs.replace(waiting, node="recovered")
     world.run(20).is_pulling = False
-    assert len(world.run(400).events("StragglerDeleted")) == 1
+    assert len(world.run(1200).events("StragglerDeleted")) == 1
 
 
 @pytest.mark.parametrize("interruption", ["crash", "suspension"])

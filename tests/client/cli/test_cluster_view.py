@@ -245,8 +245,12 @@ def test_the_findings_are_always_shown_and_a_hang_only_while_the_job_runs(state)
 
 @pytest.mark.parametrize(
     "progress",
-    [{"hang": {"message": "rank 1 is at a.py, line 7"}}, {"standstillNote": "rank 1 is at a.py, line 7"}],
-    ids=["a hang", "a note"],
+    [
+        {"hang": {"message": "rank 1 is at a.py, line 7"}},
+        {"standstillNote": "rank 1 is at a.py, line 7"},
+        {"catchingUp": "rank 1 is at a.py, line 7"},
+    ],
+    ids=["a hang", "a note", "catching up"],
 )
 def test_ranks_that_stand_still_are_shown_without_an_empty_remedy(progress):
     running = job(state="Running", progress=progress)

@@ -4,7 +4,7 @@ Map-style datasets are reshuffled every epoch, and the last short mini-batch is 
 Augmentation is seeded per ticket and block of `BLOCK` examples.
 
 For an `IterableDataset` the ticket is the mini-batch's number in the stream. A stream with a `shard(rank,
-total)` method is read only in part by each worker, so a replacement resumes only approximately.
+total)` method is read only in part by each worker, so a replacement needs its state to resume exactly.
 """
 
 import functools
@@ -12,7 +12,7 @@ import logging
 import random
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -37,6 +37,7 @@ from backupsync_worker.data.readers import (
     own_shard,
 )
 from backupsync_worker.data.short_batch import ShortBatch
+from backupsync_worker.data.stream_progress import APPROXIMATE_RESUME, StreamMessage, StreamProgress
 from backupsync_worker.data.stream_reader import StreamReader
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device
@@ -50,12 +51,6 @@ _MAX_UNREADABLE: Final = 4
 _PROBES: Final = 8
 """The random examples of which one must then be readable. Even with a fifth of the examples bad, all eight
 fail once in 400,000 times."""
-_APPROXIMATE_RESUME: Final = (
-    reasons.SHARE_TAKEN_OVER,
-    "a worker that replaces another can only estimate how far that worker had read its part of the "
-    "streaming dataset, so some examples are repeated or skipped",
-    "if every example matters, remove the dataset's shard() method",
-)
 
 _log = logging.getLogger(__name__)
 
@@ -106,10 +101,13 @@ class Batches:
         pin_for: torch.device | None = None,
         sizes: Sizes | None = None,
         balanced: bool = False,
+        send: Callable[[StreamMessage], None] = lambda _: None,
+        saves_state: bool = False,
     ) -> None:
         """A ticket has `steps` mini-batches, and this process gets `micro_batches` parts of each.
 
-        With `balanced`, tickets are those of a job with `minBatchSize`.
+        With `balanced`, tickets are those of a job with `minBatchSize`. `send` tells the job about a
+        stream, and with `saves_state` also sends its `state_dict`.
         """
         self._balanced = balanced
         self._step_size = batch_size
@@ -127,15 +125,14 @@ class Batches:
         self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._shard: ShardPosition | None = None
+        self.stream: StreamProgress | None = None
         self._read: Callable[[Any], list[Any] | None]
         if self._length is None:
             shard = own_shard(dataset, 0, 1) if reading == "all" else own_shard(dataset, rank, total)
             KEPT_GENERATORS.collect(shard=shard)
             if shard is not None and reading != "all":
                 self._shard = ShardPosition(total, unread=reading == "first")
-            if shard is not None and reading == "again":
-                notice(*_APPROXIMATE_RESUME)
-            self._read = StreamReader(
+            reader = StreamReader(
                 dataset if shard is None else shard,
                 seed,
                 self._batch_size,
@@ -143,7 +140,13 @@ class Batches:
                 drop_last=self._loader.drop_last,
                 rank=None if self._shard is None else rank,
                 steps=steps,
+                shards=1 if self._shard is None else total,
+                saves_state=saves_state and reading != "all",
             )
+            if shard is not None and reading == "again" and not reader.uses_state:
+                notice(*APPROXIMATE_RESUME)
+            self._read = reader
+            self.stream = StreamProgress(reader, self._ask_reader, self._shard, total, send, notice, progress)
         elif not self.batches_per_epoch:
             raise ProgramError(
                 f"spec.training.batchSize = {self._step_size}: the dataset has only {self._length} "
@@ -242,8 +245,9 @@ class Batches:
             )
         self._latest = number
         with fork_rng():
-            while (collated := self._collated(number, next_ticket)) is None:
-                self._progress()
+            collated = self._wait_for(number, next_ticket)
+        if self.stream is not None:
+            self.stream.reached(ticket if first is None else first)
         if not collated:
             raise EndOfData
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
@@ -254,6 +258,23 @@ class Batches:
         self._has_read = True
         self._unreadable.clear()
         return batches
+
+    def _wait_for(self, number: int, next_number: int | None) -> list[Collated]:
+        while True:
+            with nullcontext() if self.stream is None else self.stream.reading(number):
+                collated = self._collated(number, next_number)
+            if collated is not None:
+                return collated
+            self._progress()
+            if self.stream is not None:
+                self.stream.not_reached(number)
+
+    def _ask_reader(self, task: Any) -> "Future[Any]":
+        if self._pool is not None:
+            return self._pool.submit(task)
+        answer: Future[Any] = Future()
+        answer.set_result(self._read(task))
+        return answer
 
     def read_again_if_short(self) -> ShortBatch | None:
         """Return the examples of the last `get`, if they are readable and end with a short mini-batch."""

@@ -117,16 +117,32 @@ class ShardPosition:
 
     def __init__(self, total: int, *, unread: bool = False) -> None:
         """`unread` means that no worker had this shard before, so reading starts at its beginning."""
+        self.has_begun = False
         self._total = total
         self._next: int | None = 0 if unread else None
         self._repeats: list[int] = []
         self._numbers_of_ticket: dict[int, list[int]] = {}
+
+    @property
+    def is_estimated(self) -> bool:
+        """Whether the first mini-batch will be an estimate."""
+        return self._next is None
+
+    @property
+    def next_number(self) -> int:
+        """The mini-batch that the next ticket gets."""
+        return self._repeats[0] if self._repeats else self._next or 0
+
+    def continue_at(self, number: int) -> None:
+        """Begin at the mini-batch at which the previous worker has stopped."""
+        self._next = number
 
     def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
         """Return the number of the mini-batch for `ticket`, and the one that will come next.
 
         With `continues`, it is a further mini-batch of the gradient that `ticket` has begun.
         """
+        self.has_begun = True
         if self._next is None:
             # A replacement can only estimate its predecessor's position.
             self._next = max(0, ticket // self._total - _TICKETS_AHEAD)
@@ -141,8 +157,7 @@ class ShardPosition:
             earlier = list(self._numbers_of_ticket.items())[-(_REMEMBERED_TICKETS - 1) :]
             self._numbers_of_ticket = dict(earlier)
             self._numbers_of_ticket[ticket] = [number]
-        next_number = self._repeats[0] if self._repeats else self._next
-        return number, next_number
+        return number, self.next_number
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Repeat the mini-batches of these tickets."""

@@ -2,20 +2,43 @@
 
 Every worker reads the entire stream in the same order and uses only its assigned mini-batches, so none is
 repeated or skipped when workers are late, lost or new. A slow stream should define `shard(rank, total)`.
+A stream with `state_dict` continues from a snapshot, and any other is read again from its start.
 """
 
 import time
 from bisect import bisect_right
-from collections.abc import Iterator
-from itertools import chain, islice
-from typing import Any, Final
+from collections import deque
+from typing import Any, Final, NamedTuple
 
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
-from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators
+from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
+from backupsync_worker.data.stream_restore import begin_next_pass, restore
+from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
 
-PROGRESS_SECONDS: Final = 5.0
+PROGRESS_SECONDS: Final = 1.0
 """Seconds after which a reader that has not reached its mini-batch returns to report progress."""
+_KEPT_SNAPSHOTS: Final = 8
+"""The reader's own snapshots, for a mini-batch that returns after the cache has evicted it."""
+_AWAITED_BATCHES: Final = 2
+"""The mini-batch that a worker waits for, and the one that it prefetches."""
+
+
+class Exchange(NamedTuple):
+    """Asks a reader, which may be in a loader process, for a `Report`, and may give it a snapshot."""
+
+    snapshot: Snapshot | None = None
+
+
+class Report(NamedTuple):
+    """A reader's position, and what has happened since its last report."""
+
+    position: int
+    snapshot: Snapshot | None
+    """The newest one that it has taken."""
+    problem: UnusableStateError | None
+    """Why it has stopped using the stream's state."""
+    was_inexact: bool
+    """Whether its shard continues with other examples after a restore."""
 
 
 class StreamReader:
@@ -31,92 +54,140 @@ class StreamReader:
         drop_last: bool = False,
         rank: int | None = None,
         steps: int = 1,
+        shards: int = 1,
+        saves_state: bool = False,
     ) -> None:
-        """`rank` is set if `dataset` is that worker's shard. `batch_size` covers all local `steps`."""
+        """`rank` is set if `dataset` is one of `shards` shards. `batch_size` covers all local `steps`."""
+        self.batching = StreamBatching(
+            seed, batch_size, batch_size // steps if drop_last else 1, rank, shards
+        )
+        self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
-        self._seed = seed
-        self._batch_size = batch_size
         self._passes = passes
-        self._unit = batch_size // steps if drop_last else 1
-        """The last mini-batch of an epoch is truncated to a multiple of this."""
-        self._stream = ("stream",) if rank is None else ("stream", rank)
-        self._is_shard = rank is not None
         self._epoch_starts = [0]
-        """The first mini-batch of each epoch, as far as known."""
+        """The first mini-batch of each epoch, as far as the original stream has been read."""
         self._end: int | None = None
-        self._cursors: list[_Cursor] = []
+        self._cursors: list[Cursor] = []
+        self._position = 0
         self._cache = BatchCache()
+        self._awaited: dict[int, StreamExamples | None] = {}
+        """Mini-batches that were not reached in time. A prefetch may pass them, and they may be large."""
+        self._taker: SnapshotTaker | None = None
+        self._snapshots: deque[Snapshot] = deque(maxlen=_KEPT_SNAPSHOTS)
+        self._given: Snapshot | None = None
+        self._unreported: Snapshot | None = None
+        self._problem: UnusableStateError | None = None
+        self._was_inexact = False
 
-    def __call__(self, number: int) -> list[Any] | None:
-        """Return the examples of mini-batch `number`: [] past the end, None if it is not reached yet."""
-        if (cached := self._cache.get(number)) is not None:
-            return cached
-        cursor = self._cursor_before(number)
+    def __call__(self, task: int | Exchange) -> Any:
+        """Return the examples of a mini-batch: [] past the end, None if it is not reached yet."""
+        if isinstance(task, Exchange):
+            return self._exchange(task)
+        examples = self._find(task)
+        if examples is None:
+            self._awaited = dict([*self._awaited.items(), (task, None)][-_AWAITED_BATCHES:])
+        return examples
+
+    def _exchange(self, exchange: Exchange) -> Report:
+        if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
+            self._given = exchange.snapshot
+        report = Report(self._position, self._unreported, self._problem, self._was_inexact)
+        self._unreported = None
+        self._problem = None
+        self._was_inexact = False
+        return report
+
+    def _find(self, number: int) -> list[Any] | None:
+        if (known := self._awaited.pop(number, None) or self._cache.get(number)) is not None:
+            return known
         deadline = time.monotonic() + PROGRESS_SECONDS
         while self._end is None or number < self._end:
-            examples = StreamExamples(self._next(cursor))
-            examples.epoch = cursor.epoch
+            cursor = self._cursor_before(number)
+            examples = self._next(cursor)
+            self._position = cursor.number
             read_number = cursor.number - 1
             if examples:
                 self._cache.add(read_number, examples)
                 if read_number == number:
                     return examples.copied()
+                if read_number in self._awaited:
+                    self._awaited[read_number] = examples.copied()
             if time.monotonic() > deadline:
                 return None
         return []
 
-    def _cursor_before(self, number: int) -> "_Cursor":
+    def _cursor_before(self, number: int) -> Cursor:
         """Return the nearest cursor at or before `number`, opening a second one to catch up if needed."""
         behind = [cursor for cursor in self._cursors if cursor.number <= number]
         if behind:
             return max(behind, key=lambda cursor: cursor.number)
         epoch = bisect_right(self._epoch_starts, number) - 1
-        cursor = _Cursor(epoch, self._epoch_starts[epoch])
-        if self._cursors:
+        start = self._epoch_starts[epoch]
+        cursor = self._restored(start, number) or Cursor(self._dataset, self.batching, epoch, start)
+        if self.uses_state:  # the state describes only one of a stream's iterators
+            self._cursors = []
+            self._taker = SnapshotTaker()
+        elif self._cursors:
             furthest = max(self._cursors, key=lambda cursor: cursor.number)
             self._cursors = [furthest]
         self._cursors.append(cursor)
         return cursor
 
-    def _begin_pass(self, cursor: "_Cursor") -> Iterator[Any]:
-        """Until a shard's first example, all workers' kept generators agree: they may divide the data."""
-        if self._is_shard:
-            seed_kept_generators(self._seed, "pass", cursor.epoch)
-        if callable(set_epoch := getattr(self._dataset, "set_epoch", None)):
-            set_epoch(cursor.epoch)  # the convention of torch's samplers and Hugging Face's streams
-        iterator: Iterator[Any] = iter(self._dataset)
-        if not self._is_shard:
-            return iterator
-        first = list(islice(iterator, 1))
-        KEPT_GENERATORS.forget_seeded()
-        seed_kept_generators(self._seed, *self._stream, cursor.number)
-        return chain(first, iterator)
-
-    def _next(self, cursor: "_Cursor") -> list[Any]:
-        """Read one mini-batch; [] at the end of an epoch."""
-        seed_everything(self._seed, *self._stream, cursor.number)
-        if cursor.iterator is None:
-            cursor.iterator = self._begin_pass(cursor)
-        examples = list(islice(cursor.iterator, self._batch_size))
-        KEPT_GENERATORS.forget_seeded()  # a seed that `__iter__` sets must last for the whole pass
-        del examples[len(examples) - len(examples) % self._unit :]
-        if examples:
-            cursor.number += 1
-            return examples
-        empty = cursor.number == self._epoch_starts[cursor.epoch]
-        cursor.epoch += 1
-        cursor.iterator = None
-        if cursor.epoch >= self._passes or empty:
+    def _restored(self, start: int, number: int) -> Cursor | None:
+        """Return a cursor from the latest snapshot between these mini-batches, if there is a usable one."""
+        snapshots = [one for one in (self._given, *self._snapshots) if one is not None]
+        usable = [one for one in snapshots if start < one.number and one.end <= number]
+        if not self.uses_state or not usable:
+            return None
+        latest = max(usable, key=lambda snapshot: snapshot.number)
+        try:
+            cursor, is_exact = restore(self._dataset, latest, must_be_exact=self.batching.rank is None)
+        except UnusableStateError as error:
+            self._stop_using_state(error)
+            return None
+        self._was_inexact = self._was_inexact or not is_exact
+        if cursor.epoch >= self._passes:  # a shard has lost the last of its examples
             self._end = cursor.number
-        elif cursor.epoch == len(self._epoch_starts):
+        return cursor
+
+    def _next(self, cursor: Cursor) -> StreamExamples:
+        """Read one mini-batch; none at the end of an epoch, or if the cursor has to be replaced."""
+        if self._end is not None and cursor.number >= self._end:
+            return StreamExamples()
+        is_pass_empty = cursor.number == cursor.epoch_start
+        try:
+            if cursor.restored_state is not None and not cursor.is_in_pass:
+                examples = begin_next_pass(self._dataset, cursor)
+            else:
+                examples = self._read_with_snapshots(cursor)
+        except UnusableStateError as error:
+            self._stop_using_state(error)
+            self._cursors.remove(cursor)
+            return StreamExamples()
+        if examples:
+            return examples
+        if cursor.epoch >= self._passes or is_pass_empty:
+            self._end = cursor.number
+        elif cursor.epoch == len(self._epoch_starts) and cursor.dataset is self._dataset:
             self._epoch_starts.append(cursor.number)
-        return []
+        return examples
 
+    def _read_with_snapshots(self, cursor: Cursor) -> StreamExamples:
+        try:
+            if self._taker is not None:
+                self._taker.before(cursor)
+        except UnusableStateError as error:
+            self._stop_using_state(error)
+        examples = cursor.read()
+        try:
+            if self._taker is not None and (snapshot := self._taker.after(cursor, examples)):
+                self._snapshots.append(snapshot)
+                self._unreported = snapshot
+        except UnusableStateError as error:
+            self._stop_using_state(error)
+        return examples
 
-class _Cursor:
-    """A position in the stream: the epoch and the next mini-batch."""
-
-    def __init__(self, epoch: int, number: int) -> None:
-        self.epoch = epoch
-        self.number = number
-        self.iterator: Iterator[Any] | None = None
+    def _stop_using_state(self, problem: UnusableStateError) -> None:
+        self.uses_state = False
+        self._taker = None
+        self._problem = type(problem)(str(problem))  # without the traceback, which holds a copy of the stream

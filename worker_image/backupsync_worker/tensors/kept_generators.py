@@ -72,6 +72,10 @@ class KeptGenerators:
         self._patches.close()
         self._generators = {}
 
+    def reseeded(self) -> list[Any]:
+        """Return the generators that `seed_everything` seeds, which a copy of a dataset must share."""
+        return [*self._generators.values(), *_global_generators()]
+
     def forget_seeded(self) -> None:
         """Forget the generators that the program has seeded itself since the last `seed`."""
         self._generators = {name: kept for name, kept in self._generators.items() if _is_unseeded(kept)}
@@ -147,8 +151,12 @@ def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Rando
     return reduce(generator)
 
 
+def _global_generators() -> tuple[Any, ...]:
+    return torch.default_generator, np.random.mtrand._rand, vars(random)["_inst"]
+
+
 def _is_global(generator: Any) -> bool:
-    return generator in (torch.default_generator, np.random.mtrand._rand, vars(random)["_inst"])
+    return generator in _global_generators()
 
 
 def _is_unseeded(generator: Any) -> bool:

@@ -21,6 +21,7 @@ from backupsync.wire.messages import (
     FINISHING,
     LOCAL_PARAMETERS,
     OVERLAP,
+    STREAM_STATES,
     UNREADABLE,
     Abandoned,
     Assign,
@@ -38,6 +39,7 @@ from backupsync_worker.connection.membership import Membership, ModelInfo, Resta
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
+from backupsync_worker.data.stream_progress import StreamMessage
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.program_digests import PROGRAM_FILES
@@ -208,6 +210,8 @@ class WorkerLoop:
             reading=self._stream_reading(),
             local_rank=self._local_rank,
             pin_for=self._flat.device,
+            send=self._report_stream,
+            saves_state=not self._spec.has_chief,  # a chief's script keeps its own position
             **settings,
         )
 
@@ -221,6 +225,11 @@ class WorkerLoop:
     def _on_reading(self) -> None:
         self._member.enter("data")
 
+    def _report_stream(self, message: StreamMessage) -> None:
+        if self._local_rank.process == 0 and self._member.protocol >= STREAM_STATES:
+            with suppress(ConnectionLost):  # the next check notices that
+                self._member.send(message)
+
     def fetch(self, task: GradientTask, dataset: Any = None) -> None:
         """Read the task's mini-batch if it is not loaded yet. Raises EndOfData or the dataset's errors."""
         if dataset is not None:
@@ -232,6 +241,8 @@ class WorkerLoop:
         self._member.enter("data")
         if task.is_first_batch:
             self._note_unapplied(self._batches)
+            if self._batches.stream is not None:
+                self._batches.stream.continue_from(task.assign.stream_state, task.assign.shard_position)
         self._batches.set_order(task.assign.order or "list")
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket

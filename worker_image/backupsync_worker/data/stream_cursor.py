@@ -1,0 +1,97 @@
+"""Reads a stream's mini-batches in order, with the same random numbers in every process."""
+
+import time
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any
+
+from msgspec import Struct
+
+from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors.seeding import seed_everything, seed_kept_generators
+
+
+class StreamBatching(Struct, frozen=True):
+    """What decides, besides the stream itself, which examples a mini-batch's number stands for."""
+
+    seed: int
+    batch_size: int
+    unit: int
+    """The last mini-batch of an epoch is truncated to a multiple of this."""
+    rank: int | None
+    """Set if the stream is that worker's shard."""
+    shards: int
+
+
+class Cursor:
+    """A position in a stream: the epoch and the next mini-batch."""
+
+    def __init__(self, dataset: Any, batching: StreamBatching, epoch: int, number: int) -> None:
+        """`number` is the first mini-batch of `epoch`."""
+        self.dataset = dataset
+        self.batching = batching
+        self.epoch = epoch
+        self.epoch_start = number
+        self.number = number
+        self.read_seconds = 0.0
+        """How long it has taken to read this epoch so far."""
+        self.restored_state: bytes | None = None
+        """If the latest pass began at a loaded state, the state one mini-batch later."""
+        self._iterator: Iterator[Any] | None = None
+        self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the stream's iterator has begun, and has not ended."""
+        return self._iterator is not None
+
+    def read(self) -> StreamExamples:
+        """Read one mini-batch. At the end of an epoch, return no examples and move to the next epoch."""
+        seed_everything(self.batching.seed, *self._stream, self.number)
+        if self._iterator is None:
+            self._set_epoch()
+            self._iterator = self._begin_pass()
+        return self._take()
+
+    def read_from(self, state: Any, number: int, seeded_as: int) -> StreamExamples:
+        """Load the state before mini-batch `number`, and read it with the random numbers of `seeded_as`."""
+        self.number = number
+        seed_everything(self.batching.seed, *self._stream, seeded_as)
+        self._set_epoch()
+        self.dataset.load_state_dict(state)
+        self._iterator = self._begin_pass()
+        return self._take()
+
+    def _set_epoch(self) -> None:
+        """Until a shard's first example, all workers' kept generators agree: they may divide the data."""
+        if self.batching.rank is not None:
+            seed_kept_generators(self.batching.seed, "pass", self.epoch)
+        if callable(set_epoch := getattr(self.dataset, "set_epoch", None)):
+            set_epoch(self.epoch)  # the convention of torch's samplers and Hugging Face's streams
+
+    def _begin_pass(self) -> Iterator[Any]:
+        iterator: Iterator[Any] = iter(self.dataset)
+        if self.batching.rank is None:
+            return iterator
+        first = list(islice(iterator, 1))
+        KEPT_GENERATORS.forget_seeded()
+        seed_kept_generators(self.batching.seed, *self._stream, self.number)
+        return chain(first, iterator)
+
+    def _take(self) -> StreamExamples:
+        assert self._iterator is not None
+        began = time.monotonic()
+        examples = StreamExamples(islice(self._iterator, self.batching.batch_size))
+        examples.epoch = self.epoch
+        self.read_seconds += time.monotonic() - began
+        KEPT_GENERATORS.forget_seeded()  # a seed that `__iter__` sets must last for the whole pass
+        del examples[len(examples) - len(examples) % self.batching.unit :]
+        if examples:
+            self.number += 1
+        else:
+            self.epoch += 1
+            self.epoch_start = self.number
+            self.read_seconds = 0.0
+            self._iterator = None
+        return examples

@@ -1,0 +1,141 @@
+"""Restores a stream from a snapshot, and checks that it continues in the order that other workers read.
+
+A state is only ever loaded into a copy of the stream. After a failed check, the original is still unread.
+"""
+
+import copy
+import gc
+import hashlib
+import io
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from backupsync_worker.data.state_encoding import decode_state, encode_state, example_bytes, values_in
+from backupsync_worker.data.stream_cache import StreamExamples
+from backupsync_worker.data.stream_cursor import Cursor
+from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+
+_SHARED_BYTES: Final = 16 << 20
+"""An array of this size is taken for data that the stream only reads, and is not copied."""
+_SHARED_TYPES: Final = (
+    type,
+    ModuleType,
+    FunctionType,
+    BuiltinFunctionType,
+    torch.nn.Module,
+    np.memmap,
+    type(threading.Lock()),
+    type(threading.RLock()),
+)
+
+
+class InexactRestoreError(UnusableStateError):
+    """The stream has loaded its state, but continues with other examples."""
+
+
+def restore(dataset: Any, snapshot: Snapshot, *, must_be_exact: bool) -> tuple[Cursor, bool]:
+    """Return a cursor at the snapshot's `end`, and whether it is exact. Raises UnusableStateError."""
+    drops_buffer = _has_shuffle_buffer(getattr(dataset, "_ex_iterable", None))
+    if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
+        raise InexactRestoreError("it leaves out the shuffle buffer, so the order would differ")
+    # A stream may draw random numbers for each example, or draw its whole order when a pass begins.
+    for seeded_as in (snapshot.number,) if drops_buffer else (snapshot.number, snapshot.epoch_start):
+        with _errors_of_stream():
+            cursor = Cursor(_copy_of(dataset), snapshot.batching, snapshot.epoch, snapshot.epoch_start)
+            if _reads_the_same(cursor, snapshot, seeded_as):
+                return cursor, not drops_buffer
+    if must_be_exact:
+        raise InexactRestoreError("the stream continues with other examples after load_state_dict()")
+    return cursor, False
+
+
+def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
+    """Read the first mini-batch after a restored pass. Raises UnusableStateError if it may be wrong.
+
+    Some streams keep the loaded position, and begin every pass there. The mini-batch is right if an unread
+    stream has it too. A stream that counts its own epochs differs from an unread one. Its state must then
+    explain the mini-batch, and hold nothing of the loaded position.
+    """
+    epoch = cursor.epoch
+    number = cursor.number
+    restored = cursor.restored_state
+    assert restored is not None
+    cursor.restored_state = None
+    with _errors_of_stream():
+        between_passes = encode_state(cursor.dataset.state_dict())
+        examples = cursor.read()
+        content = example_bytes(examples)
+        unread = Cursor(_copy_of(dataset), cursor.batching, epoch, number)
+        if example_bytes(unread.read()) == content:
+            return examples
+        loaded = Cursor(_copy_of(dataset), cursor.batching, epoch, number)
+        is_explained = (
+            example_bytes(loaded.read_from(decode_state(between_passes), number, number)) == content
+        )
+        as_restored = values_in(encode_state(cursor.dataset.state_dict())) & values_in(restored)
+        if examples and is_explained and as_restored <= values_in(encode_state(unread.dataset.state_dict())):
+            return examples
+    raise InexactRestoreError("load_state_dict() also changes where the next epoch begins")
+
+
+def _reads_the_same(cursor: Cursor, snapshot: Snapshot, seeded_as: int) -> bool:
+    examples = cursor.read_from(decode_state(snapshot.state), snapshot.number, seeded_as)
+    cursor.restored_state = encode_state(cursor.dataset.state_dict())
+    cursor.read_seconds = snapshot.read_seconds
+    digest = hashlib.sha256()
+    while examples and cursor.number < snapshot.end:
+        examples = cursor.read()
+        digest.update(example_bytes(examples))
+    return digest.digest() == snapshot.digest
+
+
+@contextmanager
+def _errors_of_stream() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        raise UnusableStateError(f"restoring it raised {type(error).__name__}: {error}") from error
+
+
+def _has_shuffle_buffer(step: Any) -> bool:
+    """Whether this step of a Hugging Face stream, or one before it, shuffles examples."""
+    if step is None:
+        return False
+    if "Shuffled" in type(step).__name__ and getattr(step, "buffer_size", 1) > 1:
+        return True
+    sources = [getattr(step, "ex_iterable", None), *getattr(step, "ex_iterables", ())]
+    return any(map(_has_shuffle_buffer, sources))
+
+
+def _copy_of(dataset: Any) -> Any:
+    """Copy a stream, except for its large data, a model, and the generators that the job seeds."""
+    shared = {id(generator): generator for generator in KEPT_GENERATORS.reseeded()}
+    seen = set(shared)
+    pending = [dataset]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str | bytes | int | float) or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if value is not dataset and _is_shared(value):
+            shared[id(value)] = value
+        else:
+            pending += gc.get_referents(value)
+    return copy.deepcopy(dataset, shared)
+
+
+def _is_shared(value: Any) -> bool:
+    if isinstance(value, io.IOBase):  # a file that is read has a position of its own, and cannot be copied
+        return value.closed or not value.readable()
+    if isinstance(value, np.ndarray | torch.Tensor):
+        with suppress(RuntimeError):  # a sparse tensor has no `nbytes`
+            if value.nbytes >= _SHARED_BYTES:
+                return True
+    return isinstance(value, _SHARED_TYPES)

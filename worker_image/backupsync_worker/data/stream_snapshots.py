@@ -1,0 +1,130 @@
+"""Takes a stream's `state_dict` now and then, with a hash of what follows, by which a restore is checked."""
+
+import hashlib
+import time
+from typing import Any, Final
+
+from msgspec import Struct, msgpack, structs
+
+from backupsync.wire.messages import MAX_STREAM_STATE_BYTES
+from backupsync_worker.data.state_encoding import encode_state, example_bytes
+from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
+
+FIRST_INTERVAL_SECONDS: Final = 0.25
+"""The time between the first two snapshots. It doubles with each, so that a young job has one too."""
+MAX_INTERVAL_SECONDS: Final = 15.0
+"""A snapshot is usable one interval after it was taken at the latest, so a restore repeats at most two."""
+MIN_CHECKED_EXAMPLES: Final = 32
+"""Fewer examples may be equal by chance after a restore that has changed the order."""
+MAX_CHECKED_EXAMPLES: Final = 1024
+MAX_HASH_SECONDS: Final = 0.1
+"""Large examples are checked in smaller numbers, so that hashing takes under 1 % of a worker's time."""
+_ALL_SHARDS_BYTES: Final = 16 << 20
+"""The limit for the states of all shards together, which every checkpoint holds."""
+_HEADER_BYTES: Final = 1024
+"""Room for the other fields of a snapshot."""
+
+
+class UnusableStateError(Exception):
+    """The stream's state cannot be saved or restored. The message says why."""
+
+
+class Snapshot(Struct, frozen=True, kw_only=True):
+    """A stream's state before mini-batch `number`. Checkpoints hold it, so a new field needs a default."""
+
+    batching: StreamBatching
+    epoch: int
+    epoch_start: int
+    number: int
+    state: bytes
+    read_seconds: float
+    """How long it took to read the epoch up to here."""
+    end: int = 0
+    """The mini-batches from `number` up to this one are read only to check a restore."""
+    digest: bytes = b""
+    """The hash of those after the first, which a restore may read with other random numbers."""
+
+    def encode(self) -> bytes:
+        """Return the bytes that the aggregator keeps."""
+        return msgpack.encode(self)
+
+
+def has_state(dataset: Any) -> bool:
+    """Whether a stream can save and load its position."""
+    return all(callable(getattr(dataset, name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+class SnapshotTaker:
+    """Follows one cursor. `before` and `after` surround each read, and raise UnusableStateError."""
+
+    def __init__(self) -> None:
+        self._interval_seconds = FIRST_INTERVAL_SECONDS
+        self._due_at = 0.0
+        self._pending: Snapshot | None = None
+        self._hash = hashlib.sha256()
+        self._hashed_examples = 0
+        self._hash_seconds = 0.0
+
+    def before(self, cursor: Cursor) -> None:
+        """Take the stream's state if that is due."""
+        if self._pending is not None or not cursor.is_in_pass or time.monotonic() < self._due_at:
+            return
+        self._pending = Snapshot(
+            batching=cursor.batching,
+            epoch=cursor.epoch,
+            epoch_start=cursor.epoch_start,
+            number=cursor.number,
+            state=_state_of(cursor),
+            read_seconds=cursor.read_seconds,
+        )
+        self._hash = hashlib.sha256()
+        self._hashed_examples = 0
+        self._hash_seconds = 0.0
+        self._due_at = time.monotonic() + self._interval_seconds
+
+    def after(self, cursor: Cursor, examples: list[Any]) -> Snapshot | None:
+        """Hash the examples that were just read, and return the snapshot that they complete, if any."""
+        pending = self._pending
+        if pending is None:
+            return None
+        if examples and cursor.number > pending.number + 1:
+            self._add(examples)
+        if examples and not self._has_hashed_enough():
+            return None
+        self._pending = None
+        if not self._hashed_examples:  # the epoch has ended too soon
+            self._due_at = 0.0
+            return None
+        self._interval_seconds = min(2 * self._interval_seconds, MAX_INTERVAL_SECONDS)
+        return structs.replace(pending, end=cursor.number, digest=self._hash.digest())
+
+    def _add(self, examples: list[Any]) -> None:
+        began = time.monotonic()
+        try:
+            self._hash.update(example_bytes(examples))
+        except Exception as error:  # pickling can raise anything
+            raise UnusableStateError(f"its examples cannot be compared to check it ({error})") from error
+        self._hashed_examples += len(examples)
+        self._hash_seconds += time.monotonic() - began
+
+    def _has_hashed_enough(self) -> bool:
+        return self._hashed_examples >= MIN_CHECKED_EXAMPLES and (
+            self._hashed_examples >= MAX_CHECKED_EXAMPLES
+            or self._hash_seconds >= MAX_HASH_SECONDS
+            or time.monotonic() >= self._due_at
+        )
+
+
+def _state_of(cursor: Cursor) -> bytes:
+    try:
+        state = cursor.dataset.state_dict()
+    except Exception as error:
+        raise UnusableStateError(f"state_dict() raised {type(error).__name__}: {error}") from error
+    try:
+        data = encode_state(state)
+    except Exception as error:  # also from a tensor that has no plain bytes
+        raise UnusableStateError(f"it cannot be encoded: {error}") from error
+    limit = min(MAX_STREAM_STATE_BYTES, _ALL_SHARDS_BYTES // cursor.batching.shards) - _HEADER_BYTES
+    if len(data) > limit:
+        raise UnusableStateError(f"it has {len(data):,} bytes, and the limit is {limit:,}")
+    return data
