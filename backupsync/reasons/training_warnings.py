@@ -138,10 +138,11 @@ NEARLY_ALL_CLIPPED = groups.TRAINING_WARNINGS.declare(
 NOT_REDISTRIBUTED = groups.TRAINING_WARNINGS.declare(
     "NotRedistributed",
     "With `belowQuorum.policy: Redistribute`, the live workers cannot take over the mini-batches of the "
-    "missing ones as usual. If the script reads its own data, or a worker has an older image, the job waits "
-    "for them. If the program fails to accumulate several batches, the workers send one gradient for each.",
-    remedy="The message says which it is. Pass the dataset to `attach()`, update the workers' image, or "
-    "raise `training.accumulate` to save memory.",
+    "missing ones as usual. If the script reads its own data, the stream has a `shard()` method, or a "
+    "worker has an older image, the job waits for them. If the program fails to accumulate several "
+    "batches, the workers send one gradient for each.",
+    remedy="The message says which it is. Pass the dataset to `attach()`, remove `shard()`, update the "
+    "workers' image, or raise `training.accumulate` to save memory.",
 )
 UPDATES_SHRUNK = groups.TRAINING_WARNINGS.declare(
     "UpdatesShrunk",

@@ -250,6 +250,8 @@ class Ready(Message, tag="ready", frozen=True):
     """SHA-256 of the frozen section that its program has built. Since version 4."""
     dataset_length: Index | UnsetType | None = UNSET
     """The examples in its dataset; None for a stream, and omitted without a dataset. Since version 11."""
+    own_shard: bool | UnsetType = UNSET
+    """It reads its own shard of a stream; omitted otherwise. Since version 14."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):

@@ -246,13 +246,20 @@ def test_shares_follow_the_speeds_with_min_batch_size(job):
     assert_replays(job)
 
 
-def test_a_script_with_its_own_loader_waits_and_says_so(job):
-    write(job, SCRIPT, {"fault": "loader"})
+@pytest.mark.parametrize(
+    ("program", "args", "cause", "remedy"),
+    [
+        pytest.param(SCRIPT, {"fault": "loader"}, "the script reads its own data", "attach()", id="loader"),
+        pytest.param({"entrypoint": "missing_workers:ShardedStream"}, {}, "own shard", "shard()", id="shard"),
+    ],
+)
+def test_a_job_whose_workers_choose_their_own_examples_waits_and_says_so(job, program, args, cause, remedy):
+    write(job, program, args)
     (job.directory / "continue").touch()
     job.start(kills(job, {3: 2}))
     job.wait(lambda: (status := job.asked()) is not None and status.reason == "BelowQuorum")
-    assert mentions(job.asked().message, "3 of 4", "the script reads its own data")
+    assert mentions(job.asked().message, "3 of 4", cause)
     (job.directory / "return").touch()
     assert job.finish() == 0, job.explain()
     assert set(notes(job)) == {None}
-    assert mentions(warning(job, "NotRedistributed").remedy, "attach()")
+    assert mentions(warning(job, "NotRedistributed").remedy, remedy)

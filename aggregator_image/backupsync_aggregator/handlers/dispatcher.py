@@ -167,11 +167,7 @@ class Dispatcher:
         peer.maps = message.maps
         peer.own_frozen = message.frozen or None
         if peer.in_round:
-            self._feed(
-                events.MemberReady(
-                    peer.member, message.holds, message.batches_per_epoch, message.dataset_length
-                )
-            )
+            self._feed(peer.became_ready(message))
         else:
             peer.ready = message
 

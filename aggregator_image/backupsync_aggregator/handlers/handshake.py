@@ -287,9 +287,7 @@ class Handshake:
         peer.schema = None
         self._callbacks.feed(peer.joined())
         if (ready := peer.ready) is not None and not peer.lost:
-            self._callbacks.feed(
-                events.MemberReady(peer.member, ready.holds, ready.batches_per_epoch, ready.dataset_length)
-            )
+            self._callbacks.feed(peer.became_ready(ready))
             peer.ready = None
 
 

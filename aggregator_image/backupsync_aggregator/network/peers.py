@@ -11,7 +11,7 @@ from backupsync.wire.messages import SHARES, Hello, ParameterOrder, Ready
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
-from backupsync_aggregator.round.events import MemberId, MemberJoined
+from backupsync_aggregator.round.events import MemberId, MemberJoined, MemberReady
 
 
 class Lease(NamedTuple):
@@ -79,6 +79,13 @@ class Peer:
     def joined(self, *, lost_shard: bool = False) -> MemberJoined:
         """Return the event with which it joins the round."""
         return MemberJoined(self.member, self.hello.start, lost_shard, self.hello.protocol >= SHARES)
+
+    def became_ready(self, ready: Ready) -> MemberReady:
+        """Return the event for its READY."""
+        reads_own_shard = ready.own_shard is True
+        return MemberReady(
+            self.member, ready.holds, ready.batches_per_epoch, ready.dataset_length, reads_own_shard
+        )
 
     def beat(self, progress: int) -> None:
         """Record a heartbeat, which any thread of the worker may send."""

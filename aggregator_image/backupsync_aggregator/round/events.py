@@ -75,6 +75,8 @@ class MemberReady:
     """Mini-batches in one epoch of its dataset, if known."""
     dataset_length: int | UnsetType | None = UNSET
     """The examples in its dataset; None for a stream, and UNSET if it has none or is too old to say."""
+    reads_own_shard: bool = False
+    """Its stream has a `shard` method."""
     is_implied: bool = False
     """It comes with a COMMIT, which says nothing about the dataset."""
 

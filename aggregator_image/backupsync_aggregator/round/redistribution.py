@@ -32,6 +32,10 @@ _OWN_LOADER: Final = (
     "the script reads its own data, so the job cannot choose a worker's examples",
     "pass the dataset to attach(), and read it with session.batch()",
 )
+_SHARDED_STREAM: Final = (
+    "each worker reads its own shard of the stream, and cannot read the examples of another",
+    "return the whole stream, without a shard() method, or add backup workers",
+)
 
 
 def obstacle(state: State) -> tuple[str, str] | None:
@@ -40,6 +44,8 @@ def obstacle(state: State) -> tuple[str, str] | None:
         return None
     if not all(worker.takes_shares for worker in state.roster.live_workers()):
         return _OLDER_IMAGE
+    if state.has_sharded_stream:
+        return _SHARDED_STREAM
     return _OWN_LOADER if state.has_own_loader and not state.dataset_reported else None
 
 
@@ -64,6 +70,9 @@ def on_ready(state: State, worker: WorkerState, event: MemberReady) -> None:
     """Learn whether the job can choose the examples. A script may pass its dataset only in its first step."""
     if event.is_implied:
         return
+    if event.reads_own_shard and not state.has_sharded_stream:
+        state.has_sharded_stream = True
+        state.needs_check = True
     length = event.dataset_length
     if isinstance(length, UnsetType):
         state.has_own_loader = state.has_own_loader or worker.commits > 0

@@ -119,6 +119,8 @@ class State:
         """Whether `batching` has the length that a worker has reported to this aggregator."""
         self.has_own_loader = False
         """Whether a worker has computed a gradient, and still reports no dataset."""
+        self.has_sharded_stream = False
+        """Whether a worker reads its own shard of a stream."""
         self.position_checked = False
         """Whether the checkpoint's tickets have been translated to `batching`."""
         self.data_seen = False

@@ -85,6 +85,11 @@ class Stream(Regression, torch.utils.data.IterableDataset):
         return iter(examples())
 
 
+class ShardedStream(Stream):
+    def shard(self, rank, total):
+        return list(examples().repeat(8, 1)[rank::total])
+
+
 if __name__ == "__main__":
     with backupsync.join() as session:
         program = Regression(**session.args)

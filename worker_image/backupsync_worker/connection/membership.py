@@ -34,6 +34,7 @@ from backupsync.wire.messages import (
     NOTICES,
     OWN_FROZEN,
     PROGRAM_DIGESTS,
+    SHARES,
     STARTING_WEIGHTS,
     TENSOR_BLOCKS,
     Assign,
@@ -103,6 +104,7 @@ class ModelInfo:
         batches_per_epoch: Callable[[], int | None],
         frozen: Buffer = b"",
         dataset_length: Callable[[], int | UnsetType | None] = lambda: UNSET,
+        reads_own_shard: Callable[[], bool] = lambda: False,
     ) -> None:
         self.frozen = frozen
         """The program's own frozen section, kept until the aggregator sends a different one."""
@@ -111,6 +113,7 @@ class ModelInfo:
         self.initial = initial
         self.batches_per_epoch = batches_per_epoch
         self.dataset_length = dataset_length
+        self.reads_own_shard = reads_own_shard
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
@@ -340,6 +343,7 @@ class Membership:
             uses_shared_memory = self._mappings.gradient is not None
             frozen_digest = self._model.frozen_digest if self.protocol >= OWN_FROZEN else UNSET
             length = self._model.dataset_length() if self.protocol >= EXAMPLE_RANGES else UNSET
+            own_shard = True if self.protocol >= SHARES and self._model.reads_own_shard() else UNSET
             self.send(
                 Ready(
                     self.inbox.holds,
@@ -347,6 +351,7 @@ class Membership:
                     uses_shared_memory,
                     frozen_digest,
                     length,
+                    own_shard,
                 )
             )
             self._last_ready = now

@@ -184,6 +184,11 @@ class Batches:
         return self._length
 
     @property
+    def reads_own_shard(self) -> bool:
+        """Whether the data is this worker's shard of a stream, which no other worker can read."""
+        return self._shard is not None
+
+    @property
     def is_keyed(self) -> bool:
         """Whether the keyed permutation chooses the examples."""
         return self._order.is_keyed

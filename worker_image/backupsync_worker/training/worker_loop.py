@@ -175,7 +175,12 @@ class WorkerLoop:
             return flat.moving(), memoryview(info.frozen) or flat.frozen()
 
         info = ModelInfo(
-            flat.schema, initial, lambda: self.batches_per_epoch, flat.frozen(), self._dataset_length
+            flat.schema,
+            initial,
+            lambda: self.batches_per_epoch,
+            flat.frozen(),
+            self._dataset_length,
+            lambda: self._batches is not None and self._batches.reads_own_shard,
         )
         return info
 
