@@ -25,9 +25,8 @@ def on_shard_read(state: State, event: events.ShardRead) -> None:
 
 def first_unfinished(state: State) -> int:
     """Return the lowest ticket that this aggregator, or one that resumes from it, may still assign."""
-    return min(
-        (state.tickets.next, *state.unfinished_tickets(), *state.skipped_tickets, *state.non_finite_tickets)
-    )
+    given_up = (*state.skipped_tickets, *state.non_finite_tickets, *state.declined_tickets)
+    return min((state.tickets.next, *state.unfinished_tickets(), *given_up))
 
 
 def start_for(state: State, worker: WorkerState) -> StreamStart | None:

@@ -5,6 +5,7 @@ import json
 import msgspec
 
 from backupsync.trace import Membership
+from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.stream_states import (
@@ -47,6 +48,16 @@ def test_a_joining_worker_gets_the_latest_state_before_every_unfinished_ticket_u
     job.push(0, 1)
     assert job.assignments[member(1)].stream is None
     assert job.round.stream == SavedStream(SavedState(7, b"7"))
+
+
+def test_a_checkpoint_has_a_state_before_the_skipped_mini_batches_that_a_resume_tries_again():
+    job = stream_job(1)
+    job.push(0)
+    job.on(events.BatchAbandoned(member(0), 1, 1, unreadable=SKIPPED_BATCH))
+    for first in (1, 2):
+        send_state(job, 0, first)
+    assert job.round.given_up.declined == (1,)
+    assert job.round.stream == SavedStream(SavedState(1, b"1"))
 
 
 def test_states_that_wait_for_an_unfinished_ticket_are_limited():
