@@ -181,11 +181,11 @@ _STEPS: Final = (
     drain_nodes,  # first, so that a worker that must move anyway uses no remediation budget
     handle_stragglers,
     drain_nodes,  # again, for a straggler whose surge replica was just cancelled
-    follow_workers,  # after all moves that the job needs
     make_room_for_shards,
     wait_for_quota,
     termination_notices.evacuate_aggregator,
     termination_notices.report_chief_notice,
+    follow_workers,  # after all moves that the job needs, including the aggregator's
     pending_pods.watch_pending,  # before the desired state, which says whether pods are awaited
     pending_pods.free_quota_for_aggregator,
     warn_of_idle_gpus,

@@ -595,6 +595,18 @@ def test_pods_under_any_fault(make_world):
     run(make_world, pods=True)
 
 
+def test_a_shard_follows_its_worker_in_the_plan_that_completes_the_aggregators_move():
+    attributes = {"make_world": staticmethod(PooledWorld), "pods": True}
+    machine = type("Machine", (FailoverMachine,), attributes)()
+    machine.begin(restart_first=True, unfreeze=True, up=True, limit=3, shared=True)
+    machine.scale(backups=0, workers=1)
+    machine.the_aggregators_node_gives_notice(room=0, steps=4)
+    machine.aggregator_exits(code=0)
+    assert not machine.world.events("ShardMoving")
+    machine.windows_pass(5)  # each checks that planning again changes nothing
+    assert machine.world.events("ShardMoving")
+
+
 def run(make_world: Callable, *, pods: bool, machine: type = LifecycleMachine, count: int = 120) -> None:
     life = type(machine.__name__, (machine,), {"make_world": staticmethod(make_world), "pods": pods})
     chosen = settings(
