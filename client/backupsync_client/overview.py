@@ -271,7 +271,11 @@ def _at_risk(job: JobFacts) -> _Answer | None:
             return _from_condition("is training, and cannot be suspended", condition)
         if condition.reason == reasons.SHRUNK:
             return _from_condition("is training with too few workers", condition)
-    return _crashing(job) or _catching_up(job) or _redistributing(job)
+    crashing = _crashing(job)
+    redistributing = _redistributing(job)
+    if crashing and redistributing:
+        return crashing._replace(why=f"{redistributing.why}; {crashing.why}")
+    return crashing or _catching_up(job) or redistributing
 
 
 def _catching_up(job: JobFacts) -> _Answer | None:

@@ -168,7 +168,9 @@ def test_a_job_that_redistributes_is_training_and_says_what_the_missing_workers_
 
 def test_crashes_come_before_the_redistribution_that_they_cause():
     looping = ("CrashLooping", "True", reasons.WORKERS_CRASH, "worker 2 crashed")
-    assert "crashed repeatedly" in answer(REDISTRIBUTED, looping)[0]
+    how, why, _ = answer(REDISTRIBUTED, looping)
+    assert "crashed repeatedly" in how
+    assert mentions(why, REDISTRIBUTED[3], "worker 2 crashed")
 
 
 @pytest.mark.parametrize(("ready", "says_so"), [(REDISTRIBUTED, True), (BELOW_QUORUM, False)])
