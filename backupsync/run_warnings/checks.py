@@ -193,7 +193,8 @@ def left_out(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     if len(counters.unreadable_examples) > 1:
         fact += f"; the first unreadable examples were {', '.join(counters.unreadable_examples)}"
     remedy = (
-        "fix the dataset items that cause the error, or remove them from the dataset; "
+        "fix the dataset items that cause the error, or remove them from the dataset "
+        "(docs/advanced/data-recipes.md shows how to keep the rest of their mini-batches); "
         "if the error is in the program, correct it and resume"
     )
     if not counters.accepted:
