@@ -341,9 +341,10 @@ def test_data_goes_to_loader_processes_also_once_collate_cannot(data, reading, c
 def test_an_exception_keeps_its_type_message_and_traceback(data, reading):
     with pytest.raises(LookupError, match="no such file") as caught:
         reading(data.Fails(), 1).get(0)
-    (note,) = caught.value.__notes__
-    assert "raised in a loader process" in note
-    assert "__getitem__" in note
+    example_note, process_note = caught.value.__notes__
+    assert "raised by dataset[" in example_note
+    assert "raised in a loader process" in process_note
+    assert "__getitem__" in process_note
 
 
 def test_an_unpicklable_exception_keeps_its_message(data, reading):
