@@ -3,7 +3,7 @@
 import itertools
 
 import numpy as np
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis_examples import examples
 from msgspec import structs
@@ -63,13 +63,16 @@ def test_a_tensor_that_cannot_be_sliced_keeps_its_shape_on_one_shard(schema, sha
 
 @few
 @given(st.lists(SHAPES, min_size=1, max_size=30), SHARDS)
+@example([(33, 31), (53,), (95,)], 2)  # every cut is rounded in favour of the same shard
 def test_the_parts_differ_by_a_few_percent_and_the_rounding_of_slices(shapes, shards):
     schema = Schema(
         tuple(TensorEntry(f"t{at}", "float32", one, "trainable") for at, one in enumerate(shapes))
     )
-    parts = Partition(schema, assign_owners(schema, shards, lambda _: True), shards).parts
-    sizes = [part.gradient_elements for part in parts]
-    assert max(sizes) - min(sizes) <= sum(sizes) / shards / 32 + 64
+    partition = Partition(schema, assign_owners(schema, shards, lambda _: True), shards)
+    sizes = [part.gradient_elements for part in partition.parts]
+    sliced_tensors = sum(len(slices) > 1 for slices in partition.slices.values())
+    rounding = 32 * max(2, sliced_tensors)  # both ends of a slice are rounded to 16 elements
+    assert max(sizes) - min(sizes) <= sum(sizes) / shards / 32 + rounding
 
 
 @few
