@@ -99,7 +99,6 @@ def test_an_evaluation_changes_nothing_in_the_condition_but_a_failed_checkpoint_
     lose_workers(world, 3)
     run(world)
     before = world.condition("Ready")
-    world.aggregator.phase = "Evaluating"
     world.aggregator.reason = reasons.PAUSED_FOR_EVALUATION
     world.reconcile()
     assert world.condition("Ready") == before
@@ -107,6 +106,16 @@ def test_an_evaluation_changes_nothing_in_the_condition_but_a_failed_checkpoint_
     world.reconcile()
     assert ready(world) == ("True", "CheckpointFailed")
     assert mentions(world.condition("Ready").message, "3 live workers")
+
+
+def test_the_final_evaluation_is_not_called_redistributed():
+    world = make_job().up()
+    lose_workers(world, 3)
+    run(world)
+    world.aggregator.phase = "Evaluating"
+    world.aggregator.reason = reasons.NONE
+    world.reconcile()
+    assert ready(world) == ("True", "Evaluating")
 
 
 def test_below_the_minimum_the_pending_deadline_runs():
