@@ -34,7 +34,9 @@ class StreamExamples(list[Any]):
 
     def copied(self) -> "StreamExamples":
         """Return shallow copies of the examples, because `collate` may modify them."""
-        examples = StreamExamples(copy.copy(one) if isinstance(one, dict | list) else one for one in self)
+        examples = StreamExamples(
+            copy.copy(example) if isinstance(example, dict | list) else example for example in self
+        )
         examples.epoch = self.epoch
         return examples
 

@@ -135,8 +135,8 @@ class StreamReader:
 
     def _restored(self, start: int, number: int) -> Cursor | None:
         """Return a cursor from the latest snapshot between these mini-batches, if there is a usable one."""
-        snapshots = [one for one in (self._given, *self._snapshots) if one is not None]
-        usable = [one for one in snapshots if start < one.number and one.end <= number]
+        snapshots = [snapshot for snapshot in (self._given, *self._snapshots) if snapshot is not None]
+        usable = [snapshot for snapshot in snapshots if start < snapshot.number and snapshot.end <= number]
         if not self.uses_state or not usable:
             return None
         latest = max(usable, key=lambda snapshot: snapshot.number)
