@@ -121,7 +121,7 @@ class WindowView(Struct, frozen=True, kw_only=True):
     slow: int
     """Number of slow workers, including those that were last seen slow and have no data now."""
     slack: bool
-    """At most b workers are slow, so training does not wait for them."""
+    """Backup workers that can train cover for all slow workers, so training does not wait for them."""
     patience: int
     """Consecutive slow windows that currently make a worker a straggler."""
     urgent_patience: int
@@ -152,7 +152,8 @@ def measure_window(
     slow_count = sum(_busy(measured[rank]) > limit.slow for rank, limit in limits.items())
     if limits:
         slow_count += _count_slow_without_data(readings, records, limits)
-    has_slack = slow_count <= job.backups
+    catching_up = sum(reading.member.is_catching_up for reading in readings)
+    has_slack = slow_count <= max(0, job.backups - catching_up)
     late_limit = late_limit_of(spec.late, job.workers, job.backups)
     return WindowView(
         measures={

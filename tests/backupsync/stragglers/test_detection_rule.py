@@ -70,6 +70,14 @@ def test_rank_0_is_detected(case, mode):
     assert job.reasons().count("StragglerDetected") == (len(case.slow) if case.named else 0)
 
 
+@pytest.mark.parametrize(("backups", "windows"), [(1, 3), (2, 6)])
+def test_a_worker_that_catches_up_with_its_stream_gives_no_slack(backups, windows):
+    job = SimulatedJob(6, backups, "Observe").warm().slow(0)
+    job.members[1] = structs.replace(job.members[1], ready=False, is_catching_up=True)
+    assert job.verdict(0, job.close(windows - 1)).state == "Slow"
+    assert job.verdict(0, job.close()).state == "Straggler"
+
+
 @pytest.mark.parametrize("state", ["Healthy", "Slow", "Straggler", "Recovering", "Healthy again"])
 def test_every_health_state_has_a_reason(state):
     job = SimulatedJob(mode="Observe").warm().slow(3)
