@@ -34,9 +34,8 @@ def on_skipped_by_program(state: State, assignment: Assignment) -> None:
         _fail(state, f"the loss was None for {MAX_IN_A_ROW} mini-batches in a row; {_MISSING_RETURN}")
     else:
         fact = f"a mini-batch of step {state.iteration} was skipped, because {SKIPPED_BATCH}"
-        warn_once(
-            state, reasons.MINI_BATCHES_SKIPPED, fact, "no action is needed if that is intended and rare"
-        )
+        remedy = "unless that is intended and rare, check that every path through `loss` has a `return`"
+        warn_once(state, reasons.MINI_BATCHES_SKIPPED, fact, remedy)
 
 
 def on_unreadable(state: State, ticket: int, error: str) -> None:
