@@ -52,7 +52,8 @@ def test_a_replacement_is_tried_until_the_program_is_corrected(code):
     assert (world.status.phase, [event.kind for event in events]) == ("Running", ["Warning"] * 10)
     (remark,) = world.status.remarks
     for message in (events[-1].message, remark.message):
-        assert mentions(message, "worker 1 (attempt 11)", "ConfigMap code may have changed")
+        assert mentions(message, "worker 1 (attempt 11)")
+        assert mentions(message, "ConfigMap code may have changed") == (code != Exit.OUT_OF_MEMORY)
         assert TYPO in message
     assert (world.condition("Ready").status, world.condition("CrashLooping").status) == ("True", "True")
     world.settle()

@@ -47,9 +47,13 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     rank = member.rank
     detail = location_first(describe_exit(replica, draft.kind.memory_advice))
     hint = describe_likely_cause(draft, detail)
+    remedy = f"{hint}; if so, restore or correct it"
+    if replica.exit is ExitKind.OUT_OF_MEMORY:  # also the code of a SIGKILL, which says nothing of an edit
+        hint = "it was killed, or ran out of memory"
+        remedy = "if the next attempt fails too, check how much memory the worker needs while it loads"
     failure = failures.describe(draft, replica.id, _WHAT, "crash")
     fact = f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}"
-    draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, f"{hint}; if so, restore or correct it"))
+    draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, remedy))
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
         history = draft.history(rank)
