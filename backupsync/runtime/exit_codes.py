@@ -15,6 +15,8 @@ NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
 UNUSABLE_GPU: Final = "the pod was given a GPU, but cannot use it"
 """Part of the message of a worker or chief that exits with NO_GPU."""
+GPU_ACCESS_DENIED: Final = "access to the GPU is denied"
+"""Also part of that message if the pod's user may not open the GPU's device files."""
 
 
 class Exit(IntEnum):

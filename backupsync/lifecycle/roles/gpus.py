@@ -2,7 +2,7 @@
 
 An unusable GPU is usually the fault of one node. It counts as a disruption, and the job's later pods avoid
 that node. The job fails only when the chief, or too many ranks, have found no usable GPU in `backoffLimit`
-retries.
+retries. A GPU that the pod's user may not open is usually the fault of the template instead.
 """
 
 from collections import Counter
@@ -13,7 +13,7 @@ from backupsync.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica
 from backupsync.reasons import Remark
-from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
 from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
@@ -26,13 +26,22 @@ def has_unusable_gpu(replica: Replica) -> bool:
     return replica.exit_code == Exit.NO_GPU and UNUSABLE_GPU in replica.message
 
 
+def may_lack_gpu_group(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether a replica may not open its GPU, and no training has shown that the template works elsewhere."""
+    return has_unusable_gpu(replica) and GPU_ACCESS_DENIED in replica.message and not draft.status.begun
+
+
 def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
-    """Remember the replica's node and error, and report them unless the node is already known."""
+    """Remember the replica's node and error, and report them unless the node is already known.
+
+    One node may have other group IDs than the rest. If access is denied again, the template is the cause.
+    """
+    is_template_fault = may_lack_gpu_group(draft, replica) and GPU_ACCESS_DENIED in draft.status.gpu_problem
     where = f"pod {replica.pod} on node {replica.node}"
     problem = f"{name_of(replica.id)} exited in {where}: {describe_exit(replica)}"
     draft.update(gpu_problem=problem)
     nodes = draft.status.nodes_without_gpu
-    if replica.node not in nodes:
+    if replica.node not in nodes and not is_template_fault:
         if replica.node:
             draft.update(nodes_without_gpu=(*nodes, replica.node)[-_MAX_NODES:])
         draft.emit_event("Warning", reasons.GPU_UNUSABLE, problem)

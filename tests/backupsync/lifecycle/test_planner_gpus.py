@@ -7,9 +7,10 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 
 from backupsync.lifecycle.types import ReplicaId
-from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
 
 ERROR = f"{UNUSABLE_GPU}: the NVIDIA driver is too old; update the driver"
+DENIED = f"{UNUSABLE_GPU}: {GPU_ACCESS_DENIED}; add [109] to securityContext.supplementalGroups"
 
 
 def start(kind=World, backups=1, **aggregation):
@@ -24,10 +25,10 @@ def current(world, rank):
     return next(ReplicaId("worker", rank, m.attempt) for m in world.status.members if m.rank == rank)
 
 
-def lack_gpu(world, *replicas, node="old"):
+def lack_gpu(world, *replicas, node="old", error=ERROR):
     """Let the pods exit before they join, and wait until their replacements are created."""
     for replica in replicas:
-        world.exit(replica, Exit.NO_GPU, ERROR)
+        world.exit(replica, Exit.NO_GPU, error)
         world.replicas[replica] = structs.replace(world.replicas[replica], node=node, pod="the-pod")
     for _ in range(2):
         world.reconcile()
@@ -108,6 +109,35 @@ def test_a_chief_is_replaced_until_it_has_used_up_its_retries():
     lack_gpu(world, world.chief, node="older")
     failed = world.condition("Failed")
     assert (failed.reason, failed.message.endswith(f"on node older: {ERROR}")) == ("GpuUnusable", True)
+
+
+@pytest.mark.parametrize("kind", ["program", "ddp", "chief"])
+def test_a_template_without_the_gpus_group_is_not_blamed_on_one_node_after_another(kind):
+    world = (ChiefWorld if kind == "chief" else World)(2, 0, backoffLimit=3)
+    world.pods = True
+    if kind == "ddp":
+        world.sections = {"program": {"script": "train.py", "ddp": True}, "training": {}}
+    world.reconcile()
+    for attempt in range(4):
+        replicas = [world.chief] if kind == "chief" else [current(world, 0), current(world, 1)]
+        lack_gpu(world, *replicas, node=f"node-{attempt}", error=DENIED)
+        world.now += 300  # the backoff
+        world.reconcile()
+        assert (world.status.nodes_without_gpu, world.status.crash_nodes) == (("node-0",), ())
+        assert not any(member.avoid for member in world.status.members)
+        assert len(world.events("GpuUnusable")) == 1 or not world.status.active
+    assert "supplementalGroups" in world.condition("Failed").message
+
+
+def test_a_job_that_has_trained_avoids_each_node_that_denies_access_to_its_gpu():
+    world = start()
+    world.settle()
+    world.train()
+    world.reconcile()
+    lack_gpu(world, current(world, 0), node="one", error=DENIED)
+    lack_gpu(world, current(world, 1), node="two", error=DENIED)
+    assert world.status.active
+    assert world.status.nodes_without_gpu == ("one", "two")
 
 
 def test_a_script_may_use_the_same_exit_code():

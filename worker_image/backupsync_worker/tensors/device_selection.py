@@ -13,8 +13,9 @@ from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.pods import gpus_in
+from backupsync_worker.runtime.device_access import DeviceProblem
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
-from backupsync_worker.tensors.gpu_check import GpuProblem, find_gpu_problem, machine_has_gpu
+from backupsync_worker.tensors.gpu_check import find_gpu_problem, machine_has_gpu
 
 CPU: Final = torch.device("cpu")
 _MAX_DESCRIPTION: Final = 128
@@ -72,7 +73,9 @@ def set_up_device(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) ->
     )
 
 
-def _gpu_problem(name: str, launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> GpuProblem | None:
+def _gpu_problem(
+    name: str, launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank
+) -> DeviceProblem | None:
     """Check the GPUs of all processes of the worker, so that they all choose the same kind of device."""
     if not (launch.gpus or gpus_in(spec.worker.template) or machine_has_gpu()):
         return None

@@ -9,11 +9,17 @@ import re
 import warnings
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import torch
 
+from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED
+from backupsync_worker.runtime.device_access import DeviceProblem, find_access_problem
+
 _DRIVER_FILE: Final = Path("/dev/nvidiactl")
+_AMD_DRIVER_FILE: Final = Path("/dev/kfd")
+_AMD_GPU_DIRECTORY: Final = Path("/dev/dri")
+_NO_DEVICES: Final = ("", "-1")
 _CAPABILITY_ATTRIBUTES: Final = (75, 76)
 """CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR and _MINOR."""
 _ARCHITECTURE: Final = re.compile(r"(sm|compute)_(\d+)(\d)[a-z]?")
@@ -21,19 +27,24 @@ _ARCHITECTURE: Final = re.compile(r"(sm|compute)_(\d+)(\d)[a-z]?")
 Version = tuple[int, int]
 
 
-class GpuProblem(NamedTuple):
-    """Why torch cannot use a GPU, with the versions of torch and the driver, and what to do about it."""
-
-    cause: str
-    remedy: str
-
-
 def machine_has_gpu() -> bool:
-    """Whether an NVIDIA driver is loaded, and the user has not hidden its GPUs."""
-    return _DRIVER_FILE.exists() and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1")
+    """Whether an NVIDIA driver is loaded, or AMD's for a ROCm build, and the user has not hidden its GPUs."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_DEVICES:
+        return False
+    if torch.version.hip is not None:
+        return _AMD_DRIVER_FILE.exists() and os.environ.get("HIP_VISIBLE_DEVICES") not in _NO_DEVICES
+    return _DRIVER_FILE.exists()
 
 
-def find_gpu_problem(indexes: range, given: int) -> GpuProblem | None:
+def find_amd_access_problem() -> DeviceProblem | None:
+    """Return why a ROCm build of torch may not open the GPUs, which usually belong to the group `render`."""
+    if torch.version.hip is None:
+        return None
+    problem = find_access_problem([_AMD_DRIVER_FILE, *sorted(_AMD_GPU_DIRECTORY.glob("renderD*"))])
+    return DeviceProblem(f"{GPU_ACCESS_DENIED}: {problem.cause}", problem.remedy) if problem else None
+
+
+def find_gpu_problem(indexes: range, given: int) -> DeviceProblem | None:
     """Return what keeps torch from using the GPUs with these indexes, or None.
 
     A missing index counts only if it is among the GPUs `given` to a pod; otherwise the manifest is wrong.
@@ -43,15 +54,15 @@ def find_gpu_problem(indexes: range, given: int) -> GpuProblem | None:
         gpu_count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if not gpu_count:
         messages = [str(warning.message).partition(" (Triggered internally")[0] for warning in warned]
-        return _explain_no_gpu(messages)
+        return find_amd_access_problem() or _explain_no_gpu(messages)
     if gpu_count < indexes.stop <= given:
         cause = f"torch finds only {gpu_count} of {given} GPUs ({_versions()})"
-        return GpuProblem(cause, "check the GPUs with nvidia-smi, and CUDA_VISIBLE_DEVICES")
+        return DeviceProblem(cause, "check the GPUs with nvidia-smi, and CUDA_VISIBLE_DEVICES")
     architectures = torch.cuda.get_arch_list()
     for index in range(indexes.start, min(indexes.stop, gpu_count)):
         capability = _compute_capability(index)
         if capability is not None and not has_kernels_for(capability, architectures):
-            return GpuProblem(
+            return DeviceProblem(
                 f"GPU {index} has compute capability {_dotted(capability)}, but torch has kernels only for "
                 f"{', '.join(architectures)} ({_versions()})",
                 "install a build of torch that supports this GPU, or use another kind of GPU",
@@ -75,24 +86,26 @@ def has_kernels_for(capability: Version, architectures: Iterable[str]) -> bool:
     )
 
 
-def _explain_no_gpu(torch_warnings: list[str]) -> GpuProblem:
+def _explain_no_gpu(torch_warnings: list[str]) -> DeviceProblem:
     cuda = torch.version.cuda
     driver = _driver_version()
     if cuda is None and torch.version.hip is None:
-        return GpuProblem(f"this build of torch has no GPU support ({_versions()})", "install one that has")
+        return DeviceProblem(
+            f"this build of torch has no GPU support ({_versions()})", "install one that has"
+        )
     if cuda is not None and driver is None:
-        return GpuProblem(
+        return DeviceProblem(
             f"the NVIDIA driver's library libcuda.so.1 cannot be loaded ({_versions()})",
             "install the driver; in a pod, check runtimeClassName, and that LD_LIBRARY_PATH includes the "
             "driver's libraries",
         )
     if cuda is not None and driver is not None and driver[0] < int(cuda.partition(".")[0]):
-        return GpuProblem(
+        return DeviceProblem(
             f"the NVIDIA driver is too old for this build of torch ({_versions()})",
             f"update the driver, or install a build of torch for CUDA {driver[0]}",
         )
     cause = "; ".join([f"torch finds no GPU ({_versions()})", *torch_warnings])
-    return GpuProblem(cause, "check the GPUs with nvidia-smi or rocm-smi, and CUDA_VISIBLE_DEVICES")
+    return DeviceProblem(cause, "check the GPUs with nvidia-smi or rocm-smi, and CUDA_VISIBLE_DEVICES")
 
 
 def _versions() -> str:

@@ -21,7 +21,7 @@ from backupsync.lifecycle.roles.ddp.workers import (
     update_group,
     why_no_restart,
 )
-from backupsync.lifecycle.roles.gpus import has_unusable_gpu, record_unusable_gpu
+from backupsync.lifecycle.roles.gpus import has_unusable_gpu, may_lack_gpu_group, record_unusable_gpu
 from backupsync.lifecycle.roles.recovery import failures
 from backupsync.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.lifecycle.roles.recovery.start_failures import describe_likely_cause
@@ -150,7 +150,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         crashed = sorted({failure.worker.rank for failure in causes if failure.worker is not None})
         remember_crash(draft, crashed[0] if len(crashed) == 1 else None)
     failing_node = ""
-    if first.kind == "crash" and replica is not None:
+    if first.kind == "crash" and replica is not None and not may_lack_gpu_group(draft, replica):
         failing_node = replica.node if _follows_crash_in_other_pod(draft, replica) else ""
         record_crash(draft, draft.status.members[replica.id.rank], replica)
     outcome = _outcome(draft, first, replica)

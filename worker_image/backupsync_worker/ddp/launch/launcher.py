@@ -28,7 +28,7 @@ from backupsync_worker.ddp.launch.agent_link import agent_connected
 from backupsync_worker.ddp.launch.rank_files import RankFiles, temporary_rank_files
 from backupsync_worker.ddp.launch.saved_output import SavedOutput, saved_output
 from backupsync_worker.ddp.launch.supervisor import Supervisor
-from backupsync_worker.tensors.gpu_check import find_gpu_problem
+from backupsync_worker.tensors.gpu_check import find_amd_access_problem, find_gpu_problem
 
 _RETRY_SECONDS: Final = 0.2
 _CONNECT_SECONDS: Final = 5.0
@@ -54,6 +54,8 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
         return _fail(Exit.BAD_INPUT, missing)
     if launch.standby and (problem := _gpu_problem_in_child(spec, launch)):
         return _fail(Exit.NO_GPU, problem)
+    if not launch.gpus and (denied := find_amd_access_problem()):  # as with GPUs from a ResourceClaim
+        _log.warning("%s; %s", denied.cause, denied.remedy)
     os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ, bool(launch.standalone))
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
