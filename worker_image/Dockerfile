@@ -6,18 +6,21 @@
 ARG PYTHON_IMAGE=python:3.13-slim
 
 # torch.compile needs a compiler and Python's headers, and so do the operations that torch hands to Triton.
-# Debian's torch has its headers in a separate package.
+# Debian's torch has its headers in a separate package. NCCL needs the verbs libraries for RDMA.
 FROM ${PYTHON_IMAGE} AS base
 RUN missing=""; \
     command -v g++ >/dev/null || missing="g++"; \
     test -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" \
     || missing="$missing python3-dev"; \
     ! dpkg --status python3-torch >/dev/null 2>&1 || missing="$missing libtorch-dev"; \
+    ldconfig -p | grep -q 'libibverbs\.so\.1 ' || missing="$missing libibverbs1 ibverbs-providers"; \
+    ! dpkg --status libibverbs1 >/dev/null 2>&1 || dpkg --status ibverbs-providers >/dev/null 2>&1 \
+    || missing="$missing ibverbs-providers"; \
     if [ -z "$missing" ]; then exit 0; fi; \
     apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null \
     && apt-get clean && rm -rf /var/lib/apt/lists/* \
-    || echo "WARNING: could not install $missing, so torch.compile will not work in this image" >&2
+    || echo "WARNING: could not install $missing, so torch.compile or RDMA will not work in this image" >&2
 
 FROM base AS dependencies
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore

@@ -1,6 +1,7 @@
 """The base and name of each image, and the properties of every Dockerfile."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -129,3 +130,22 @@ def test_dockerignore_allows_every_copied_path(path):
             assert any(
                 Path(one).is_relative_to(source) or Path(source).is_relative_to(one) for one in let_through
             ), source
+
+
+@pytest.mark.parametrize(
+    ("has_library", "packages", "installed"),
+    [
+        pytest.param(False, "", {"libibverbs1", "ibverbs-providers"}, id="slim"),
+        pytest.param(True, "libibverbs1", {"ibverbs-providers"}, id="no providers"),
+        pytest.param(True, "libibverbs1 ibverbs-providers", set(), id="complete"),
+        pytest.param(True, "", set(), id="a vendor's library"),
+    ],
+)
+def test_the_worker_gets_the_verbs_libraries_that_its_base_lacks(has_library, packages, installed):
+    text = (ROOT / "worker_image/Dockerfile").read_text().replace("\\\n", "")
+    (command,) = re.findall(r"(?m)^RUN (.*apt-get install.*)", text)
+    choice = command.partition("if [ -z")[0]
+    library = "libibverbs.so.1 (libc6,x86-64)" if has_library else ""
+    base = f'ldconfig() {{ echo "{library}"; }}; dpkg() {{ echo "{packages}" | grep -qw "$2"; }}'
+    missing = subprocess.check_output(["sh", "-c", f"{base}; {choice} echo $missing"], text=True)
+    assert {name for name in missing.split() if "verbs" in name} == installed
