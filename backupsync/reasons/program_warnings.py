@@ -391,6 +391,12 @@ TORCH_NOT_TESTED = groups.PROGRAM_WARNINGS.declare(
     "usual, but BackupSync relies on parts of torch that can change in any release.",
     remedy="If the job or its report seems wrong, use a tested version of torch or upgrade BackupSync.",
 )
+RDMA_UNUSABLE = groups.PROGRAM_WARNINGS.declare(
+    "RdmaUnusable",
+    "A worker of a DDP job has RDMA devices, but may not open them, lacks the verbs libraries, or may not "
+    "lock enough memory. NCCL then uses TCP between the machines, or fails.",
+    remedy="Follow the message; see [RDMA](../advanced/rdma.md#when-the-devices-cannot-be-used).",
+)
 OBSERVATION_LIMITED = groups.PROGRAM_WARNINGS.declare(
     "ObservationLimited",
     "A DDP job cannot see some of what it needs to name a slow or hung rank, because torch lacks a facility "

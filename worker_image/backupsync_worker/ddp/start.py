@@ -34,6 +34,7 @@ from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials, say
 from backupsync_worker.ddp.launch.one_machine import watch_claimed_ranks
 from backupsync_worker.ddp.launch.program_edits import ProgramEdits
+from backupsync_worker.ddp.launch.rdma_check import rdma_warning
 from backupsync_worker.ddp.measurement.flight_recorder import own_rank
 from backupsync_worker.ddp.measurement.heartbeat import RankMonitor
 from backupsync_worker.ddp.measurement.host_times import HostTimes
@@ -117,6 +118,11 @@ class Rank:
         """Return what this rank is doing."""
         has_trained = self.hooks is not None and (self.hooks.used or self.hooks.reporter.backward_passes > 0)
         return Activity(trains=has_trained or self._host.fetched_at > 0, is_idle=self.monitor.is_idle())
+
+    def check_rdma(self, where: str) -> None:
+        """Warn if NCCL cannot use the RDMA devices. Call this before the script, which may fail."""
+        if warning := rdma_warning(where):
+            self.connection.warn(warning)
 
     def _check_torch_version(self, _: Done) -> None:
         """Check after the first pass, because a process that only starts the ranks must not warn too."""
@@ -238,17 +244,21 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
     is_first_of_worker = rank * aggregation.total % int(os.environ["WORLD_SIZE"]) == 0
     if launch.metrics_port is not None and is_first_of_worker:
         MetricsServer(metrics, launch.metrics_port, launch.metrics_file)
+    node = os.environ.get(NODE_VARIABLE, "")
     this_rank = Rank(
         lambda iteration: injector.begin(iteration, iteration * aggregation.total + launch.rank),
         partial(_export, metrics),
         backups=aggregation.backup_workers,
-        node=os.environ.get(NODE_VARIABLE, ""),
+        node=node,
         prints=rank == 0,
         is_restart=launch.attempt > 1,
         on_step_end=end_step,
     )
     stop.listen(this_rank.activity, on_request=this_rank.stop_connecting)
     watch_claimed_ranks(launch, this_rank.connection.warn)
+    uses_network = bool(node) and aggregation.total > 1  # the workers of a local run have no node
+    if uses_network and is_first_of_worker:
+        this_rank.check_rdma(f"worker {launch.rank} on node {node}")
     finished = False
     atexit.register(_close_in, pid, this_rank.connection)  # it runs after the script's own exit functions
     this_rank.connection.open(

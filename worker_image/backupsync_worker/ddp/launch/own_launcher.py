@@ -118,6 +118,13 @@ def _ranks_per_slurm_node(world: int) -> int:
     return world if world % nodes else world // nodes
 
 
+def _is_first_on_one_of_several_nodes() -> bool:
+    """Whether torchrun or Slurm has started ranks on several nodes, and this is the first one of its node."""
+    nodes = os.environ.get("GROUP_WORLD_SIZE") or os.environ.get("SLURM_NNODES", "1")
+    local_rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID")
+    return nodes != "1" and local_rank == "0"
+
+
 def _credentials(address: str, rank: int) -> Credentials | None:
     """Parse the result of `_start_aggregator`."""
     words = address.split()
@@ -152,6 +159,8 @@ class _OwnRank(Rank):
         self._was_observed = False
         super().__init__(backups=options.backup_workers, node=socket.gethostname())
         self.connection.start(None)
+        if _is_first_on_one_of_several_nodes():
+            self.check_rdma(f"node {socket.gethostname()}")
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":
         from backupsync_worker.ddp.agreement import AgreeingHooks  # noqa: PLC0415 -- it imports torch
