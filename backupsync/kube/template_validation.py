@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.kube.chief_template import chief_template
+from backupsync.kube.device_warnings import capability_warnings, claimed_gpu_warnings
 from backupsync.lifecycle.types import Role
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob, Problem, suggestions
@@ -27,7 +28,12 @@ ADDED_ANNOTATION: Final = "backupsync.dev/added-container"
 """Marks a worker template to which `backupsync submit` added the container `worker`."""
 _TRAINING_NAMES: Final = ("pytorch", "trainer", "train", "training", "node", "master", "main")
 """Common names of the training container in other operators' manifests."""
-TEMPLATE_REASONS: Final = (reasons.CONTAINER_MISNAMED, reasons.NO_CLUSTER_DNS)
+TEMPLATE_REASONS: Final = (
+    reasons.CONTAINER_MISNAMED,
+    reasons.NO_CLUSTER_DNS,
+    reasons.GPUS_IDLE,
+    reasons.CAPABILITY_INEFFECTIVE,
+)
 
 
 class UnknownField(NamedTuple):
@@ -165,7 +171,10 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
     """Yield warnings about template settings that are valid but probably unintended."""
     if any(template_problems(job)):
         return
+    yield from claimed_gpu_warnings(job.spec, container_of(job, "worker"))
     for role in _ROLES:
+        own_container = _container(_spec(template_of(job, role)), role)  # the chief repeats no warning
+        yield from capability_warnings(role, own_container, user_of(job, role).get("runAsUser"))
         if suspects := _misnamed(job, role):
             yield Remark(
                 reasons.CONTAINER_MISNAMED,

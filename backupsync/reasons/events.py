@@ -56,15 +56,24 @@ MEMORY_TOO_LOW = groups.EVENTS.declare(
 )
 GPUS_IDLE = groups.EVENTS.declare(
     "GpusIdle",
-    "Each worker has several GPUs but one process, and `spec.worker.processes` is not set.",
+    "Each worker has several GPUs but one process, and `spec.worker.processes` is not set. Or it has "
+    "a ResourceClaim, whose GPUs BackupSync cannot count, and the field is not a number.",
     remedy="Set it to [`Auto`](../advanced/gpus.md#how-many-processes), or to 1 if the program uses the "
-    "other GPUs itself. The message names the fields that must change with it, such as `training.batchSize`.",
+    "other GPUs itself. The message names the fields that must change with it, such as `training.batchSize`. "
+    "With [a ResourceClaim](../advanced/gpus.md#gpus-from-a-resourceclaim), set it to the number of GPUs.",
 )
 GPU_WORKERS_SHARE_NODE = groups.EVENTS.declare(
     "GpuWorkersShareNode",
     "Several GPU workers of a DDP job run on one node. NCCL connects separate pods through the network "
     "instead of NVLink or shared memory, which can cost more time than a straggler.",
     remedy="Run [one worker per machine](ddp.md#gpus-on-a-cluster), with all of its GPUs.",
+)
+CAPABILITY_INEFFECTIVE = groups.EVENTS.declare(
+    "CapabilityIneffective",
+    "A template adds `IPC_LOCK` or sets `privileged`, but does not run as root. Kubernetes gives other users "
+    "no capabilities, so the node's limit on locked memory still applies, which is usually too low for RDMA.",
+    remedy="Set `runAsUser: 0`, or [raise the nodes' limit](../advanced/rdma.md#without-root) and remove the "
+    "setting.",
 )
 WORKER_HUNG = groups.EVENTS.declare(
     "WorkerHung",
