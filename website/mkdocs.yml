@@ -21,6 +21,7 @@ nav:
   - Advanced:
       - Programs:
           - advanced/gpus.md
+          - advanced/rdma.md
           - advanced/bring-your-own-image.md
           - advanced/data-recipes.md
           - advanced/coming-from-ddp.md

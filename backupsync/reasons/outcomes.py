@@ -82,7 +82,8 @@ GPU_UNUSABLE = groups.FAILED.declare(
     "than N remain, find no usable GPU in `spec.runPolicy.backoffLimit` retries. The message names the last "
     "pod, its node, the build of torch and the driver.",
     remedy="Follow the message: update the driver, use an image whose torch fits it, or select other nodes. "
-    "Cordon a broken node until it is repaired. See [GPUs](../advanced/gpus.md#when-a-gpu-cannot-be-used).",
+    "Cordon a broken node until it is repaired. See [GPUs](../advanced/gpus.md#when-a-gpu-cannot-be-used). "
+    "An [AMD GPU](../advanced/gpus.md#amd-gpus) usually needs `supplementalGroups`.",
     also=[groups.EVENTS],
 )
 BAD_CONFIGURATION = groups.FAILED.declare(
