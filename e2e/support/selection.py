@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 from support.durations import add_recording_option, read_durations, record_if_requested
-from support.shards import Sampling
+from support.shards import Sampling, is_shard_number
 
 E2E: Final = Path(__file__).parents[1]
 DURATIONS: Final = E2E / "durations.json"
@@ -21,12 +21,17 @@ Three saturate two cores, and the examples then take up to five times as long, c
 """
 EXCLUSIVE_FIXTURES: Final = frozenset({"faults", "operator"})
 """With these, a test can break a node or restart the operator, which every other test would notice."""
+CONTROLLER_FIXTURES: Final = frozenset({"kueue"})
+"""These build another project's controller, which takes longer than a commit's whole share of the tests."""
 
 
 def runs_alone(item: pytest.Item) -> bool:
     """Whether a test needs more than its own namespace."""
-    fixtures = set(getattr(item, "fixturenames", ()))
-    return bool(item.get_closest_marker("exclusive") or fixtures & EXCLUSIVE_FIXTURES)
+    return bool(item.get_closest_marker("exclusive") or EXCLUSIVE_FIXTURES & _fixtures_of(item))
+
+
+def _fixtures_of(item: pytest.Item) -> set[str]:
+    return set(getattr(item, "fixturenames", ()))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,7 +56,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if seed := config.getoption("--shard"):
         recorded = read_durations(DURATIONS)
         full = {item: _added_seconds(item, recorded) for item in items if item.get_closest_marker("full")}
-        left_out |= SAMPLING.outside_share(full, seed, E2E)
+        if not is_shard_number(seed):
+            left_out = {item for item in full if CONTROLLER_FIXTURES & _fixtures_of(item)}
+        sampled = {item: seconds for item, seconds in full.items() if item not in left_out}
+        left_out |= SAMPLING.outside_share(sampled, seed, E2E)
     if part := config.getoption("--only"):
         left_out |= {item for item in items if runs_alone(item) != (part == "exclusive")}
     config.hook.pytest_deselected(items=list(left_out))

@@ -64,6 +64,12 @@ def test_only_one_shard_pays_for_the_fixture_of_a_module(passed):
     assert passed("--shard=0") - passed("--shard=1") == {f"queued[{case}]" for case in range(3)}
 
 
+def test_no_commit_pays_for_building_a_controller(passed, tmp_path):
+    recorded = {f"test_examples.py::test_queued[{case}]": 0.1 for case in range(3)}
+    (tmp_path / "durations.json").write_text(json.dumps(recorded))
+    assert passed("--shard=abcdef0") == passed("-m", "not full")
+
+
 def test_the_durations_of_all_processes_are_added_to_the_file(passed, tmp_path):
     ran = passed("--record-durations", "--numprocesses=2")
     recorded = json.loads((tmp_path / "durations.json").read_text())
