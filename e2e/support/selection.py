@@ -10,7 +10,7 @@ from support.shards import Sampling, is_shard_number
 
 E2E: Final = Path(__file__).parents[1]
 DURATIONS: Final = E2E / "durations.json"
-SAMPLING: Final = Sampling(shards=40, extra_seconds=60)
+SAMPLING: Final = Sampling(shards=64, extra_seconds=60)
 """For the tests marked `full`."""
 UNKNOWN_SECONDS: Final = 60.0
 """The assumed duration of a test that has not been recorded."""

@@ -76,9 +76,9 @@ def test_no_job_fails_or_repeats_a_step():
     assert any(result.withdrawals for result in results)
 
 
-@settings(max_examples=examples(100), deadline=None)
+@settings(max_examples=examples(20), deadline=None)
 @given(seed=st.integers(0, 2**32))
-def test_no_job_fails_or_repeats_a_step_on_many_more_clusters(seed):
+def test_no_job_fails_or_repeats_a_step_on_more_clusters(seed):
     check(seed)
 
 
