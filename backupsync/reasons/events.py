@@ -15,6 +15,12 @@ QUEUE_UNCHANGED = groups.EVENTS.declare(
     "[queue](../advanced/queues.md) that admitted it.",
     remedy="Suspend and resume the job to apply the change.",
 )
+TOPOLOGY_NOT_SUPPORTED = groups.EVENTS.declare(
+    "TopologyNotSupported",
+    "A flavor of the job's queue uses Kueue's [topology-aware scheduling](../advanced/queues.md#topology), "
+    "which BackupSync does not support.",
+    remedy="Use a queue whose ResourceFlavors have no `topologyName`.",
+)
 RUNNING = groups.EVENTS.declare("Running", "The first N workers have joined, and training has started.")
 SCALED = groups.EVENTS.declare("Scaled", "N or b was changed; no other worker was restarted.")
 RESUMED = groups.EVENTS.declare(

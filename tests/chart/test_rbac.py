@@ -118,7 +118,9 @@ def test_workloads_are_written_and_flavors_read_only_where_kueue_is_enabled(helm
     role = helm.template(kueue).one("ClusterRole", "backupsync-kueue")
     assert verbs(role["rules"], "workloads") == written
     assert verbs(role["rules"], "workloads/status") == {"patch"}
+    assert verbs(role["rules"], "localqueues") == verbs(role["rules"], "clusterqueues") == {"get"}
     listed = helm.template(kueue | LISTED)
+    assert [verbs(o["rules"], "localqueues") for o in listed.of("Role", "backupsync-kueue")] == [{"get"}] * 2
     assert [verbs(o["rules"], "workloads") for o in listed.of("Role", "backupsync-kueue")] == [written] * 2
     role = listed.one("ClusterRole", "backupsync-kueue")
     assert verbs(role["rules"], "workloads") == set()

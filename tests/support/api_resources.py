@@ -46,6 +46,8 @@ RESOURCES = {
         ),
         Resource("backupsync.dev", "v1alpha1", "backupsyncjobs", "BackupSyncJob", subresources=("status",)),
         Resource("coordination.k8s.io", "v1", "leases", "Lease"),
+        Resource("kueue.x-k8s.io", "v1beta2", "clusterqueues", "ClusterQueue", namespaced=False),
+        Resource("kueue.x-k8s.io", "v1beta2", "localqueues", "LocalQueue"),
         Resource("kueue.x-k8s.io", "v1beta2", "resourceflavors", "ResourceFlavor", namespaced=False),
         Resource("kueue.x-k8s.io", "v1beta2", "workloadpriorityclasses", "WorkloadPriorityClass", False),
         Resource("kueue.x-k8s.io", "v1beta2", "workloads", "Workload", subresources=("status",)),

@@ -1,14 +1,14 @@
 {{- if and .Values.rbac.create .Values.kueue.enabled }}
 {{- $name := printf "%s-kueue" (include "backupsync.fullname" .) }}
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" (include "backupsync.serviceAccountName" .) "namespace" .Release.Namespace) }}
-# Read the cluster-scoped flavors and priority classes{{ if not .Values.watch.namespaces }}, and manage the jobs' Workloads{{ end }}.
+# Read the cluster-scoped queues, flavors and priority classes{{ if not .Values.watch.namespaces }}, and manage the jobs' Workloads{{ end }}.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   {{- include "backupsync.metadata" (list $ $name) | nindent 2 }}
 rules:
   - apiGroups: [kueue.x-k8s.io]
-    resources: [resourceflavors, workloadpriorityclasses]
+    resources: [clusterqueues, resourceflavors, workloadpriorityclasses]
     verbs: [get]
   - apiGroups: [scheduling.k8s.io]
     resources: [priorityclasses]
@@ -56,4 +56,7 @@ subjects:
 - apiGroups: [kueue.x-k8s.io]
   resources: [workloads/status]
   verbs: [patch]
+- apiGroups: [kueue.x-k8s.io]
+  resources: [localqueues]
+  verbs: [get]
 {{- end }}

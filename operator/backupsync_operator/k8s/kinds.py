@@ -47,10 +47,12 @@ EVENTS: Final = Kind("", "v1", "events")
 LEASES: Final = Kind("coordination.k8s.io", "v1", "leases")
 
 WORKLOADS: Final = Kind("kueue.x-k8s.io", "v1beta2", "workloads")
+LOCAL_QUEUES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "localqueues")
+CLUSTER_QUEUES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "clusterqueues", namespaced=False)
 FLAVORS: Final = Kind(WORKLOADS.group, WORKLOADS.version, "resourceflavors", namespaced=False)
 PRIORITIES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "workloadpriorityclasses", namespaced=False)
 POD_PRIORITIES: Final = Kind("scheduling.k8s.io", "v1", "priorityclasses", namespaced=False)
-"""The last four are used only if the Kueue integration is enabled."""
+"""The last six are used only if the Kueue integration is enabled."""
 
 CHILDREN: Final = (PODS, SERVICES, CLAIMS, BUDGETS)
 """The child kinds that are watched, selected by label."""

@@ -36,7 +36,7 @@ class JobQueueState(NamedTuple):
     alive: bool = False
     """Whether any pod has not ended."""
     ready: bool | None = None
-    """The job's Ready condition; None if it is unknown."""
+    """Whether the job is Ready or the pods that it needs are running; None if that is unknown."""
     priority: str = ""
     """The WorkloadPriorityClass from the job's label."""
 

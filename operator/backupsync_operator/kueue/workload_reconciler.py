@@ -16,6 +16,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.kube import names
 from backupsync.lifecycle.types import JobStatus, Plan, Rejection, Start
+from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import (
     AlreadyExists,
     Api,
@@ -30,6 +31,8 @@ from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_
 from backupsync_operator.k8s.kinds import FLAVORS, POD_PRIORITIES, PODS, PRIORITIES, WORKLOADS, Kind
 from backupsync_operator.kueue import admission
 from backupsync_operator.kueue.admission import Admission, JobQueueState, decide, effective_queue, has_quota
+from backupsync_operator.kueue.pods_ready import needed_pods_run
+from backupsync_operator.kueue.topology import TopologyCheck
 from backupsync_operator.kueue.workload import (
     DIGEST_ANNOTATION,
     KEPT_ANNOTATION,
@@ -115,6 +118,7 @@ class WorkloadReconciler:
         self._store = store
         self._clock = clock
         self._events = events
+        self._topology = TopologyCheck(api, self._flavor, events)
         self._read_objects: dict[tuple[Kind, str], tuple[float, Object]] = {}
         self._default: tuple[float, Priority | None] = (0.0, None)
         self._unqueued: WeakSet[JobRecord] = WeakSet()
@@ -138,6 +142,7 @@ class WorkloadReconciler:
             if existing is not None:
                 await self._delete(existing)
             return Grant()
+        state = state._replace(ready=self._pods_ready(record, context, existing))
         permission = decide(queue, existing, state)
         again: float | None
         try:
@@ -155,6 +160,7 @@ class WorkloadReconciler:
                 permission = permission._replace(
                     held="" if keeps_running else f"queue {queue}: {_error_message(error)}"
                 )
+        await self._topology.warn(record, queue, existing)
         try:
             pod_placements = await self._placements(permission, existing)
         except ApiError as error:
@@ -182,9 +188,18 @@ class WorkloadReconciler:
             suspend=spec.run_policy.suspend,
             workers=sum(replica.role == "worker" for replica in replicas),
             alive=bool(alive),
-            ready=_ready(record.memory),
             priority=_priority_label(resource),
         )
+
+    def _pods_ready(self, record: JobRecord, context: JobContext, existing: Object | None) -> bool | None:
+        ready = _ready(record.memory)
+        if ready or existing is None:
+            return ready
+        now = self._clock()
+        pods = self._store.owned(PODS, record.key, record.uid).values()
+        grace_seconds = context.job.spec.run_policy.node_lost_grace_seconds
+        replicas = pod_observer.replicas(pods, None, self._store.nodes, now, grace_seconds)
+        return needed_pods_run(context, existing, replicas, now) or ready
 
     async def _find(self, record: JobRecord, label: str) -> Object | None:
         """Return the job's Workload from the cache, or else from the API server, as the watch may lag.

@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 from fake_api import Object, Refusal
+from fake_cluster import StubAggregator
 from message_facts import mentions
 from operator_cluster import Cluster, forever, job
 
 from backupsync.kube import names
+from backupsync_operator.k8s.kinds import LOCAL_QUEUES
 
 from ..fake_kueue import FakeKueue
 
@@ -287,6 +289,101 @@ def test_pods_ready_follows_the_job(run: Callable[..., Any]) -> None:
             cluster.kubelet.runs = lambda _: True
             await cluster.until("it is ready", lambda: kueue.condition("PodsReady") == "True")
             assert kueue.condition("PodsReady", "reason") == "Recovered"
+
+    run(body)
+
+
+def test_pods_ready_is_true_while_the_workers_load(
+    run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = StubAggregator.answer
+    monkeypatch.setattr(StubAggregator, "answer", lambda self, _: answer(self, set()))  # no worker joins
+
+    async def body(cluster: Cluster) -> None:
+        kueue = FakeKueue(cluster.api)
+        await cluster.api.put("resourceflavors", FLAVOR)
+        async with cluster.operator(kueue=True):
+            await cluster.api.put("backupsyncjobs", queued(**DURABLE))
+            await cluster.until("a Workload", lambda: kueue.workload)
+            await kueue.admit()
+            await cluster.until("it has started", lambda: kueue.condition("PodsReady", "reason") == "Started")
+            cluster.kubelet.runs = lambda _: False
+            await cluster.api.gone("pods", "digits-aggregator-1")
+            await cluster.until("it lacks a pod", lambda: kueue.condition("PodsReady") == "False")
+            cluster.kubelet.runs = lambda _: True
+            await cluster.until("its recovery", lambda: kueue.condition("PodsReady", "reason") == "Recovered")
+            assert cluster.condition("Ready")["status"] == "False"
+
+    run(body)
+
+
+async def put_flavors(cluster: Cluster) -> None:
+    """Create the flavors `spot` and `racks`, of which `racks` has a topology."""
+    await cluster.api.put("resourceflavors", FLAVOR)
+    await cluster.api.put(
+        "resourceflavors", {"metadata": {"name": "racks"}, "spec": {"topologyName": "rack"}}
+    )
+
+
+def queue_reads(cluster: Cluster) -> int:
+    targets = (request.target for request in cluster.api.requests)
+    return sum(target is not None and target.resource.plural == "localqueues" for target in targets)
+
+
+async def put_queue(cluster: Cluster, queue: str, *flavors: str) -> None:
+    """Create a LocalQueue and its ClusterQueue."""
+    groups = [{"flavors": [{"name": flavor}]} for flavor in flavors]
+    cluster_queue = {"metadata": {"name": f"all-{queue}"}, "spec": {"resourceGroups": groups}}
+    await cluster.api.put("clusterqueues", cluster_queue)
+    local_queue = {"metadata": {"name": queue}, "spec": {"clusterQueue": f"all-{queue}"}}
+    await cluster.api.put("localqueues", local_queue)
+
+
+def test_a_waiting_job_is_warned_about_each_queue_that_uses_topology(run: Callable[..., Any]) -> None:
+    async def body(cluster: Cluster) -> None:
+        await put_flavors(cluster)
+        await put_queue(cluster, "team-a", "spot")
+        await put_queue(cluster, "mixed", "spot", "racks")
+        await put_queue(cluster, "only", "racks")
+        warnings = partial(event_messages, cluster, "TopologyNotSupported")
+        async with cluster.operator(kueue=True):
+            await cluster.api.put("backupsyncjobs", queued())
+            await cluster.until("the queue", lambda: cluster.state() == "Queued")
+            await cluster.quiet()
+            await relabel(cluster, QUEUE, "mixed")
+            await cluster.until("a warning", warnings)
+            await relabel(cluster, QUEUE, "only")
+            await cluster.until("another warning", lambda: len(warnings()) > 1)
+        mixed, only = sorted(warnings())
+        assert mentions(mixed, "queue mixed", "racks", "stays queued", "topologyName")
+        assert mentions(only, "queue only", "racks", "twice", "topologyName")
+        assert queue_reads(cluster) == 3
+
+    run(body)
+
+
+@pytest.mark.parametrize("obstacle", ["forbidden", "not served"])
+def test_without_access_to_queues_a_job_trains_and_its_flavor_reveals_the_topology(
+    run: Callable[..., Any], obstacle: str
+) -> None:
+    async def body(cluster: Cluster) -> None:
+        await put_flavors(cluster)
+        await put_queue(cluster, "team-a", "racks")
+        if obstacle == "forbidden":
+            refusal = ("GET", LOCAL_QUEUES.path("default", "team-a"), 403, {"reason": "Forbidden"})
+            cluster.api.refusals += [refusal] * 2
+        else:
+            cluster.api.absent |= {"clusterqueues"}
+        kueue = FakeKueue(cluster.api)
+        warnings = partial(event_messages, cluster, "TopologyNotSupported")
+        async with cluster.operator(kueue=True):
+            await cluster.api.put("backupsyncjobs", queued(**forever()))
+            await cluster.until("the first check", lambda: queue_reads(cluster))
+            await kueue.admit("racks")
+            await cluster.until("training", lambda: cluster.state() == "Running")
+            (message,) = await cluster.until("the warning", warnings)
+        assert mentions(message, "queue team-a", "racks", "twice")
+        assert queue_reads(cluster) == 2, "once while it waits, and once when it is admitted"
 
     run(body)
 
