@@ -19,7 +19,7 @@ CLAIM_NOT_BOUND = groups.PODS.declare(
     "no such warning.",
     remedy="Install the driver or correct the error, and the job continues. If the class refuses "
     "ReadWriteMany, delete the job and its PVC, and choose [a class for shared "
-    "files](../guide/install.md#on-eks-gke-and-aks).",
+    "files](../guide/install.md#on-eks-gke-aks-and-k3s).",
 )
 SCHEDULING_GATED = groups.PODS.declare(
     "SchedulingGated",

@@ -98,7 +98,8 @@ jobs:
   imagePullPolicy: IfNotPresent
   # -- Defaults for all job pods, used where neither the job nor its pod template sets a value: labels, annotations,
   # priorityClassName, nodeSelector, tolerations, imagePullSecrets, topologySpreadConstraints, and resources of the
-  # worker, chief, aggregator or shard container.
+  # worker, chief, aggregator or shard container. gpuRuntimeClassName is the runtimeClassName of the pods in which that
+  # container has a GPU limit; k3s needs nvidia.
   podDefaults: {}
 
 # -- Secrets for pulling the operator's image: [{name: ...}].

@@ -149,6 +149,11 @@ def test_role_defaults_override_job_defaults(everything):
             '{"priorityClassName":"a"}',
         ),
         ({"worker": {"podDefaults": None}, "jobs": {"podDefaults": None}}, "BACKUPSYNC_WORKER_PODS", "{}"),
+        (
+            {"worker": {"podDefaults": None}, "jobs": {"podDefaults": {"gpuRuntimeClassName": "nvidia"}}},
+            "BACKUPSYNC_WORKER_PODS",
+            '{"gpuRuntimeClassName":"nvidia"}',
+        ),
         ({"operator": {"workers": 3}}, "BACKUPSYNC_WORKERS", "3"),
         ({"operator": {"statusWritesPerSecond": 0.5}}, "BACKUPSYNC_STATUS_WRITES_PER_SECOND", "0.5"),
         ({"operator": {"progressSeconds": 60}}, "BACKUPSYNC_PROGRESS_SECONDS", "60"),

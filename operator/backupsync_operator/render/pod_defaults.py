@@ -32,6 +32,8 @@ class PodDefaults(_CamelCaseModel):
     labels: dict[str, str] = {}
     annotations: dict[str, str] = {}
     priority_class_name: str = ""
+    gpu_runtime_class_name: str = ""
+    """Only for pods with GPUs, because other nodes may lack the runtime."""
     node_selector: dict[str, str] = {}
     tolerations: tuple[dict[str, Any], ...] = ()
     image_pull_secrets: tuple[dict[str, str], ...] = ()
@@ -55,6 +57,14 @@ def apply_defaults(
         selector = {"labelSelector": {"matchLabels": dict(peers)}}
         spread = [{**selector, **constraint} for constraint in defaults.topology_spread_constraints]
         spec.setdefault("topologySpreadConstraints", spread)
+
+
+def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus: bool) -> None:
+    """Apply the default RuntimeClass to a pod's `spec`. An empty name in a template turns it off."""
+    if has_gpus:
+        spec.setdefault("runtimeClassName", defaults.gpu_runtime_class_name)
+    if not spec.get("runtimeClassName"):
+        spec.pop("runtimeClassName", None)
 
 
 def resources_with_defaults(given: Mapping[str, Any] | None, defaults: PodDefaults) -> dict[str, Any]:

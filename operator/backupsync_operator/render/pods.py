@@ -28,7 +28,11 @@ from backupsync_operator.render.containers import (
 )
 from backupsync_operator.render.context import JobContext, unknown_metadata
 from backupsync_operator.render.grace_periods import default_grace_seconds
-from backupsync_operator.render.pod_defaults import apply_defaults, resources_with_defaults
+from backupsync_operator.render.pod_defaults import (
+    apply_defaults,
+    apply_runtime_class,
+    resources_with_defaults,
+)
 from backupsync_operator.render.scheduling import (
     HOSTNAME_LABEL,
     Placement,
@@ -70,6 +74,10 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         # With hostNetwork, ClusterFirst falls back to the node's resolver, which cannot resolve Services.
         spec["dnsPolicy"] = "ClusterFirstWithHostNet"
     spec["securityContext"] = _pod_security(context, replica.role) | (spec.get("securityContext") or {})
+    has_gpus = gpus_of(_resources(context, replica.role)) > 0
+    apply_runtime_class(
+        spec, context.defaults[replica.role], has_gpus=has_gpus
+    )  # the container depends on it
     _complete_containers(context, replica, spec)
     if added := init_containers(context, replica.role, spec):
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]

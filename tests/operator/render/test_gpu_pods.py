@@ -8,6 +8,7 @@ from pod_rendering import container, context_of, environment, render
 
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.runtime import clean_stop
 from backupsync_operator.render import pod
 from backupsync_operator.render.pod_defaults import PodDefaults
 
@@ -46,6 +47,35 @@ def test_a_chief_is_told_of_its_own_gpus(own, gpus):
     worker = template("worker", {"nvidia.com/gpu": 4}) | {"processes": "Auto"}
     made = render(CHIEF, WITH_CHIEF | {"worker": worker, "chief": template("chief", own)})
     assert environment(made, WorkerLaunch).gpus == gpus
+
+
+def with_gpu_runtime(spec, replica):
+    """Render a pod under an operator whose defaults for all roles name a RuntimeClass for GPUs."""
+    given = PodDefaults.model_validate({"gpuRuntimeClassName": "nvidia"})
+    defaults = dict.fromkeys(("worker", "chief", "aggregator"), given)
+    return pod(dataclasses.replace(context_of(spec), defaults=defaults), replica)
+
+
+def test_only_pods_with_gpus_get_the_default_runtime_class():
+    spec = WITH_CHIEF | {"worker": template("worker", {"nvidia.com/gpu": 1})}
+    assert with_gpu_runtime(spec, WORKER)["spec"]["runtimeClassName"] == "nvidia"
+    assert with_gpu_runtime(spec, CHIEF)["spec"]["runtimeClassName"] == "nvidia"
+    assert "runtimeClassName" not in with_gpu_runtime(spec, ReplicaId("aggregator", 0, 1))["spec"]
+    assert "runtimeClassName" not in with_gpu_runtime(WITH_CHIEF, WORKER)["spec"]
+    assert "runtimeClassName" not in render(WORKER, spec)["spec"]
+
+
+@pytest.mark.parametrize(("own", "expected"), [("kata", "kata"), ("", None)])
+def test_the_runtime_class_of_a_template_takes_precedence(own, expected):
+    worker = template("worker", {"nvidia.com/gpu": 1})
+    worker["template"]["spec"]["runtimeClassName"] = own
+    assert with_gpu_runtime({"worker": worker}, WORKER)["spec"].get("runtimeClassName") == expected
+
+
+def test_the_default_runtime_class_may_be_a_sandbox_that_loses_the_termination_message():
+    made = with_gpu_runtime(WITH_CHIEF | {"worker": template("worker", {"nvidia.com/gpu": 1})}, CHIEF)
+    variables = [variable["name"] for variable in container(made, "chief")["env"]]
+    assert clean_stop.VARIABLE not in variables
 
 
 def test_workers_and_the_chief_prefer_nodes_that_have_not_failed_them():
