@@ -9,7 +9,7 @@ from grafana_foundation_sdk.models import common as common_models
 from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models import heatmap as heatmap_models
 
-from backupsync_dashboards.model import BLUE, RED, Panel, Threshold
+from backupsync_dashboards.model import BLUE, GREY, RED, Panel, Threshold
 
 Builder = Any
 """The SDK's panel builders share their methods but have no common type."""
@@ -124,7 +124,16 @@ def _heatmap(_: Panel) -> heatmap.Panel:
 
 def _timeline(_: Panel) -> statetimeline.Panel:
     never = common_models.VisibilityMode.NEVER
-    return statetimeline.Panel().show_value(never).row_height(0.8).merge_values(True).fill_opacity(80)
+    # In the mode "thresholds", Grafana would merge the values by threshold and ignore the states' colours.
+    fixed = dashboard.FieldColor().mode(models.FieldColorModeId.FIXED).fixed_color(GREY)
+    return (
+        statetimeline.Panel()
+        .color_scheme(fixed)
+        .show_value(never)
+        .row_height(0.8)
+        .merge_values(True)
+        .fill_opacity(80)
+    )
 
 
 _KINDS: Final[Mapping[str, Callable[[Panel], Builder]]] = {

@@ -1,8 +1,10 @@
 """The job dashboard's row about where the job's time goes, and why it waits."""
 
+import re
 from typing import Final
 
 from backupsync.waiting.causes import CAUSES
+from backupsync_client.plotting.colours import CAUSE_COLOURS
 from backupsync_dashboards.model import Panel, PanelRow, Query
 from backupsync_dashboards.query_helpers import JOB, largest, select
 from backupsync_dashboards.time_panels import time_panels
@@ -33,6 +35,7 @@ WAITING: Final = PanelRow(
             kind="area",
             queries=tuple(_share_of_waiting(name, cause.title) for name, cause in CAUSES.items()),
             high=1,
+            colours=tuple((re.escape(cause.title), CAUSE_COLOURS[name]) for name, cause in CAUSES.items()),
         ),
         Panel(
             title="Batch size of each worker",

@@ -1,6 +1,7 @@
 """The panels of both dashboards that show the account of jobs' time."""
 
 from backupsync.waiting.time_shares import PARTS
+from backupsync_client.plotting.colours import PART_COLOURS
 from backupsync_dashboards.model import Panel, Query
 from backupsync_dashboards.query_helpers import NO_OPERATOR, largest, number
 
@@ -34,6 +35,7 @@ def time_panels(of: str) -> tuple[Panel, ...]:
             kind="area",
             width=24,
             high=1,
+            colours=tuple((words, PART_COLOURS[part]) for part, words in PARTS.items()),
         ),
         total(
             "Restarts",

@@ -10,9 +10,10 @@ from runs import MACHINES, REPLACED, SLOW_RANK, Result
 
 from backupsync import reasons
 from backupsync.trace import Gradient
+from backupsync_client.plotting.colours import PART_COLOURS
 from backupsync_client.plotting.report import COLOURS
 
-TRAINED: Final = COLOURS[0]
+TRAINED: Final = PART_COLOURS["computing"]
 DROPPED: Final = COLOURS[4]
 WAITING: Final = "0.88"
 MUTED: Final = "0.35"

@@ -10,6 +10,9 @@ import pytest
 import yaml
 from tools import tool
 
+from backupsync.waiting.causes import CAUSES
+from backupsync.waiting.time_shares import PARTS
+from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_dashboards.__main__ import HERE, files, main
 from backupsync_dashboards.grafana_json import to_json
 from backupsync_dashboards.promql_scanner import names_in
@@ -50,6 +53,23 @@ def drawn(name):
 
 def visible(name):
     return [panel for panel in COMMITTED[name]["panels"] if panel["type"] != "row"]
+
+
+def titled(name, title):
+    (panel,) = [panel for panel in drawn(name) if panel["title"] == title]
+    return panel
+
+
+def overridden(panel, field):
+    """Return the properties that the panel's overrides give to a series or a column."""
+    properties = {}
+    for override in panel["fieldConfig"]["overrides"]:
+        matcher = override["matcher"]
+        is_pattern = matcher["id"] == "byRegexp"
+        pattern = matcher["options"].strip("/") if is_pattern else re.escape(matcher["options"])
+        if re.fullmatch(pattern, field):
+            properties |= {one["id"]: one["value"] for one in override["properties"]}
+    return properties
 
 
 def test_the_first_screen_of_a_job_has_one_graph_for_each_question():
@@ -215,3 +235,28 @@ def test_no_panel_is_left_to_grafanas_thresholds_which_are_red_from_80_on(name):
     for panel in coloured:
         steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
         assert len(steps) > 1 or steps[0]["color"] != "red", panel["title"]
+
+
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_each_part_of_the_time_has_its_fixed_colour(name):
+    panel = titled(name, "Shares of the time so far")
+    colours = {t["legendFormat"]: overridden(panel, t["legendFormat"])["color"] for t in panel["targets"]}
+    assert colours == {PARTS[part]: {"mode": "fixed", "fixedColor": PART_COLOURS[part]} for part in PARTS}
+
+
+def test_each_cause_has_its_fixed_colour():
+    panel = titled("job", "Causes of the waiting")
+    colours = {t["legendFormat"]: overridden(panel, t["legendFormat"])["color"] for t in panel["targets"]}
+    assert colours == {
+        cause.title: {"mode": "fixed", "fixedColor": CAUSE_COLOURS[name]} for name, cause in CAUSES.items()
+    }
+
+
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_a_timeline_takes_its_colours_from_its_states(name):
+    timelines = [panel for panel in drawn(name) if panel["type"] == "state-timeline"]
+    assert timelines
+    for panel in timelines:
+        defaults = panel["fieldConfig"]["defaults"]
+        assert defaults["color"]["mode"] == "fixed", panel["title"]
+        assert defaults["mappings"], panel["title"]

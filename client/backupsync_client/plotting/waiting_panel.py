@@ -8,6 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
 from backupsync.waiting.time_shares import PARTS
+from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_client.plotting.report_panels import PlottedRun
 
 _COLUMNS: Final = 150
@@ -39,31 +40,31 @@ def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
     shares = []
     for run in runs:
         if breakdown := run.report.time_breakdown:
-            colour = run.colour
             name = f": {run.label}" if len(runs) > 1 else ""
             shares += [
-                Share(f"{PARTS[part]}{name}", ratio, colour)
+                Share(f"{PARTS[part]}{name}", ratio, PART_COLOURS[part])
                 for part, ratio in breakdown.shares().items()
                 if round(ratio, 2)
             ]
             shares += [
-                Share(finding.message, finding.ratio, colour, finding.remedy, is_finding=True)
+                Share(
+                    f"{finding.message}{name}",
+                    finding.ratio,
+                    CAUSE_COLOURS.get(finding.cause, CAUSE_COLOURS["unknown"]),
+                    finding.remedy,
+                    is_finding=True,
+                )
                 for finding in breakdown.findings
             ]
     return shares
 
 
 def time_shares(axes: Axes, shares: Sequence[Share]) -> None:
-    """Plot the bars. The findings are paler than the parts of the time that they explain."""
+    """Plot the bars. The findings are thinner than the parts of the time that they explain."""
     top = 0.0
     for share in shares:
-        bar = axes.barh(
-            top + share.height / 2,
-            share.ratio,
-            0.33,
-            color=share.colour,
-            alpha=0.45 if share.is_finding else 1,
-        )
+        thickness = 0.16 if share.is_finding else 0.33
+        bar = axes.barh(top + share.height / 2, share.ratio, thickness, color=share.colour)
         text = "\n".join(share.lines)
         size = 9 if share.is_finding else 10
         axes.bar_label(bar, [text], padding=5, size=size, parse_math=False, in_layout=False)

@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from matplotlib.colors import to_hex
 from message_facts import mentions
 
 from backupsync.report import (
@@ -14,8 +15,10 @@ from backupsync.report import (
     Report,
     WorkerReport,
 )
+from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.cli.commands.plot import disambiguate_names
 from backupsync_client.plotting import PlotError, plot
+from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_client.plotting.report import COLOURS, draw
 
 
@@ -253,3 +256,17 @@ def test_only_a_balanced_run_has_its_batch_sizes_plotted() -> None:
     (sizes,) = (axes for axes in figure.axes if "batch size" in axes.get_title())
     assert [bar.get_height() for bar in sizes.patches] == [32, 16, 8]
     assert len(draw([equal]).axes) == len(figure.axes) - 1
+
+
+def test_the_bars_of_the_time_have_the_colours_of_their_parts_and_causes_and_name_their_run():
+    findings = (
+        Finding(cause="compute", ratio=0.3, ranks=(1,)),
+        Finding(cause="of a later version", ratio=0.1),
+    )
+    breakdown = TimeBreakdown(waiting_ratio=0.3, findings=findings)
+    runs = [msgspec.structs.replace(report(name), time_breakdown=breakdown) for name in ("first", "second")]
+    axes = draw(runs).axes[-1]
+    parts = [PART_COLOURS["computing"], PART_COLOURS["slow_workers"]]
+    causes = [CAUSE_COLOURS["compute"], CAUSE_COLOURS["unknown"]]
+    assert [to_hex(bar.get_facecolor()).upper() for bar in axes.patches] == 2 * [*parts, *causes]
+    assert ["second" in text.get_text() for text in axes.texts] == 4 * [False] + 4 * [True]
