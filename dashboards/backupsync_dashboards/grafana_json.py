@@ -19,7 +19,7 @@ with warnings.catch_warnings():
 
     from backupsync_dashboards.grafana_panels import Builder, panel_builder
 
-from backupsync_dashboards.model import Annotation, Dashboard, Panel, Query, Variable
+from backupsync_dashboards.model import Annotation, Dashboard, Link, Panel, Query, Variable
 
 SOURCE: Final = common.DataSourceRef(type_val="prometheus", uid="${datasource}")
 REFRESH: Final = "10s"
@@ -43,14 +43,7 @@ def _built(spec: Dashboard) -> models.Dashboard:
         .editable()
         .tooltip(models.DashboardCursorSync.CROSSHAIR)
         .with_variable(dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus"))
-        .link(
-            dashboard.DashboardLink("BackupSync dashboards")
-            .type(models.DashboardLinkType.DASHBOARDS)
-            .tags([TAG])
-            .as_dropdown(True)
-            .include_vars(True)
-            .keep_time(True)
-        )
+        .link(_link(spec.link))
     )
     for variable in spec.variables:
         builder.with_variable(_variable(variable))
@@ -70,6 +63,16 @@ def _built(spec: Dashboard) -> models.Dashboard:
             for panel in panels:
                 builder.with_panel(panel)
     return builder.build()
+
+
+def _link(spec: Link) -> dashboard.DashboardLink:
+    return (
+        dashboard.DashboardLink(spec.title)
+        .type(models.DashboardLinkType.LINK)
+        .icon("dashboard")
+        .url(spec.url)
+        .keep_time(True)
+    )
 
 
 def _variable(spec: Variable) -> dashboard.QueryVariable:

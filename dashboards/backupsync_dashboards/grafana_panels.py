@@ -104,9 +104,14 @@ def _table(spec: Panel) -> table.Panel:
         .with_transformation(models.DataTransformerConfig(id_val="merge", options={}))
         .with_transformation(models.DataTransformerConfig(id_val="organize", options=organized))
     )
-    for _, heading, unit in spec.columns:
-        if unit is not None:
+    for field, heading, unit in spec.columns:
+        if field not in letters:
+            # With any other unit, Grafana turns the name "007" into the number 7, also in links.
+            builder.override_by_name(heading, [_value("unit", "string")])
+        elif unit is not None:
             builder.override_by_name(heading, [_value("unit", unit)])
+    for heading, link in spec.column_links:
+        builder.override_by_name(heading, [_value("links", [{"title": link.title, "url": link.url}])])
     return builder
 
 

@@ -10,6 +10,7 @@ from backupsync_dashboards.job_shard_panels import SHARDS
 from backupsync_dashboards.job_training_panels import ITERATIONS, MEMBERS
 from backupsync_dashboards.job_waiting_panels import WAITING
 from backupsync_dashboards.job_worker_panels import SLOW, TIME
+from backupsync_dashboards.links import JOB_UID, TO_PLATFORM
 from backupsync_dashboards.model import (
     GREEN,
     GREY,
@@ -79,7 +80,7 @@ OPERATOR: Final = PanelRow(
     ),
 )
 DASHBOARD: Final = Dashboard(
-    uid="backupsync-job",
+    uid=JOB_UID,
     title="BackupSync / Job",
     description="One BackupSyncJob: iteration times, stragglers, workers' time breakdown and remediations.",
     variables=(
@@ -91,5 +92,6 @@ DASHBOARD: Final = Dashboard(
         ),
     ),
     rows=(OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR),
+    link=TO_PLATFORM,
     annotations=(REMEDIATION_MARKS, NEW_POD_MARKS),
 )

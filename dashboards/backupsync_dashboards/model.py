@@ -35,6 +35,14 @@ class Threshold:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Link:
+    """A link to another dashboard. Grafana fills in the variables of its URL."""
+
+    title: str
+    url: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Panel:
     """One panel, its queries and how they are drawn."""
 
@@ -55,6 +63,8 @@ class Panel:
     """Pairs of a series name pattern and a colour."""
     columns: tuple[tuple[str, str, Unit | None], ...] = ()
     """A table's columns: (field, heading, unit)."""
+    column_links: tuple[tuple[str, Link], ...] = ()
+    """Pairs of a column's heading and the link that its cells open."""
     states: tuple[tuple[str, str, str], ...] = ()
     """(value, text, colour)."""
     empty_text: str = ""
@@ -101,6 +111,7 @@ class Dashboard:
     description: str
     variables: tuple[Variable, ...]
     rows: tuple[PanelRow, ...]
+    link: Link
     annotations: tuple[Annotation, ...] = ()
     since: str = "now-1h"
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_dashboards.iteration_time import iteration_seconds
+from backupsync_dashboards.links import PLATFORM_UID, TO_JOB, TO_JOB_OF_ROW
 from backupsync_dashboards.model import (
     BLUE,
     GREEN,
@@ -118,7 +119,7 @@ OVERVIEW: Final = PanelRow(
         ),
         Panel(
             title="All jobs",
-            description="Each job's configuration and current state.",
+            description="Each job's configuration and current state. A job's name opens its dashboard.",
             unit="none",
             kind="table",
             width=24,
@@ -149,6 +150,7 @@ OVERVIEW: Final = PanelRow(
                 ("E", "Current stragglers", None),
                 ("F", "Budget left", None),
             ),
+            column_links=(("Job", TO_JOB_OF_ROW),),
         ),
     ),
 )
@@ -211,6 +213,7 @@ REMEDIATIONS: Final = PanelRow(
                 ("cause", "Cause", None),
                 ("B", "Lost time", "s"),
             ),
+            column_links=(("Job", TO_JOB_OF_ROW),),
         ),
         Panel(
             title="Remediations, by action and reason",
@@ -361,7 +364,7 @@ OPERATOR: Final = PanelRow(
     ),
 )
 DASHBOARD: Final = Dashboard(
-    uid="backupsync-platform",
+    uid=PLATFORM_UID,
     title="BackupSync / Platform",
     description="All BackupSyncJobs, straggler remediation and the operator's health.",
     variables=(
@@ -373,5 +376,6 @@ DASHBOARD: Final = Dashboard(
         ),
     ),
     rows=(OVERVIEW, TIME, ALL_JOBS, REMEDIATIONS, OPERATOR),
+    link=TO_JOB,
     since="now-6h",
 )

@@ -260,3 +260,23 @@ def test_a_timeline_takes_its_colours_from_its_states(name):
         defaults = panel["fieldConfig"]["defaults"]
         assert defaults["color"]["mode"] == "fixed", panel["title"]
         assert defaults["mappings"], panel["title"]
+
+
+@pytest.mark.parametrize(("name", "other"), [("job", "platform"), ("platform", "job")])
+def test_the_link_to_the_other_dashboard_passes_on_only_the_data_source_and_the_time(name, other):
+    (link,) = COMMITTED[name]["links"]
+    assert link["url"] == f"/d/{COMMITTED[other]['uid']}?${{datasource:queryparam}}"
+    assert link["keepTime"]
+    assert not link["includeVars"], 'no job is in the namespace "All"'
+
+
+@pytest.mark.parametrize("title", ["All jobs", "All slow workers"])
+def test_a_row_opens_its_job_even_if_the_names_look_like_numbers(title):
+    table = titled("platform", title)
+    (link,) = overridden(table, "Job")["links"]
+    path, query = link["url"].split("?")
+    assert path == f"/d/{COMMITTED['job']['uid']}"
+    headings = table["transformations"][-1]["options"]["renameByName"]
+    for variable in DASHBOARDS["job"].variables:
+        assert f"var-{variable.name}=${{__data.fields.{variable.name}:percentencode}}" in query.split("&")
+        assert overridden(table, headings[variable.name])["unit"] == "string"
