@@ -49,7 +49,7 @@ ACTIONS: Final = Panel(
     unit="none",
     kind="timeline",
     queries=(
-        _bar(_SLOW_RANKS, _OBSERVED, "found rank {{rank}} slow on {{rank_node}}", NEVER_SLOW),
+        _bar(_SLOW_RANKS, _OBSERVED, "found worker {{rank}} slow on {{rank_node}}", NEVER_SLOW),
         _bar(_GUARDS, _HELD_BACK, "held back by the guard {{guard}}", NEVER_SLOW),
         *(
             _bar(_new_events("action", _REMEDIATIONS, f'action="{action}"'), _ACTED, name, NEVER_DONE)

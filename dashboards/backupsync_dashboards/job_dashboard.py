@@ -61,7 +61,7 @@ OPERATOR: Final = PanelRow(
         Panel(
             title="Remaining remediation budget",
             description="Remediations left in the sliding window (10 in 6 hours by default). At 0, "
-            "stragglers are not replaced.",
+            "slow workers are not replaced.",
             unit="none",
             queries=(
                 Query(
@@ -82,7 +82,7 @@ OPERATOR: Final = PanelRow(
 DASHBOARD: Final = Dashboard(
     uid=JOB_UID,
     title="BackupSync / Job",
-    description="One BackupSyncJob: iteration times, stragglers, workers' time breakdown and remediations.",
+    description="One BackupSyncJob: iteration times, slow workers, where the time goes, and remediations.",
     variables=(
         Variable(name="namespace", title="Namespace", query="label_values(backupsync_iteration, namespace)"),
         Variable(

@@ -15,27 +15,32 @@ DDP: Final = PanelRow(
     panels=(
         Panel(
             title="Hangs and silent workers",
-            description="How long the other ranks have been waiting. `backupsync explain` names the missing "
-            "rank's node and line. A long evaluation on one rank appears here too.",
+            description="How long the others have been waiting. A worker can have several processes, each "
+            "with its own torch rank. `backupsync explain` names the missing one's node and line. A long "
+            "evaluation in one process appears here too.",
             unit="s",
             width=8,
             queries=tuple(
                 Query(expr=largest(by, metric), legend=legend, optional="the job has not hung")
                 for metric, by, legend in (
-                    ("backupsync_ddp_hang_seconds", "rank, cause", "rank {{rank}} is missing: {{cause}}"),
+                    (
+                        "backupsync_ddp_hang_seconds",
+                        "rank, cause",
+                        "torch rank {{rank}} is missing: {{cause}}",
+                    ),
                     ("backupsync_ddp_silent_seconds", "rank", "worker {{rank}} is silent"),
                 )
             ),
         ),
         Panel(
-            title="Share of backward passes skipped, by rank",
-            description="The model does not learn from a skipped mini-batch. If a rank stays above one half, "
-            "reshuffle the data across workers in every epoch, or replace its machine.",
+            title="Share of backward passes skipped, by worker",
+            description="The model does not learn from a skipped mini-batch. If a worker stays above one "
+            "half, reshuffle the data across workers in every epoch, or replace its machine.",
             unit="percentunit",
             queries=(
                 Query(
                     expr=f"{SKIPPED} / ({rate(PASSES, by='rank')} > 0)",
-                    legend="rank {{rank}}",
+                    legend="worker {{rank}}",
                     optional=NOT_DDP,
                 ),
             ),

@@ -87,7 +87,7 @@ OVERVIEW: Final = PanelRow(
                 ),
                 Query(
                     expr=f"{SCORE} and on (rank) {FLAGGED} unless on (rank) ({CONFIRMED})",
-                    legend="rank {{rank}}: score",
+                    legend="worker {{rank}}: score",
                     optional=NEVER_SLOW,
                 ),
             ),

@@ -46,7 +46,7 @@ WAITING: Final = PanelRow(
             queries=(
                 Query(
                     expr=largest("rank", "backupsync_batch_size"),
-                    legend="rank {{rank}}",
+                    legend="worker {{rank}}",
                     optional="the job does not balance its batches",
                 ),
             ),

@@ -93,7 +93,7 @@ SLOW: Final = PanelRow(
             width=8,
         ),
         Panel(
-            title="Gradients dropped or refused, by rank",
+            title="Gradients dropped or refused, by worker",
             description="Per second. A dropped gradient was late or belonged to a finished iteration. A "
             "refused gradient was not finite or was malformed.",
             unit="cps",
@@ -101,12 +101,12 @@ SLOW: Final = PanelRow(
             queries=(
                 Query(
                     expr=rate("backupsync_gradients_total", 'outcome="dropped"', by="rank"),
-                    legend="rank {{rank}} dropped",
+                    legend="worker {{rank}} dropped",
                     optional=NEVER_DROPPED,
                 ),
                 Query(
                     expr=rate("backupsync_gradients_total", 'outcome="refused"', by="rank"),
-                    legend="rank {{rank}} refused",
+                    legend="worker {{rank}} refused",
                     optional=NEVER_REFUSED,
                 ),
             ),
@@ -149,7 +149,7 @@ TIME: Final = PanelRow(
                 Query(
                     expr=f"{rate(f'{WAITED}_sum', of=WORKER, by='rank')} / "
                     f"({rate(f'{WAITED}_count', of=WORKER, by='rank')} > 0)",
-                    legend="rank {{rank}}",
+                    legend="worker {{rank}}",
                 ),
             ),
         ),
@@ -175,7 +175,7 @@ TIME: Final = PanelRow(
             queries=(
                 Query(
                     expr=rate("backupsync_worker_cpu_seconds_total", of=WORKER, by="rank"),
-                    legend="rank {{rank}}",
+                    legend="worker {{rank}}",
                 ),
             ),
             decimals=2,

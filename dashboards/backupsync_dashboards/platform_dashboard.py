@@ -79,7 +79,7 @@ OVERVIEW: Final = PanelRow(
             width=5,
         ),
         number(
-            "Stragglers",
+            "Slow workers",
             "Workers that are currently persistently slow, across all jobs.",
             "none",
             f"sum({STRAGGLERS})",
@@ -112,7 +112,7 @@ OVERVIEW: Final = PanelRow(
             queries=(
                 Query(
                     expr=f"{LOST} / on ({EACH}) group_left () ({PRICE_MULTIPLE:g} * {COST})",
-                    legend=NAMED + ": rank {{rank}}",
+                    legend=NAMED + ": worker {{rank}}",
                     optional=NEVER_SLOW,
                 ),
             ),
@@ -147,7 +147,7 @@ OVERVIEW: Final = PanelRow(
                 ("B", "Ready", None),
                 ("C", "Iteration", None),
                 ("D", "Iteration time", "s"),
-                ("E", "Current stragglers", None),
+                ("E", "Slow workers", None),
                 ("F", "Budget left", None),
             ),
             column_links=(("Job", TO_JOB_OF_ROW),),
@@ -183,10 +183,10 @@ ALL_JOBS: Final = PanelRow(
     ),
 )
 REMEDIATIONS: Final = PanelRow(
-    title="Straggler remediation",
+    title="Remediation of slow workers",
     panels=(
         Panel(
-            title="Stragglers, by job",
+            title="Slow workers, by job",
             description="Workers that the operator has found persistently slow. More than b of them slow "
             "the job down.",
             unit="none",
@@ -208,7 +208,7 @@ REMEDIATIONS: Final = PanelRow(
             columns=(
                 ("namespace", "Namespace", None),
                 ("job_name", "Job", None),
-                ("rank", "Rank", None),
+                ("rank", "Worker", None),
                 ("rank_node", "Node", None),
                 ("cause", "Cause", None),
                 ("B", "Lost time", "s"),
@@ -244,7 +244,7 @@ REMEDIATIONS: Final = PanelRow(
         ),
         Panel(
             title="Remaining remediation budget, ten lowest jobs",
-            description="At 0 the operator only reports stragglers and does not replace them.",
+            description="At 0 the operator only reports slow workers and does not replace them.",
             unit="none",
             queries=(Query(expr=f"bottomk(10, {BUDGET})", legend=NAMED, optional=NO_OPERATOR),),
             decimals=0,
@@ -338,8 +338,8 @@ OPERATOR: Final = PanelRow(
         ),
         Panel(
             title="Failed Prometheus queries",
-            description="Failures per second, by reason. Without metrics, stragglers are neither detected "
-            "nor replaced.",
+            description="Failures per second, by reason. Without metrics, slow workers are neither "
+            "detected nor replaced.",
             unit="ops",
             queries=(
                 Query(
@@ -366,7 +366,7 @@ OPERATOR: Final = PanelRow(
 DASHBOARD: Final = Dashboard(
     uid=PLATFORM_UID,
     title="BackupSync / Platform",
-    description="All BackupSyncJobs, straggler remediation and the operator's health.",
+    description="All BackupSyncJobs, their slow workers and the operator's health.",
     variables=(
         Variable(
             name="namespace",

@@ -280,3 +280,14 @@ def test_a_row_opens_its_job_even_if_the_names_look_like_numbers(title):
     for variable in DASHBOARDS["job"].variables:
         assert f"var-{variable.name}=${{__data.fields.{variable.name}:percentencode}}" in query.split("&")
         assert overridden(table, headings[variable.name])["unit"] == "string"
+
+
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_a_worker_is_called_a_worker(name):
+    """Only a process of a DDP script is called a rank, as its number can differ from its worker's."""
+    causes = {cause.title for cause in CAUSES.values()}  # in the words of `backupsync explain`
+    for panel in DASHBOARDS[name].panels:
+        legends = {query.legend for query in panel.queries} - causes
+        headings = [heading for _, heading, _ in panel.columns]
+        for text in (panel.title, panel.description, *legends, *headings):
+            assert not re.search(r"(?<!{{)(?<!torch )\branks?\b|\bstragglers\b", text, re.IGNORECASE), text

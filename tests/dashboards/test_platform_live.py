@@ -154,7 +154,7 @@ def test_the_values_match_the_operator(live):
     assert active.last == 1
     (jobs,) = live.series("Jobs")
     assert jobs.last == 1
-    (slow,) = live.series("Stragglers")
+    (slow,) = live.series("Slow workers")
     assert slow.last == 1
     assert [s.labels["rank"] for s in live.series("All slow workers")] == ["1"]
     assert {s.labels["guard"] for s in live.series("Suppressed remediations, by guard")} == {"Observe"}
