@@ -36,6 +36,13 @@ def test_grafanas_sidecar_finds_the_dashboards_and_their_folder(helm):
         assert json.loads(text) == json.loads(committed)
 
 
+def test_the_dashboards_are_small_enough_for_kubectl_apply(helm):
+    rendered = helm.template(EVERYTHING)
+    for suffix in ("-dashboards", "-grafana"):
+        applied = json.dumps(rendered.one("ConfigMap", suffix))
+        assert len(applied) < 250_000, "kubectl copies the object into an annotation, which holds 256 KiB"
+
+
 def test_labels_folder_and_namespace_of_the_dashboards_are_values(helm):
     metadata = helm.template(EVERYTHING).one("ConfigMap", "-dashboards")["metadata"]
     assert metadata["namespace"] == "team-b"

@@ -224,10 +224,6 @@ def test_the_json_does_not_depend_on_when_it_is_written():
     assert to_json(dashboard) == to_json(dashboard) == files()[f"{name}.json"]
 
 
-def test_files_are_small_enough_for_kubectl_apply():
-    assert sum(path.stat().st_size for path in HERE.iterdir()) < 200_000, "an annotation holds 256 KiB"
-
-
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_no_panel_is_left_to_grafanas_thresholds_which_are_red_from_80_on(name):
     coloured = [panel for panel in drawn(name) if panel["type"] in ("stat", "gauge", "bargauge", "table")]

@@ -7,7 +7,7 @@ metadata:
 data:
   {{- range $path, $_ := $.Files.Glob "dashboards/*.json" }}
   backupsync-{{ base $path }}: |
-    {{- $.Files.Get $path | trimSuffix "\n" | nindent 4 }}
+    {{- $.Files.Get $path | fromJson | toJson | nindent 4 }}
   {{- end }}
 {{- end }}
 {{- end }}
