@@ -79,16 +79,21 @@ OPERATOR: Final = PanelRow(
         ),
     ),
 )
+_ANY_JOB: Final = '__name__=~"backupsync_iteration|backupsync_job_info"'
+"""A local run has only the first metric, and a job without an aggregator only the second.
+
+At each refresh, Grafana replaces a chosen job that the variable does not list with the first that it does.
+"""
 DASHBOARD: Final = Dashboard(
     uid=JOB_UID,
     title="BackupSync / Job",
     description="One BackupSyncJob: iteration times, slow workers, where the time goes, and remediations.",
     variables=(
-        Variable(name="namespace", title="Namespace", query="label_values(backupsync_iteration, namespace)"),
+        Variable(name="namespace", title="Namespace", query=f"label_values({{{_ANY_JOB}}}, namespace)"),
         Variable(
             name="job_name",
             title="Job",
-            query='label_values(backupsync_iteration{namespace="$namespace"}, job_name)',
+            query=f'label_values({{{_ANY_JOB}, namespace="$namespace"}}, job_name)',
         ),
     ),
     rows=(OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR),

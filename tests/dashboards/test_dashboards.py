@@ -60,6 +60,10 @@ def titled(name, title):
     return panel
 
 
+def listed_metrics(variable):
+    return set(re.findall(r"backupsync_\w+", variable.query))
+
+
 def overridden(panel, field):
     """Return the properties that the panel's overrides give to a series or a column."""
     properties = {}
@@ -199,9 +203,16 @@ def test_a_query_asks_only_for_the_chosen_jobs(dashboard, panel):
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_variables_list_what_exists(name, known):
     for variable in DASHBOARDS[name].variables:
-        (asked,) = re.findall(r"^label_values\((.+), (\w+)\)$", variable.query)
-        ((metric, labels),) = names_in(asked[0]).uses
-        assert labels | {asked[1]} <= known[metric]
+        labels = set(re.findall(r"(\w+)[=)]", variable.query)) - {"__name__"}
+        assert labels and listed_metrics(variable)
+        for metric in listed_metrics(variable):
+            assert labels <= known[metric]
+
+
+def test_the_job_dashboard_lists_local_runs_and_every_row_of_all_jobs():
+    (of_rows,) = names_in(titled("platform", "All jobs")["targets"][0]["expr"]).uses
+    for variable in DASHBOARDS["job"].variables:
+        assert listed_metrics(variable) == {"backupsync_iteration", of_rows.metric}
 
 
 def test_every_query_is_promql(tmp_path):
