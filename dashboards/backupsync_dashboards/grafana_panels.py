@@ -19,7 +19,7 @@ def panel_builder(spec: Panel) -> Builder:
     """Return a panel's builder with everything set except its queries and position."""
     builder = _KINDS[spec.kind](spec)
     if spec.kind in ("lines", "area", "bars"):
-        # The same worker has the same colour in every panel.
+        # Series with the same name have the same colour in every panel.
         by_name = models.FieldColorModeId.PALETTE_CLASSIC_BY_NAME
         builder.color_scheme(dashboard.FieldColor().mode(by_name))
     if spec.decimals is not None:

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from backupsync_client.plotting.colours import CAUSE_COLOURS
 from backupsync_dashboards.iteration_time import iteration_seconds
 from backupsync_dashboards.job_actions import ACTIONS
 from backupsync_dashboards.job_training_panels import LIVE, NEEDED
@@ -93,6 +94,7 @@ OVERVIEW: Final = PanelRow(
             ),
             low=1,
             decimals=2,
+            colours=tuple((f".*: {cause}", colour) for cause, colour in CAUSE_COLOURS.items()),
             empty_text="No worker was slow",
         ),
         ACTIONS,

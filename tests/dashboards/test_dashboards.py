@@ -259,6 +259,13 @@ def test_each_cause_has_its_fixed_colour():
     }
 
 
+def test_a_slow_worker_has_the_colour_of_its_cause():
+    panel = titled("job", "Slowdown of each slow worker")
+    for cause, colour in CAUSE_COLOURS.items():
+        legend = panel["targets"][0]["legendFormat"].replace("{{cause}}", cause)
+        assert overridden(panel, legend)["color"]["fixedColor"] == colour
+
+
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_a_timeline_takes_its_colours_from_its_states(name):
     timelines = [panel for panel in drawn(name) if panel["type"] == "state-timeline"]
