@@ -96,6 +96,20 @@ def test_a_low_limit_on_locked_memory(device, low_limit):
     assert mentions(warning().message, "worker 0", f"{low_limit:,} KiB", "runAsUser: 0", "IPC_LOCK")
 
 
+@pytest.mark.parametrize(
+    ("limit_mib", "choice", "expected"), [(8, None, "1"), (8, "0", "0"), (32, None, None)]
+)
+def test_a_pod_uses_tcp_if_rdma_must_fail(device, low_limit, monkeypatch, limit_mib, choice, expected):
+    if limit_mib * 1024 > low_limit:
+        pytest.skip("needs a higher limit on locked memory")
+    _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (limit_mib * 2**20, hard))
+    variables = {} if choice is None else {"NCCL_IB_DISABLE": choice}
+    monkeypatch.setattr(os, "environ", variables)
+    without_capabilities(rdma_check.use_tcp_if_rdma_must_fail)
+    assert variables.get("NCCL_IB_DISABLE") == expected
+
+
 def test_ipc_lock_lifts_the_limit(device, low_limit):
     effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
     if not int(effective, 16) & CAP_IPC_LOCK or Path("/proc/sys").stat().st_uid != 0:

@@ -34,7 +34,7 @@ from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials, say
 from backupsync_worker.ddp.launch.one_machine import watch_claimed_ranks
 from backupsync_worker.ddp.launch.program_edits import ProgramEdits
-from backupsync_worker.ddp.launch.rdma_check import rdma_warning
+from backupsync_worker.ddp.launch.rdma_check import rdma_warning, use_tcp_if_rdma_must_fail
 from backupsync_worker.ddp.measurement.flight_recorder import own_rank
 from backupsync_worker.ddp.measurement.heartbeat import RankMonitor
 from backupsync_worker.ddp.measurement.host_times import HostTimes
@@ -259,6 +259,8 @@ def in_job(launch: WorkerLaunch, stop: RankStop) -> Iterator[None]:
     uses_network = bool(node) and aggregation.total > 1  # the workers of a local run have no node
     if uses_network and is_first_of_worker:
         this_rank.check_rdma(f"worker {launch.rank} on node {node}")
+    if uses_network:
+        use_tcp_if_rdma_must_fail()
     finished = False
     atexit.register(_close_in, pid, this_rank.connection)  # it runs after the script's own exit functions
     this_rank.connection.open(

@@ -22,6 +22,8 @@ _LIBRARY: Final = "libibverbs.so.1"
 _NEEDED_LOCKED_BYTES: Final = 2**30
 """NCCL locks several MiB for each channel and peer, and its manual asks for no limit at all. This is well
 above the usual defaults, from 64 KiB to 64 MiB, and below a limit that was raised for RDMA."""
+_TOO_FEW_LOCKED_BYTES: Final = 16 * 2**20
+"""Below this, as with systemd's default of 8 MiB, NCCL fails when it registers its first buffers."""
 _MAP_LOCKED: Final = 0x2000
 """Linux's flag on amd64 and arm64, which Python's mmap module lacks."""
 _NO_LIBRARY: Final = "no library"
@@ -43,7 +45,7 @@ _COUNT_SECONDS: Final = 10.0
 
 def rdma_warning(where: str) -> Remark | None:
     """Return a warning with all that keeps NCCL from using the RDMA devices of `where`, if it has any."""
-    devices = sorted(_DEVICE_DIRECTORY.glob("uverbs*"))
+    devices = _devices()
     if not devices or _is_turned_off():
         return None
     access = find_access_problem(devices)
@@ -58,6 +60,16 @@ def rdma_warning(where: str) -> Remark | None:
         f"{where} has RDMA devices, but NCCL may use TCP instead, or fail: {causes}",
         f"{remedies}. To use TCP on purpose, set NCCL_IB_DISABLE=1",
     )
+
+
+def use_tcp_if_rdma_must_fail() -> None:
+    """Keep the job training where NCCL would choose RDMA and then fail, unless the user has made a choice."""
+    if _devices() and not _can_lock(_TOO_FEW_LOCKED_BYTES):
+        os.environ.setdefault("NCCL_IB_DISABLE", "1")
+
+
+def _devices() -> list[Path]:
+    return sorted(_DEVICE_DIRECTORY.glob("uverbs*"))
 
 
 def _is_turned_off() -> bool:
@@ -83,15 +95,20 @@ def _library_problem(*, expects_devices: bool) -> DeviceProblem | None:
 
 
 def _locking_problem() -> DeviceProblem | None:
+    if _can_lock(_NEEDED_LOCKED_BYTES):
+        return None
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    return DeviceProblem(
+        f"user {os.getuid()} may lock only {limit_bytes // 1024:,} KiB of memory",
+        "give the container runAsUser: 0 and the capability IPC_LOCK, or remove the machine's limit on "
+        "locked memory (ulimit -l)",
+    )
+
+
+def _can_lock(size_bytes: int) -> bool:
     """Ask the kernel, which knows whether IPC_LOCK is in effect. A mapping without access takes no memory."""
     try:
-        mmap.mmap(-1, _NEEDED_LOCKED_BYTES, flags=mmap.MAP_PRIVATE | _MAP_LOCKED, prot=0).close()
+        mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | _MAP_LOCKED, prot=0).close()
     except OSError as error:
-        if error.errno in (errno.EAGAIN, errno.EPERM):
-            limit_bytes, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-            return DeviceProblem(
-                f"user {os.getuid()} may lock only {limit_bytes // 1024:,} KiB of memory",
-                "give the container runAsUser: 0 and the capability IPC_LOCK, or remove the machine's limit "
-                "on locked memory (ulimit -l)",
-            )
-    return None
+        return error.errno not in (errno.EAGAIN, errno.EPERM)
+    return True
