@@ -69,7 +69,7 @@ spec:
   program:
     entrypoint: inception_v3:InceptionV3
     configMap: inception-v3-program  # on a cluster, the code comes from this ConfigMap
-    args: {images: "", size: 299, classes: 1000}  # images: /data/imagenet, if it is mounted there
+    args: {images: "", size: 299, classes: 1000}  # images: /data/imagenet, if it is mounted there read-only
   aggregation:
     workers: 4
     backupWorkers: 1

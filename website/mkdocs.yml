@@ -39,6 +39,7 @@ nav:
           - advanced/spot-machines.md
           - advanced/streams.md
           - advanced/save-on-sigterm.md
+          - advanced/shared-data.md
           - advanced/volume-size.md
           - advanced/memory.md
           - advanced/checkpoint-interval.md

@@ -133,6 +133,14 @@ def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
     return _writer(job) == "aggregator" and can_share(job, place, "shard")
 
 
+def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
+    """Whether the pods of a role get access to the job's checkpoints."""
+    place = checkpoint_location(job, "")
+    if role == "shard":
+        return shards_can_write(job, place)
+    return role == place.role or (role == "aggregator" and aggregator_location(job, "").durable)
+
+
 def _writer(job: BackupSyncJob) -> Role:
     """Return the role that writes the checkpoints."""
     if job.spec.is_ddp:

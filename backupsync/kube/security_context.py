@@ -17,6 +17,18 @@ def pod_security(given: Mapping[str, Any], *, openshift: bool) -> dict[str, Any]
     return {**group, "fsGroupChangePolicy": "OnRootMismatch", **given}
 
 
+def without_fs_group(security: Mapping[str, Any]) -> dict[str, Any]:
+    """Make the default `fsGroup` of a pod a supplemental group, with which the kubelet changes no volume.
+
+    The pod can then still write to a volume that an earlier pod has given that group.
+    """
+    result = {key: value for key, value in security.items() if key != "fsGroup"}
+    groups = result.get("supplementalGroups") or []
+    if isinstance(groups, list) and USER not in groups:  # the API server explains a malformed field better
+        result["supplementalGroups"] = [*groups, USER]
+    return result
+
+
 def container_security(
     given: Mapping[str, Any], pod: Mapping[str, Any], *, openshift: bool
 ) -> dict[str, Any]:

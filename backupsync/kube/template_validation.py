@@ -23,7 +23,7 @@ _REJECTED_SIMILARITY: Final = 0.6
 _ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard", "chief")
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")
-_USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot", "fsGroup")
+_USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot", "fsGroup", "supplementalGroups")
 ADDED_ANNOTATION: Final = "backupsync.dev/added-container"
 """Marks a worker template to which `backupsync submit` added the container `worker`."""
 _TRAINING_NAMES: Final = ("pytorch", "trainer", "train", "training", "node", "master", "main")
@@ -240,7 +240,7 @@ def container_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
 
 
 def user_of(job: BackupSyncJob, role: Role) -> dict[str, Any]:
-    """Return the fields of a role's security contexts that decide who owns the files that it writes."""
+    """Return the fields of a role's security contexts that decide where it may write, and as whom."""
     user: dict[str, Any] = {}
     for section in (pod_spec_of(job, role), container_of(job, role)):  # the container's fields win
         context = section.get("securityContext") or {}

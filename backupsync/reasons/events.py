@@ -108,6 +108,14 @@ NO_CLUSTER_DNS = groups.EVENTS.declare(
     "aggregator's Service.",
     remedy="Remove the field.",
 )
+VOLUME_PERMISSIONS = groups.EVENTS.declare(
+    "VolumePermissions",
+    "A pod mounts a shared claim for writing, so its default `fsGroup` can make Kubernetes change the group "
+    "and the mode of every file on that claim. Or the pod goes without `fsGroup` to prevent that, and may be "
+    "unable to write to the job's own claim. `validate` and `submit` also show this.",
+    remedy="Mount the claim read-only, or use an annotation to "
+    "[keep its permissions](../advanced/shared-data.md#write-to-a-claim).",
+)
 SIDECAR_NOT_RUNNING = groups.EVENTS.declare(
     "SidecarNotRunning",
     "A sidecar cannot start or has failed. The worker or aggregator beside it keeps running, and the "

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from backupsync import __version__
 from backupsync.errors import BackupSyncError
+from backupsync.lifecycle.types import Role
 from backupsync_operator.k8s.nodes import CORDON, TERMINATION_TAINTS
 from backupsync_operator.render.pod_defaults import PodDefaults
 
@@ -133,6 +134,16 @@ class Settings(BaseModel):
     def cluster_wide(self) -> bool:
         """Whether all namespaces are watched, which is required for reading nodes."""
         return not self.namespaces
+
+    @property
+    def pod_defaults(self) -> dict[Role, PodDefaults]:
+        """The defaults for the pods of each role."""
+        return {
+            "worker": self.worker_pods,
+            "aggregator": self.aggregator_pods,
+            "shard": self.shard_pods,
+            "chief": self.chief_pods,
+        }
 
     @property
     def notes_nodes(self) -> bool:

@@ -79,7 +79,8 @@ class PodOptions(NamedTuple):
         _pod_option(
             "--mount",
             metavar="CLAIM:/PATH",
-            help="Mount an existing PersistentVolumeClaim, read-only with CLAIM:/PATH:ro; can be repeated.",
+            help="Mount an existing PersistentVolumeClaim; can be repeated. For shared data, write "
+            "CLAIM:/PATH:ro, which is read-only and keeps the permissions of its files.",
         ),
     ] = None
     cpus: Annotated[

@@ -81,7 +81,7 @@ class WorkerTemplate:
         if not (match := _MOUNT.fullmatch(argument)):
             raise BackupSyncError(
                 f"--mount {argument!r}: must be the name of a PersistentVolumeClaim and an absolute path, "
-                "such as datasets:/data or datasets:/data:ro"
+                "such as datasets:/data:ro, or results:/out to write to it"
             )
         claim = match[1]
         read_only = match[3] == "ro"

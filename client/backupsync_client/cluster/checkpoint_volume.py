@@ -126,9 +126,9 @@ def reader_pod(
     spec: Object = {key: template[key] for key in _COPIED_FIELDS if key in template}
     security = (template.get("securityContext") or {}) | user
     volume, mount = _volume(job, place)
-    if writable:
-        volume = _writable(volume)
-        mount = mount | {"readOnly": False}
+    if claim := volume.get("persistentVolumeClaim"):  # the kubelet applies no fsGroup to a read-only claim
+        volume = volume | {"persistentVolumeClaim": claim | {"readOnly": not writable}}
+    mount = mount | {"readOnly": not writable}
     spec |= {
         "restartPolicy": "Never",
         "automountServiceAccountToken": False,
@@ -158,7 +158,8 @@ def reader_pod(
 
 def parse_job(job: Object) -> BackupSyncJob:
     """Parse a custom resource that the API server has already validated."""
-    meta = {key: job["metadata"][key] for key in ("name", "namespace")}
+    given = job["metadata"]
+    meta = {key: given[key] for key in ("name", "namespace", "annotations") if given.get(key)}
     document = {"apiVersion": job["apiVersion"], "kind": job["kind"], "metadata": meta, "spec": job["spec"]}
     return BackupSyncJob.model_validate(document)
 
@@ -181,9 +182,9 @@ def _container(image: str, mount: Object, security: Object) -> Object:
 def _volume(job: Object, place: CheckpointLocation) -> tuple[Object, Object]:
     """Return the volume and a mount at the same path as in the pod that writes."""
     if place.kind == "Claim":
-        claim = {"claimName": names.claim_name(job["metadata"]["name"]), "readOnly": True}
+        claim = {"claimName": names.claim_name(job["metadata"]["name"])}
         volume = {"name": "checkpoint", "persistentVolumeClaim": claim}
-        return volume, {"name": "checkpoint", "mountPath": names.CHECKPOINT_DIRECTORY, "readOnly": True}
+        return volume, {"name": "checkpoint", "mountPath": names.CHECKPOINT_DIRECTORY}
     parsed = parse_job(job)
     template = pod_spec_of(parsed, place.role)
     container = container_of(parsed, place.role)
@@ -195,12 +196,7 @@ def _volume(job: Object, place: CheckpointLocation) -> tuple[Object, Object]:
             f"cannot read the checkpoints: their directory, {place.directory}, is not on any volume mounted "
             f"in spec.{place.role}.template"
         )
-    return volumes[0], {**mount, "readOnly": True}
-
-
-def _writable(volume: Object) -> Object:
-    claim = volume.get("persistentVolumeClaim")
-    return volume if claim is None else volume | {"persistentVolumeClaim": claim | {"readOnly": False}}
+    return volumes[0], mount
 
 
 def _contains(mount: Object, directory: str) -> bool:

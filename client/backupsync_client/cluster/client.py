@@ -30,7 +30,7 @@ from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.project_upload.upload import UploadProgress
-from backupsync_client.cluster.references import Reference, check_references
+from backupsync_client.cluster.references import Reference, check_references, claim_warnings
 from backupsync_client.cluster.replacement import replace_job
 from backupsync_client.cluster.saved_logs import read_worker_log
 from backupsync_client.cluster.submission import (
@@ -135,7 +135,12 @@ class Client:
         """
         packed = None if program is None else Path(program)
         read = partial(read_submission, Path(manifest), None, self.namespace, packed, pack)
-        return with_fallback(lambda archives: read(archives=archives), self.send, warnings.warn)
+        return with_fallback(lambda archives: read(archives=archives), self._warn_and_send, warnings.warn)
+
+    def _warn_and_send(self, submission: Submission) -> Job:
+        for warning in claim_warnings(self._connection, submission.job, submission.others):
+            warnings.warn(warning, stacklevel=1)
+        return self.send(submission)
 
     def send(self, submission: Submission, progress: UploadProgress | None = None) -> Job:
         """Create a job from the result of `read_submission`. Returns and raises as `submit` does."""
@@ -156,7 +161,8 @@ class Client:
             NotFound: A required Secret or claim is missing.
         """
         check_on_server(self._connection, submission)
-        return check_references(self._connection, submission.job, submission.others, required)
+        about_references = check_references(self._connection, submission.job, submission.others, required)
+        return [*about_references, *claim_warnings(self._connection, submission.job, submission.others)]
 
     def replace(
         self, submission: Submission, progress: UploadProgress | None = None, *, resume: bool = False

@@ -1,4 +1,4 @@
-"""Checks that the Secrets, the claims and the program's ConfigMap that a job's pods refer to exist."""
+"""Checks the Secrets, the claims and the program's ConfigMap that a job's pods refer to."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -6,8 +6,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from backupsync.kube.names import claim_name
+from backupsync.kube.shared_claims import claims_at_risk, permission_warnings
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
+from backupsync_client.cluster.checkpoint_volume import parse_job
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound
 
@@ -89,6 +91,17 @@ def check_references(
     if errors:
         raise NotFound("\n".join(errors))
     return warnings
+
+
+def claim_warnings(connection: Connection | None, job: Object, others: Sequence[Object]) -> list[str]:
+    """Return warnings about the permissions of a job's claims, which are in `others` or on the cluster."""
+    parsed = parse_job(job)
+    claims = {value_at(other, "metadata", "name"): other for other in others if other["kind"] == _CLAIM}
+    for name in claims_at_risk(parsed):
+        if connection is not None and name not in claims:
+            with suppress(ClusterError):  # its access modes are then unknown
+                claims[name] = find_object(connection, job["metadata"]["namespace"], _CLAIM, name) or {}
+    return [warning.message for warning in permission_warnings(parsed, claims)]
 
 
 def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:

@@ -120,12 +120,7 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
         namespace=record.key.namespace,
         uid=record.uid,
         images=pinned_images(job, record.memory, record.base.get("images"), defaults),
-        defaults={
-            "worker": settings.worker_pods,
-            "aggregator": settings.aggregator_pods,
-            "shard": settings.shard_pods,
-            "chief": settings.chief_pods,
-        },
+        defaults=settings.pod_defaults,
         pull_policy=settings.image_pull_policy,
         openshift=settings.openshift,
         log_format=settings.log_format,

@@ -37,6 +37,7 @@ from backupsync_operator.clock import loop_time
 from backupsync_operator.controller import suspected_nodes
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
+from backupsync_operator.controller.claim_permissions import claim_warnings
 from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.eviction_protection import protect_workers
 from backupsync_operator.controller.executor import Executor
@@ -190,7 +191,7 @@ class Reconciler:
             await self._refuse(record, generation, error)
             return _Blocked(requeue_after=None)  # until it is edited
         if generation != record.generation:
-            self._note_edit(record, job, generation)
+            await self._note_edit(record, job, generation)
         if earlier_uid := planner_state.earlier_uid(record.memory, record.uid):
             self._adopt_restored(record, job, earlier_uid)
         elif job.spec.checkpoint.resume_from:  # its aggregator reports the earlier job's uid
@@ -265,11 +266,12 @@ class Reconciler:
         self._metrics.state(record.key, str(record.base["state"]))
         self._metrics.each_job.refused(record.key)
 
-    def _note_edit(self, record: JobRecord, job: BackupSyncJob, generation: int) -> None:
+    async def _note_edit(self, record: JobRecord, job: BackupSyncJob, generation: int) -> None:
         """Begin with a generation of the job that this process has not seen, and warn about its spec."""
         record.set_generation(generation)  # after an edit, rejected objects may be accepted
         if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
-            for warning in template_warnings(job):
+            about_claims = await claim_warnings(self._api, self._settings, record.key.namespace, job)
+            for warning in (*template_warnings(job), *about_claims):
                 self._events.emit(record.key, record.uid, "Warning", warning.reason, warning.message)
         if job.spec.stragglers.annotate_nodes and not self._settings.notes_nodes:
             self._events.emit(

@@ -376,7 +376,7 @@ def _installs(context: JobContext, role: Role) -> bool:
 def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the template's volumes and the operator's, which replace any of the same name."""
     kept = [v for v in pod_spec.get("volumes") or () if v.get("name") not in OUR_VOLUMES]
-    secret = {"secretName": context.secret_name, "defaultMode": 0o440}
+    secret = {"secretName": context.secret_name, "defaultMode": _key_mode(context, pod_spec)}
     result: list[dict[str, Any]] = [
         {"name": _KEY, "secret": secret},
         {"name": _SCRATCH, "emptyDir": {}},
@@ -394,6 +394,12 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
     if role == "aggregator" and (warm_start_claim := _warm_start_claim(context)):
         result.append({"name": _WARM_START, "persistentVolumeClaim": {"claimName": warm_start_claim}})
     return [*kept, *result]
+
+
+def _key_mode(context: JobContext, pod_spec: dict[str, Any]) -> int:
+    """Return the mode of the key's file. Without an `fsGroup`, it belongs to root and to root's group."""
+    has_fs_group = context.openshift or pod_spec["securityContext"].get("fsGroup") is not None
+    return 0o440 if has_fs_group else 0o444
 
 
 def _warm_start_claim(context: JobContext) -> str | None:

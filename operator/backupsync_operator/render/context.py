@@ -12,9 +12,9 @@ from backupsync.kube.checkpoint_storage import (
     WarmStart,
     aggregator_location,
     checkpoint_location,
-    shards_can_write,
     training_uid,
     warm_start_of,
+    writes_checkpoints,
 )
 from backupsync.kube.template_validation import fields_of
 from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
@@ -124,9 +124,7 @@ class JobContext:
 
     def writes_checkpoints(self, role: Role) -> bool:
         """Whether the pods of a role get access to the job's checkpoints."""
-        if role == "shard":
-            return shards_can_write(self.job, self.place)
-        return role == self.place.role or (role == "aggregator" and self.aggregator_place.durable)
+        return writes_checkpoints(self.job, role)
 
     def owner(self, *, blocks_deletion: bool = False) -> dict[str, Any]:
         """Return the owner reference to the job; a foreground deletion waits for children that block it."""

@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from backupsync.kube import names
-from backupsync.kube.security_context import pod_security
+from backupsync.kube.security_context import pod_security, without_fs_group
+from backupsync.kube.shared_claims import attach_read_only, omits_fs_group
 from backupsync.kube.template_validation import container_of, effective_template, pod_spec_of, user_of
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync_operator.k8s.nodes import tolerated_nodes
@@ -73,7 +74,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     if spec.get("hostNetwork") and spec.get("dnsPolicy") in (None, "", "ClusterFirst"):
         # With hostNetwork, ClusterFirst falls back to the node's resolver, which cannot resolve Services.
         spec["dnsPolicy"] = "ClusterFirstWithHostNet"
-    spec["securityContext"] = _pod_security(context, replica.role) | (spec.get("securityContext") or {})
+    spec["securityContext"] = _pod_security(context, replica.role, spec.get("securityContext") or {})
     has_gpus = gpus_of(_resources(context, replica.role)) > 0
     apply_runtime_class(
         spec, context.defaults[replica.role], has_gpus=has_gpus
@@ -83,6 +84,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
     _keep_init_logs(spec.get("initContainers") or [])
     spec["volumes"] = volumes(context, replica.role, spec)
+    attach_read_only(spec)
     if replica.role == "worker":
         context.kind.complete_worker(replica, spec)
     planned = _nodes_to_avoid(context.status, replica)
@@ -177,11 +179,14 @@ def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, 
         place_apart(context, spec, partner, _PARTNER_WEIGHT)
 
 
-def _pod_security(context: JobContext, role: Role) -> dict[str, Any]:
-    """Return a pod's default security context. An aggregator on a script's volume runs as the same user."""
+def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
+    """Complete a pod's security context. An aggregator on a script's volume runs as the same user."""
     shares = role == "aggregator" and role != context.place.role and context.writes_checkpoints(role)
     user = user_of(context.job, context.place.role) if shares else {}
-    return pod_security(user, openshift=context.openshift)
+    security = pod_security(user | given, openshift=context.openshift)
+    if not context.openshift and omits_fs_group(context.job, role, context.defaults[role].annotations):
+        return without_fs_group(security)
+    return security
 
 
 def _main_container(spec: dict[str, Any], role: Role) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from backupsync.kube import names
+from backupsync.kube.security_context import pod_security
 from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync.lifecycle.types import Role
 from backupsync.spec.pods import has_program_volume, value_at
@@ -125,6 +126,8 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     }
     spec = {k: v for k, v in aggregator["spec"].items() if k not in ("initContainers", "resources")}
     spec["containers"] = [container]
+    # It mounts only the job's own claim, which needs the default fsGroup even if the aggregator omits that.
+    spec["securityContext"] = pod_security(spec["securityContext"], openshift=context.openshift)
     spec["volumes"] = [volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume]
     replica_labels = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
     labels = {k: v for k, v in aggregator["metadata"]["labels"].items() if k not in replica_labels}

@@ -44,6 +44,15 @@ def test_the_pod_is_restricted_short_lived_and_owned_by_the_job():
     )
 
 
+def test_a_users_claim_is_attached_read_only_so_that_its_permissions_stay():
+    pod_spec = {
+        "volumes": [{"name": "team", "persistentVolumeClaim": {"claimName": "team"}}],
+        "containers": [{"name": "aggregator", "volumeMounts": [{"name": "team", "mountPath": "/team"}]}],
+    }
+    _, pod = build(checkpoint={"path": "/team/digits"}, aggregator={"template": {"spec": pod_spec}})
+    assert pod["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "team", "readOnly": True}
+
+
 def test_a_user_defined_volume_is_mounted_as_in_the_template():
     template = {
         "spec": {

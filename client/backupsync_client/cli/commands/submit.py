@@ -17,6 +17,7 @@ from backupsync_client.cli.script_submission import PodOptions, UploadOptions, s
 from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.project_upload.project_archive import fits_client_side_apply
+from backupsync_client.cluster.references import claim_warnings
 from backupsync_client.cluster.submission import Submission, with_fallback
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 
@@ -95,6 +96,7 @@ def submit(
         _print_objects(submission, output)
         print_message(f"job {submission.name}: not submitted; program: {submission.program_source}")
         _print_notes([*submission.remarks, submission.note])
+        _print_notes(claim_warnings(None, submission.job, submission.others))
         if replace or resume:
             _print_notes([f"this output is for a new job, without {'--resume' if resume else '--replace'}"])
         return

@@ -35,7 +35,7 @@ _APPLY_ARCHIVE_BYTES: Final = 190_000
 _LISTED: Final = 8
 _REMEDIES: Final = (
     "leave files out with --exclude PATTERN or .gitignore, put data on a volume and pass --mount "
-    "CLAIM:/PATH, or build a custom image"
+    "CLAIM:/PATH:ro, or build a custom image"
 )
 _Files = dict[str, ProjectFile]
 

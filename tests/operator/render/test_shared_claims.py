@@ -1,0 +1,192 @@
+"""Which pods would change the permissions of a user's claim, and the warnings about that."""
+
+import copy
+from dataclasses import replace
+
+import pytest
+from message_facts import mentions
+from pod_rendering import context_of, render
+
+from backupsync.kube.security_context import USER
+from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION, permission_warnings
+from backupsync.lifecycle.types import Relocation, ReplicaId
+from backupsync_client.cli.validation import check_job
+from backupsync_operator.render import pod, project
+from backupsync_operator.render.placeholders import placeholder_pod
+from backupsync_operator.render.pod_defaults import PodDefaults
+
+WORKER = ReplicaId("worker", 0, 1)
+AGGREGATOR = ReplicaId("aggregator", 0, 1)
+KEEPS = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}
+CHIEF = {"program": {"script": "train.py", "chief": True}, "training": {}}
+DDP = {"program": {"script": "train.py", "ddp": True}, "training": {}}
+SHARDED = {"aggregation": {"workers": 2, "shards": 2}}
+ONE_WORKER = {"aggregation": {"workers": 1}}
+ON_THE_CLAIM = {"checkpoint": {"path": "/data/run"}}
+STORAGE = {"checkpoint": {"storage": "1Gi"}}
+ROLES = [
+    pytest.param("worker", "worker", {}, id="worker"),
+    pytest.param("worker", "worker", DDP, id="DDP worker"),
+    pytest.param("chief", "worker", CHIEF, id="chief that inherits the mount"),
+    pytest.param("chief", "chief", CHIEF, id="chief"),
+    pytest.param("aggregator", "aggregator", {}, id="aggregator"),
+    pytest.param("shard", "shard", SHARDED, id="shard"),
+]
+
+
+def mounting(role, *, read_only=False, claim="team", **pod_fields):
+    mount = {"name": "data", "mountPath": "/data", "readOnly": read_only}
+    pod_spec = {
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
+        "containers": [{"name": role, "volumeMounts": [mount]}],
+    }
+    return {role: {"template": {"spec": pod_spec | pod_fields}}}
+
+
+def changed_claims(rendered):
+    """Return the claims to which the kubelet applies the pod's fsGroup."""
+    spec = rendered["spec"]
+    mounted = {mount["name"] for container in spec["containers"] for mount in container["volumeMounts"]}
+    sources = [volume.get("persistentVolumeClaim") for volume in spec["volumes"] if volume["name"] in mounted]
+    writable = {source["claimName"] for source in sources if source and not source.get("readOnly")}
+    return writable if "fsGroup" in spec["securityContext"] else set()
+
+
+def key_mode(rendered):
+    return next(volume for volume in rendered["spec"]["volumes"] if "secret" in volume)["secret"][
+        "defaultMode"
+    ]
+
+
+def warnings(spec, metadata=None, mode=None, defaults=None):
+    claims = {"team": {"spec": {"accessModes": [mode]}}} if mode else {}
+    return [w.message for w in permission_warnings(context_of(spec, metadata).job, claims, defaults)]
+
+
+@pytest.mark.parametrize(("role", "section", "kind"), ROLES)
+def test_a_claim_with_only_read_only_mounts_is_attached_read_only(role, section, kind):
+    spec = kind | mounting(section, read_only=True)
+    assert changed_claims(render(ReplicaId(role, 0, 1), spec)) == set()
+    assert warnings(spec, mode="ReadWriteMany") == []
+
+
+@pytest.mark.parametrize(("role", "section", "kind"), ROLES)
+def test_a_writable_claim_keeps_the_fs_group_and_is_warned_of(role, section, kind):
+    spec = kind | mounting(section)
+    rendered = render(ReplicaId(role, 0, 1), spec)
+    assert (changed_claims(rendered), key_mode(rendered)) == ({"team"}, 0o440)
+    (warning,) = warnings(spec, mode="ReadWriteMany")
+    assert mentions(warning, "claim team", "readOnly", PERMISSIONS_ANNOTATION, "jobs.podDefaults.annotations")
+
+
+@pytest.mark.parametrize(("role", "section", "kind"), ROLES)
+def test_the_annotation_removes_the_fs_group_and_leaves_the_key_readable(role, section, kind):
+    spec = kind | mounting(section, securityContext={"runAsUser": 1000, "supplementalGroups": [2000]})
+    rendered = render(ReplicaId(role, 0, 1), spec, KEEPS)
+    assert (changed_claims(rendered), key_mode(rendered)) == (set(), 0o444)
+    assert rendered["spec"]["securityContext"]["supplementalGroups"] == [2000, USER]
+    assert warnings(spec, KEEPS, "ReadWriteMany") == []
+
+
+@pytest.mark.parametrize("field", ["containers", "initContainers"])
+def test_one_writable_mount_in_any_container_keeps_the_claim_writable(field):
+    spec = mounting("worker", read_only=True)
+    other = {"name": "fetch", "volumeMounts": [{"name": "data", "mountPath": "/out"}]}
+    spec["worker"]["template"]["spec"].setdefault(field, []).append(other)
+    assert changed_claims(render(WORKER, spec)) == {"team"}
+
+
+def test_the_jobs_own_claim_stays_writable_if_the_template_also_mounts_it_read_only():
+    spec = STORAGE | mounting("aggregator", read_only=True, claim="digits-checkpoint")
+    assert "readOnly" not in str(render(AGGREGATOR, spec)["spec"]["volumes"])
+
+
+def test_the_source_of_a_warm_start_is_attached_read_only():
+    assert changed_claims(render(AGGREGATOR, {"checkpoint": {"from": {"claim": "team"}}})) == set()
+
+
+def test_rendering_leaves_the_job_unchanged():
+    context = context_of(mounting("worker", read_only=True))
+    before = copy.deepcopy(context.job.spec.worker.template)
+    pod(context, WORKER)
+    assert context.job.spec.worker.template == before
+
+
+def test_the_annotation_leaves_the_fs_group_to_pods_that_write_only_to_the_jobs_claim():
+    spec = STORAGE | mounting("worker") | mounting("aggregator", read_only=True)
+    assert changed_claims(render(AGGREGATOR, spec, KEEPS)) == {"digits-checkpoint"}
+
+
+def test_the_installation_sets_the_annotation_unless_the_job_or_its_template_overrides_it():
+    changes = {"annotations": {PERMISSIONS_ANNOTATION: "Change"}}
+    in_template = mounting("worker")
+    in_template["worker"]["template"]["metadata"] = changes
+    cases = [
+        (mounting("worker"), None, False),
+        (mounting("worker"), changes, True),
+        (in_template, KEEPS, True),
+    ]
+    for spec, metadata, is_changed in cases:
+        context = replace(context_of(spec, metadata), defaults={"worker": PodDefaults(**KEEPS)})
+        assert bool(changed_claims(pod(context, WORKER))) is is_changed
+        assert bool(warnings(spec, metadata, defaults={"worker": KEEPS["annotations"]})) is is_changed
+
+
+@pytest.mark.parametrize(
+    ("role", "writer", "kind"), [("aggregator", "worker", DDP), ("shard", "aggregator", SHARDED)]
+)
+def test_an_fs_group_that_the_user_chose_stays_and_is_not_warned_of(role, writer, kind):
+    security = {"fsGroup": 2000, "supplementalGroups": [3000]}
+    spec = kind | ON_THE_CLAIM | mounting(writer, securityContext=security) | mounting(role)
+    assert warnings(spec, mode="ReadWriteMany") == []
+    for replica in (ReplicaId(writer, 0, 1), ReplicaId(role, 0, 1)):
+        assert security.items() <= render(replica, spec, KEEPS)["spec"]["securityContext"].items()
+
+
+def test_on_openshift_the_annotation_adds_no_group():
+    rendered = pod(replace(context_of(mounting("worker"), KEEPS), openshift=True), WORKER)
+    assert "supplementalGroups" not in rendered["spec"]["securityContext"]
+    assert key_mode(rendered) == 0o440
+
+
+@pytest.mark.parametrize(("read_only", "metadata"), [(True, None), (False, KEEPS)])
+def test_a_placeholder_changes_no_more_than_its_replica(read_only, metadata):
+    context = context_of(DDP | mounting("worker", read_only=read_only), metadata)
+    relocation = Relocation(role="worker", attempt=2, stage="Starting", since=0.0, nodes=("n2",))
+    assert changed_claims(placeholder_pod(context, relocation, 1)) == set()
+
+
+def test_the_upload_pod_can_write_to_its_claim_and_changes_no_other():
+    program = {"entrypoint": "digits:Digits", "archive": {"sha256": "a" * 64}}
+    context = context_of({"program": program} | ON_THE_CLAIM | mounting("aggregator"), KEEPS)
+    assert changed_claims(project.upload_pod(context, pod(context, AGGREGATOR))) == {"digits-upload"}
+
+
+@pytest.mark.parametrize(
+    ("spec", "mode", "warns"),
+    [
+        (mounting("worker"), None, True),
+        (mounting("worker"), "ReadWriteOnce", False),
+        (ONE_WORKER | mounting("worker"), None, False),
+        (ONE_WORKER | mounting("worker"), "ReadOnlyMany", True),
+        (ON_THE_CLAIM | mounting("aggregator"), None, False),
+        (ON_THE_CLAIM | mounting("aggregator"), "ReadWriteMany", True),
+        (ON_THE_CLAIM | mounting("aggregator") | mounting("worker", read_only=True), None, True),
+        (STORAGE | mounting("worker", claim="digits-checkpoint"), None, False),
+    ],
+)
+def test_only_a_shared_claim_that_the_job_did_not_create_is_warned_of(spec, mode, warns):
+    assert bool(warnings(spec, mode=mode)) is warns
+
+
+@pytest.mark.parametrize("metadata", [None, KEEPS])
+def test_a_pod_that_also_needs_the_jobs_claim_is_told_to_move_its_checkpoints(metadata):
+    (warning,) = warnings(DDP | STORAGE | mounting("worker"), metadata)
+    assert mentions(warning, "spec.checkpoint.path")
+    assert "spec.checkpoint.path" not in str(warnings(STORAGE | mounting("worker"), metadata))
+
+
+def test_validate_warns(tmp_path):
+    spec = mounting("worker")
+    (warning,) = warnings(spec)
+    assert warning in check_job(tmp_path / "job.yaml", context_of(spec).job)[1]
