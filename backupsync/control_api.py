@@ -4,7 +4,7 @@ The API is level-triggered: the backend always sends the complete state. States 
 generation); the aggregator rejects older ones, and reports the applied one in its status.
 """
 
-from typing import Final, Literal, Self
+from typing import Final, Literal, NamedTuple, Self
 
 from msgspec import Struct, structs
 
@@ -140,6 +140,13 @@ class Desired(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     def order(self) -> tuple[int, int]:
         """The key by which desired states are ordered."""
         return (self.term, self.generation)
+
+
+class MemberId(NamedTuple):
+    """Identifies a worker: one attempt of one rank, as assigned by the planner."""
+
+    rank: int
+    attempt: int
 
 
 class MemberStatus(WorkerMetrics, frozen=True, kw_only=True):

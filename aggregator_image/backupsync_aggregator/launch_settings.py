@@ -8,11 +8,11 @@ import msgspec
 from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
 from backupsync.launch_config import AggregatorLaunch, pod_storage
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Header
 from backupsync_aggregator.telemetry.trace_file import TraceFile
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 
 def header_of(launch: AggregatorLaunch, started: float) -> Header:

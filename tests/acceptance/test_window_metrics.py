@@ -7,8 +7,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from reference_windows import flat, from_trace, recompute
 from threaded_job import ThreadedJob
 
+from backupsync.metrics.window_stats import Window
 from backupsync.trace import Evaluation, Gradient, Membership
-from backupsync_aggregator.telemetry.window_stats import Window
 
 WINDOW = {"iterations": 20, "seconds": 0.3, "samples": 1}
 

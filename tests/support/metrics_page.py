@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
+from backupsync.metrics.window_stats import PARTS, MemberWindow, Window
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
-from backupsync_aggregator.telemetry.window_stats import PARTS, MemberWindow, Window
 
 BUSY = {(0, 1): 0.1, (1, 1): 0.1, (2, 1): 0.4}
 """Median busy seconds by rank and attempt: rank 2 is slow."""

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
+from backupsync.metrics.window_stats import MemberWindow, Window
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_stats import MemberWindow, Window
 
 AWAY = ("lost", "fenced", "released", "restart", "exhausted")
 LOOK_BACK = 64

@@ -1,23 +1,17 @@
 """The events that `Round.on` turns into effects, as plain data."""
 
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import UNSET, UnsetType
 
 from backupsync import reasons
 from backupsync.control_api import DesiredMember
+from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
 from backupsync.wire.messages import Commit, Timing
 
 DISCONNECTED: Final = "disconnected: "
 """Starts the detail of `MemberLeft` if the worker said goodbye. Its own reason follows."""
-
-
-class MemberId(NamedTuple):
-    """Identifies a worker: one attempt of one rank, as assigned by the planner."""
-
-    rank: int
-    attempt: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,10 @@ import msgspec
 from msgspec import UNSET
 
 from backupsync.gradient_noise import NoiseSample
+from backupsync.metrics.window_stats import is_duration
 from backupsync.trace import Gradient, Iteration
 from backupsync.wire.messages import Timing
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_stats import is_duration
 
 _LOOK_BACK: Final = 128
 """Updates remembered; the arrival times of older gradients are not corrected."""

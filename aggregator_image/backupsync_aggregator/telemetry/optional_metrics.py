@@ -1,22 +1,16 @@
-"""The Prometheus metrics that only some jobs have: those of shards, a chief, DDP mode and waiting ranks.
+"""The Prometheus metrics that only some jobs have: those of shards and a chief.
 
 The aggregator exports them, as shards and the chief have no HTTP server.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Final, Generic, ParamSpec
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-from prometheus_client.registry import Collector
 
-from backupsync.control_api import ChiefStatus, MemberStatus, PartStatus, ShardStatus
-from backupsync.status_fields import Hang
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.slow_workers import SlowWorkers
-from backupsync.waiting.totals import WaitingTotals
+from backupsync.control_api import ChiefStatus, PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")
@@ -37,37 +31,6 @@ _CHIEF_GAUGES: Final = {
     "busy_seconds": "How long the workers have been waiting for the chief's current step, evaluation or "
     "checkpoint.",
 }
-_TIMES: Final = {
-    "analyzed": "Training time that was analyzed for waiting. It grows every 5 to 20 iterations.",
-    "communication": "The part of the analyzed time that communication took after the last rank was ready.",
-    "loading": "The part of the analyzed time for which a typical rank waited for its own data.",
-}
-_SLOW_WORKER_GAUGES: Final = {
-    "slow": ("is_confirmed", "1 if the worker's slowdown is confirmed, 0 if it has only just begun."),
-    "slowdown_ratio": ("slowdown", "A slow worker's time over that of the faster workers, on equal inputs."),
-    "slow_seconds": ("seconds", "How long the worker has been slow. Fast time in between drains it."),
-    "lost_seconds": ("lost_seconds", "The time that the job has lost to the worker. Fast time drains it."),
-}
-"""By the end of its name, the field of `SlowWorker` that each gauge shows, and its help text."""
-_P = ParamSpec("_P")
-
-
-class OptionalMetrics(Collector, Generic[_P]):
-    """Exports `families` of the latest published values; the event loop writes, scrapes read."""
-
-    def __init__(self, families: Callable[_P, Iterable[Metric]], *args: _P.args, **kwargs: _P.kwargs) -> None:
-        self._families = families
-        self.describe = partial(families, *args, **kwargs)
-        """Yields every family, so that the registry knows their names from the start."""
-        self._latest: Callable[[], Iterable[Metric]] = tuple
-
-    def publish(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Set the arguments of `families`, which runs in the thread of each scrape."""
-        self._latest = partial(self._families, *args, **kwargs)
-
-    def collect(self) -> Iterable[Metric]:
-        """Yield every family with its current samples; nothing before the first `publish`."""
-        return self._latest()
 
 
 def shard_families(shards: int, statuses: Sequence[ShardStatus], timings: ShardTimings) -> Iterator[Metric]:
@@ -137,117 +100,3 @@ def chief_families(chief: ChiefStatus | None) -> Iterator[Metric]:
         if chief is not None and chief.state == "Live" and (value := getattr(chief, name)) is not None:
             gauge.add_metric((), value)
         yield gauge
-
-
-def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> Iterator[Metric]:
-    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes."""
-    passes = CounterMetricFamily(
-        "backupsync_ddp_backward_passes",
-        "Backward passes of a DDP job's workers, by outcome (computed or skipped).",
-        labels=("rank", "outcome"),
-    )
-    for rank, (total, skipped) in sorted(ranks.items()):
-        passes.add_metric((str(rank), "computed"), total - skipped)
-        passes.add_metric((str(rank), "skipped"), skipped)
-    yield passes
-    yield GaugeMetricFamily(
-        "backupsync_ddp_saved_seconds",
-        "Estimated time that a DDP job has saved over plain DDP; with b = 0, the time that one backup worker "
-        "would have saved.",
-        value=saved_seconds,
-    )
-
-
-def waiting_families(totals: WaitingTotals) -> Iterator[Metric]:
-    """Yield where the training time has gone."""
-    values = totals.seconds, totals.communication_seconds, totals.loading_seconds
-    for (name, text), value in zip(_TIMES.items(), values, strict=True):
-        yield CounterMetricFamily(f"backupsync_{name}_seconds", text, value=value)
-    causes = CounterMetricFamily(
-        "backupsync_waiting_seconds",
-        f"The part of the analyzed time for which ranks waited for others, by cause ({', '.join(CAUSES)}).",
-        labels=("cause",),
-    )
-    for cause in CAUSES:
-        causes.add_metric(
-            (cause,), sum(delay.seconds for delay in totals.delays.values() if delay.cause == cause)
-        )
-    ranks = CounterMetricFamily(
-        "backupsync_waiting_for_rank_seconds",
-        "The waiting that a rank has caused, for the ranks that the status names: at most 16 per cause. In a "
-        "DDP job, `rank` is the rank in the script's process group.",
-        labels=("cause", "rank", "rank_node"),
-    )
-    breakdown = totals.breakdown()
-    findings = breakdown.findings if breakdown else ()
-    named = {(finding.cause, rank) for finding in findings for rank in finding.ranks}
-    series: dict[tuple[str, str, str], float] = {}
-    for delay in totals.delays.values():
-        if (delay.cause, delay.rank) in named:
-            labels = delay.cause, str(delay.rank), delay.node
-            series[labels] = series.get(labels, 0.0) + delay.seconds
-    for labels, seconds in series.items():
-        ranks.add_metric(labels, seconds)
-    yield from (causes, ranks)
-    yield from _slow_worker_families(totals.slow_workers)
-
-
-def _slow_worker_families(slow: SlowWorkers) -> Iterator[Metric]:
-    yield CounterMetricFamily(
-        "backupsync_analyzed_blocks",
-        "Blocks of 5 to 20 iterations in which the workers were compared.",
-        value=slow.blocks,
-    )
-    yield CounterMetricFamily(
-        "backupsync_slow_worker_waiting_seconds",
-        "The time by which slow workers have lengthened the job.",
-        value=slow.waiting_seconds,
-    )
-    yield CounterMetricFamily(
-        "backupsync_slow_worker_hidden_seconds",
-        "The capacity that slow workers have cost behind a backup worker, a skipped pass or a smaller "
-        "batch, as seconds of the whole job.",
-        value=slow.hidden_seconds,
-    )
-    for name, (field, text) in _SLOW_WORKER_GAUGES.items():
-        gauge = GaugeMetricFamily(
-            f"backupsync_worker_{name}",
-            f"{text} Only workers that are slow now have a sample.",
-            labels=("rank", "attempt", "cause"),
-        )
-        for worker in slow.current():
-            gauge.add_metric((str(worker.rank), str(worker.attempt), worker.cause), getattr(worker, field))
-        yield gauge
-
-
-def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterator[Metric]:
-    """Yield the metrics that have samples only while a DDP job hangs."""
-    missing = GaugeMetricFamily(
-        "backupsync_ddp_hang_seconds",
-        "How long a DDP job has been hanging, for up to 16 missing ranks of the script's process group.",
-        labels=("cause", "rank"),
-    )
-    if hang is not None:
-        for rank in hang.ranks or ("unknown",):
-            missing.add_metric((hang.cause, str(rank)), hang.seconds)
-    silent = GaugeMetricFamily(
-        "backupsync_ddp_silent_seconds",
-        "How long a worker of a DDP job has been silent while others were heard.",
-        labels=("rank",),
-    )
-    for member in members:
-        if member.silent_seconds is not None:
-            silent.add_metric((str(member.rank),), member.silent_seconds)
-    yield from (missing, silent)
-
-
-def batch_families(members: Sequence[MemberStatus]) -> Iterator[Metric]:
-    """Yield the metric that has samples only if the job balances its batches."""
-    sizes = GaugeMetricFamily(
-        "backupsync_batch_size", "Each live worker's batch size, if the job balances them.", labels=("rank",)
-    )
-    live_sizes = {member.rank: member.batch_size for member in members if member.state == "Live"}
-    for rank, size in live_sizes.items():
-        if size:
-            sizes.add_metric((str(rank),), size)
-    yield sizes

@@ -10,6 +10,8 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import mean_of
+from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.metrics.window_stats import sample_of
 from backupsync.reasons import Remark
 from backupsync.run_warnings import RunCounters
 from backupsync.run_warnings.checks import SUMMED_UP
@@ -23,8 +25,6 @@ from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.trace_file import TraceFile
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
-from backupsync_aggregator.telemetry.window_stats import sample_of
 
 _RECENT_SAMPLES = 64
 """The number of samples for the status's rate and medians."""
@@ -294,26 +294,19 @@ class Recorder:
 
     def _count_gradient(self, line: Gradient) -> None:
         metrics = self._metrics
-        metrics.gradients.labels(str(line.rank), line.outcome, line.reason or "").inc()
+        metrics.count_gradient(line)
         if line.outcome == Outcome.ACCEPTED:
             self._step_seconds = line.busy_seconds or 0.0
-            metrics.examples_applied.inc(line.examples)
             metrics.staleness.observe(max(0, (line.applied_at or line.iteration) - line.iteration))
-        elif line.outcome == Outcome.DROPPED:
-            metrics.examples_dropped.inc(line.examples)
-        if line.loss is not None:
-            metrics.loss.labels(line.outcome).set(line.loss)
         if line.busy_seconds is not None and sample_of(line) is not None:
             member = MemberId(line.rank, line.attempt)
             self.busy.setdefault(member, deque(maxlen=_RECENT_SAMPLES)).append(line.busy_seconds)
 
     def _count_iteration(self, line: Iteration) -> None:
         metrics = self._metrics
-        metrics.iteration.set(line.iteration + 1)
-        metrics.iterations.inc()
+        metrics.count_iteration(line)
         if self.slowdown.seems_slow:  # advice about shards must rest on the aggregator's usual times
             self.counters.timing.forget()
-        metrics.iteration_seconds.observe(max(0.0, line.seconds))
         if line.learning_rate is not None:
             metrics.learning_rate.set(line.learning_rate)
         if line.loss is not None:

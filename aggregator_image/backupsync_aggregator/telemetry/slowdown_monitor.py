@@ -9,10 +9,10 @@ from statistics import median_low
 from typing import Final
 
 from backupsync.control_api import AggregatorTiming
+from backupsync.metrics.window_stats import is_duration
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership, Traffic
 from backupsync_aggregator.telemetry.slowdown import History, Window, advance, delay_matters
-from backupsync_aggregator.telemetry.window_stats import is_duration
 
 WINDOW_SECONDS: Final = 5.0
 """A window spans many periods of a CPU limit, which are 0.1 s long."""

@@ -10,6 +10,7 @@ from message_facts import mentions
 from msgspec import UNSET
 
 from backupsync.batch_ranges import BatchRange
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.trace import Gradient, Iteration, LeftOut, Noticed
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.messages import Timing
@@ -17,7 +18,6 @@ from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.data_position import Batching
 from backupsync_aggregator.round.effects import Apply, AssignTicket, Record
 from backupsync_aggregator.round.redistribution import FALSE_ALARM_SECONDS
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 from .round_dsl import Effects, Job, member
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 
 from backupsync.control_api import AggregatorStatus
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.run_warnings import RunContext, warnings_for
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Evaluation, Gradient, Iteration, Traffic
@@ -19,7 +20,6 @@ from backupsync_aggregator.telemetry.slowdown_monitor import (
     WINDOW_SECONDS,
     SlowdownMonitor,
 )
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 TRAFFIC = Traffic(at=0.0, iteration=0, gradient_bytes=1_000_000, parameter_bytes=1_000_000)
 THROTTLED = {"queued": 2.1, "throttled": 2.1}

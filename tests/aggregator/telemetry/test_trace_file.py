@@ -7,6 +7,7 @@ from long_trace import long_trace
 from message_facts import mentions
 from msgspec.structs import replace
 
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.report import from_trace
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.trace import Summary, TraceWriter, read_trace
@@ -14,7 +15,6 @@ from backupsync_aggregator.telemetry import trace_file
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.trace_file import TraceFile
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 
 @pytest.fixture(autouse=True)

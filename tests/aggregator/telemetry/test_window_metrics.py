@@ -3,13 +3,13 @@
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.metrics.window_stats import MemberWindow, Window
 from backupsync.trace import Ended, Gradient, Iteration, Membership
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.status import standstill_note
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
-from backupsync_aggregator.telemetry.window_stats import MemberWindow, Window
 
 A, B = MemberId(0, 0), MemberId(1, 3)
 FULL = MemberWindow(

@@ -2,10 +2,10 @@
 
 import pytest
 
+from backupsync.metrics.window_builder import LOOK_BACK
+from backupsync.metrics.window_stats import BoundedSample
 from backupsync.trace import Evaluation
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_builder import LOOK_BACK
-from backupsync_aggregator.telemetry.window_stats import BoundedSample
 
 from .windowed_job import A, B, C, Job, ratios
 

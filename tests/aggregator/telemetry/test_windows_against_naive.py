@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference_windows import Evaluates, Happened, flat, recompute
 
+from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.metrics.window_stats import Window
 from backupsync.trace import Evaluation, Gradient, Iteration, Membership
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
-from backupsync_aggregator.telemetry.window_stats import Window
 
 pairs = st.builds(MemberId, st.integers(0, 2), st.integers(0, 1))
 seconds = st.floats(0, 10)

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable
 
+from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.metrics.window_stats import Window
 from backupsync.trace import Gradient, Iteration, Line, Membership
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
-from backupsync_aggregator.telemetry.window_stats import Window
 
 A, B, C = MemberId(0, 0), MemberId(1, 0), MemberId(2, 0)
 

@@ -14,13 +14,13 @@ from backupsync.ddp.totals import SkipTotals, describe_saving
 from backupsync.errors import BackupSyncError
 from backupsync.formatting import percent
 from backupsync.lifecycle.types import JobStatus
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.report import from_trace, read_report
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.report.comparison import Result
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.status_fields import Hang
 from backupsync.trace import Delay, Excess, Iteration, Resized, Resumed, Waiting
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_client.local.events import Snapshot
 from backupsync_client.local.progress.explain import explain_status
 from backupsync_client.local.progress.reporters import progress_line

@@ -11,10 +11,10 @@ from message_facts import mentions
 
 from backupsync.balancing import GUIDE, Limits, Measurement, rebalance
 from backupsync.batch_ranges import MAX_BATCH_SIZE
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.trace import Iteration, Membership
 from backupsync.waiting.balancing_advice import Option, RecentSteps, server_option
 from backupsync.waiting.totals import Finding, TimeBreakdown
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 
 from .test_parameter_server import Job, gradient, late_gradient
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec import UNSET
 
 from backupsync.control_api import AggregatorStatus, MemberStatus
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.status_fields import Hang
 from backupsync.stragglers import samples_of
 from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Membership, Traffic
@@ -14,7 +15,6 @@ from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_client.local.aggregator_client import parse_series
 
 

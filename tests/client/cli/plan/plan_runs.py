@@ -7,11 +7,11 @@ from msgspec import structs
 from trace_lines import header
 from typer.testing import CliRunner
 
+from backupsync.metrics.window_builder import WindowBuilder
 from backupsync.spec.overrides import Overrides
 from backupsync.trace import Gradient, Iteration, TraceWriter, Traffic
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync_aggregator.telemetry.recorder import Recorder
-from backupsync_aggregator.telemetry.window_builder import WindowBuilder
 from backupsync_client.cli.app import app
 from backupsync_client.cli.validation import read_job
 from tests.backupsync.waiting.test_parameter_server import Job

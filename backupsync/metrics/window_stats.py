@@ -12,10 +12,10 @@ from typing import Final, Generic, Literal, NamedTuple, TypeVar
 from msgspec import Struct
 
 from backupsync.busy_threads import Threads
+from backupsync.control_api import MemberId
 from backupsync.report.stats import quantile
 from backupsync.trace import Gradient
 from backupsync.wire.messages import Outcome, Reason
-from backupsync_aggregator.round.events import MemberId
 
 T = TypeVar("T")
 Part = Literal["busy", "compute", "data", "push", "arrival_lag"]

@@ -9,10 +9,8 @@ from typing import Final
 from msgspec import structs
 
 from backupsync.busy_threads import count_extra_threads, typical_threads
-from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
-from backupsync.wire.messages import Outcome, Reason
-from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.telemetry.window_stats import (
+from backupsync.control_api import MemberId
+from backupsync.metrics.window_stats import (
     ITERATION_QUANTILES,
     BoundedSample,
     MemberWindow,
@@ -21,6 +19,8 @@ from backupsync_aggregator.telemetry.window_stats import (
     quantiles,
     sample_of,
 )
+from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
+from backupsync.wire.messages import Outcome, Reason
 
 LOOK_BACK: Final = 64
 """Iterations for which a late gradient still counts as an arrival of its own iteration."""

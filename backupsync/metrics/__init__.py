@@ -1,0 +1,1 @@
+"""The Prometheus metrics that all aggregators export, also the one beside rank 0 under another launcher."""
