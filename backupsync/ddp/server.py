@@ -16,6 +16,7 @@ from backupsync.ddp.findings import Findings
 from backupsync.ddp.hangs import HangDetector, Note
 from backupsync.ddp.supervisors import Supervisors
 from backupsync.ddp.timeline import Work
+from backupsync.metrics.families import Placement
 from backupsync.reasons import Remark
 from backupsync.spec import SkipPolicy
 from backupsync.status_fields import Hang
@@ -60,6 +61,9 @@ class RankServer:
         self.finished: set[int] = set()
         """The ranks whose script has returned."""
         self.uses_ddp = True
+        self.ignores_training = False
+        """Set while some ranks take no part. No iteration could complete, and any hang would be theirs."""
+        self._has_trained = False
         self.standstill: Hang | None = None
         self.hang: Hang | None = None
         """The standstill, once it is long enough to report."""
@@ -120,6 +124,21 @@ class RankServer:
     def has_finished(self, worker: int) -> bool:
         """Whether the script has returned in all ranks of a worker."""
         return self.finished.issuperset(self._ranks_of(worker))
+
+    def absent_ranks(self) -> list[int]:
+        """Return the ranks that have never connected, once another has trained."""
+        if not self._has_trained or len(self._protocols) == len(self._attempts) * self._processes:
+            return []
+        return [rank for rank in range(len(self._attempts) * self._processes) if rank not in self._protocols]
+
+    def placement(self) -> Placement:
+        """Return the nodes of the workers, and of the ranks that a hang lacks, as far as they are known."""
+        nodes = {rank: node for rank, node in self._waiting.nodes.items() if node}
+        missing = self.hang.ranks if self.hang else ()
+        return Placement(
+            workers={rank // self._processes: node for rank, node in nodes.items()},
+            missing_ranks={rank: nodes[rank] for rank in missing if rank in nodes},
+        )
 
     def flush(self, now: float) -> None:
         """Record the last iterations' waiting, and report why the ranks have not all finished."""
@@ -213,7 +232,7 @@ class RankServer:
         for worker in sorted(changed_workers & self.live.keys()):
             self._record_membership(worker, "lost" if worker in self.silent else "joined", now)
         iteration_seconds = self._iteration_seconds
-        standstill = self._hangs.standstill()
+        standstill = None if self.ignores_training else self._hangs.standstill()
         note = None if standstill else self._hangs.note(iteration_seconds)
         self.standstill = standstill
         self.note = note.message if note else ""
@@ -299,6 +318,8 @@ class RankServer:
     def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
         """Handle a rank's message. The class of an old protocol version also matches the newer ones."""
         match message:
+            case wire.ReadyV1() | wire.DoneV1() if self.ignores_training:
+                pass
             case wire.ReadyV1():
                 if decision := self._decider.on_ready(rank, wire.convert(message, wire.Ready), now):
                     self._tell(rank, decision)
@@ -306,6 +327,7 @@ class RankServer:
                 self._hangs.on_heartbeat(rank, wire.convert(message, wire.Heartbeat), now)
                 self._waiting.nodes[rank] = message.node
             case wire.DoneV1():
+                self._has_trained = True
                 self._hangs.on_progress(trained=True)
                 if update := self._decider.on_done(rank, wire.convert(message, wire.Done), now):
                     self._on_update(update, now)

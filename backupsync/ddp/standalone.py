@@ -18,12 +18,14 @@ import msgspec
 import zmq
 
 from backupsync.ddp.server import RankServer
+from backupsync.ddp.standalone_metrics import PORT_VARIABLE, MetricsEndpoint, parse_port
 from backupsync.ddp.totals import SkipTotals
+from backupsync.launch_config import OBSERVE_VARIABLE
 from backupsync.spec import SkipPolicy
 from backupsync.trace import Line, Noticed, Waiting
 from backupsync.trace.files import encode
 from backupsync.waiting.causes import SLOW_MACHINE
-from backupsync.waiting.totals import Finding
+from backupsync.waiting.totals import Finding, name_ranks
 from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
@@ -37,6 +39,9 @@ _POLL_SECONDS: Final = 0.2
 """The longest wait for a message, so that the end of rank 0 is noticed while all ranks are silent."""
 _FIRST_REPORT_ITERATIONS: Final = 60
 """Iterations before which findings wait for the summary, as a single pause would dominate them."""
+_ABSENCE_SECONDS: Final = 30.0
+"""How long others may train before a rank that has not connected is reported. It is twice as long as a rank
+waits for its connection."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -53,7 +58,13 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class _Aggregator:
-    def __init__(self, settings: Settings, router: "zmq.Socket[bytes]", trace: IO[bytes] | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        router: "zmq.Socket[bytes]",
+        trace: IO[bytes] | None,
+        metrics_port: int | None = None,
+    ) -> None:
         self.totals = SkipTotals()
         self._shown: set[tuple[str, tuple[int, ...] | bool]] = set()
         self._router = router
@@ -62,6 +73,12 @@ class _Aggregator:
         self._deadline = math.inf
         """When to stop waiting for the last reports; infinite until rank 0 has ended."""
         self._parent = os.getppid()
+        self._absent_since: float | None = None
+        self._endpoint: MetricsEndpoint | None = None
+        if metrics_port is not None:
+            self._endpoint = MetricsEndpoint(
+                metrics_port, settings.workers, settings.backups, self.totals, _warn
+            )
         self._server = RankServer(
             JOB,
             settings.key,
@@ -88,9 +105,29 @@ class _Aggregator:
                     route, *frames = self._router.recv_multipart(zmq.DONTWAIT)
                     server.receive(route, frames, self._now())
             server.tick(self._now())
+            self._check_absence(_ABSENCE_SECONDS)
+            if self._endpoint is not None:
+                self._endpoint.update(server, self._now())
             if os.getppid() != self._parent:
                 self.stop()
-        server.flush(self._now())
+        self._check_absence(0.0)
+        if not server.ignores_training:
+            server.flush(self._now())
+
+    def _check_absence(self, patience_seconds: float) -> None:
+        server = self._server
+        absent = server.absent_ranks()
+        if not absent:
+            server.ignores_training = False
+            return
+        if self._absent_since is None:
+            self._absent_since = self._now()
+        if not server.ignores_training and self._now() - self._absent_since >= patience_seconds:
+            server.ignores_training = True
+            _warn(
+                f"the job is not observed, because the aggregator has not heard from {name_ranks(absent)}; "
+                f"set {OBSERVE_VARIABLE}=1 or turn on DDP mode in every rank, and let them connect to rank 0"
+            )
 
     def _now(self) -> float:
         return time.monotonic() - self._started
@@ -107,6 +144,8 @@ class _Aggregator:
             _print([f"warning: {line.fact}; {line.remedy}"])
         else:
             self.totals.take(line)
+        if self._endpoint is not None:
+            self._endpoint.take(line)
         if isinstance(line, Waiting) and self._deadline == math.inf:
             self._show_new_findings()
         if self._trace is not None:
@@ -129,6 +168,8 @@ class _Aggregator:
             _print([f"after {self.totals.updates:,} iterations:", *breakdown.lines()])
 
     def summary(self, backups: int) -> list[str]:
+        if self._server.ignores_training:
+            return []
         warnings = [f"warning: {warning.message}" for warning in self.totals.warnings()]
         return [*self.totals.summary(backups, uses_ddp=self._server.uses_ddp), *warnings]
 
@@ -142,6 +183,10 @@ def _identity(finding: Finding) -> tuple[str, tuple[int, ...] | bool]:
 
 def _print(lines: Sequence[str]) -> None:
     sys.stderr.write("".join(f"backupsync: {line}\n" for line in lines))
+
+
+def _warn(text: str) -> None:
+    _print([f"warning: {text}"])
 
 
 def main() -> None:
@@ -165,7 +210,8 @@ def main() -> None:
             sys.exit(f"backupsync: the aggregator cannot listen: {error}; choose another port")
         except OSError as error:
             sys.stderr.write(f"backupsync: warning: no trace is written: {error}; choose another file\n")
-        aggregator = _Aggregator(settings, router, trace)
+        metrics_port = parse_port(os.environ.get(PORT_VARIABLE, ""), _warn)
+        aggregator = _Aggregator(settings, router, trace, metrics_port)
         signal.signal(signal.SIGTERM, aggregator.stop)
         for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):  # these are meant for the script
             signal.signal(number, signal.SIG_IGN)

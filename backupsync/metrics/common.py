@@ -7,12 +7,15 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 
 from backupsync.metrics.families import (
     OptionalMetrics,
+    Placement,
     batch_families,
     ddp_families,
     hang_families,
+    placement_families,
     waiting_families,
 )
 from backupsync.metrics.window_gauges import WindowMetrics
+from backupsync.run_warnings import RunCounters
 from backupsync.trace import Gradient, Iteration
 from backupsync.waiting.totals import WaitingTotals
 from backupsync.wire.messages import Outcome
@@ -93,6 +96,8 @@ class CommonMetrics:
     def _add_families(self) -> None:
         self.ddp = OptionalMetrics(ddp_families, {}, 0.0)
         self.registry.register(self.ddp)
+        self._placement = OptionalMetrics(placement_families, Placement({}, {}))
+        self.registry.register(self._placement)
         self.waiting = OptionalMetrics(waiting_families, WaitingTotals())
         self.registry.register(self.waiting)
         self.hang = OptionalMetrics(hang_families, None, ())
@@ -115,6 +120,12 @@ class CommonMetrics:
         self.iteration.set(line.iteration + 1)
         self.iterations.inc()
         self.iteration_seconds.observe(max(0.0, line.seconds))
+
+    def set_ddp(self, counters: RunCounters, backups: int, placement: Placement) -> None:
+        """Show a DDP job's backward passes, what skipping saves, and its nodes."""
+        passes = {rank: (outcomes.passes, outcomes.skipped) for rank, outcomes in counters.ranks.items()}
+        self.ddp.publish(passes, counters.saving(backups))
+        self._placement.publish(placement)
 
     def set_phase(self, current: str) -> None:
         """Set the phase gauge: 1 for the current one, 0 for the others."""

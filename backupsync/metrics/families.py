@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, Generic, ParamSpec
+from typing import Final, Generic, NamedTuple, ParamSpec
 
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -27,6 +27,14 @@ _SLOW_WORKER_GAUGES: Final = {
 }
 """By the end of its name, the field of `SlowWorker` that each gauge shows, and its help text."""
 _P = ParamSpec("_P")
+
+
+class Placement(NamedTuple):
+    """The names of a DDP job's nodes."""
+
+    workers: Mapping[int, str]
+    missing_ranks: Mapping[int, str]
+    """Those of a hang, by their rank in the script's process group."""
 
 
 class OptionalMetrics(Collector, Generic[_P]):
@@ -147,6 +155,22 @@ def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterato
         if member.silent_seconds is not None:
             silent.add_metric((str(member.rank),), member.silent_seconds)
     yield from (missing, silent)
+
+
+def placement_families(placement: Placement) -> Iterator[Metric]:
+    """Yield the metrics that give a slow worker or a missing rank its node."""
+    for name, nodes, text in (
+        ("worker", placement.workers, "each worker of a DDP job"),
+        ("missing_rank", placement.missing_ranks, "each rank in `backupsync_ddp_hang_seconds`"),
+    ):
+        family = GaugeMetricFamily(
+            f"backupsync_ddp_{name}_info",
+            f"Always 1; the node of {text}, if known.",
+            labels=("rank", "rank_node"),
+        )
+        for rank, node in sorted(nodes.items()):
+            family.add_metric((str(rank), node), 1)
+        yield family
 
 
 def batch_families(members: Sequence[MemberStatus]) -> Iterator[Metric]:

@@ -47,6 +47,9 @@ In a DDP job, an iteration is one gradient all-reduce, and a gradient is dropped
 backward passes in that iteration. Busy, compute and arrival times include an estimate for skipped passes, and
 exclude the wait for other workers. Data time is all time outside the forward and backward passes. Push time,
 the learning rate, the gradient norm, evaluations and checkpoints are not measured.
+
+Under another launcher, [the aggregator beside rank 0](../reference/ddp.md#metrics-under-your-own-launcher)
+serves some of the aggregator's metrics.
 """
 
 REGISTRIES: Final = {

@@ -1,8 +1,11 @@
 """Registers `strategy="backupsync"` with Lightning as soon as a program imports Lightning.
 
-Lightning has no entry point for strategies, so the wheel's `backupsync-lightning.pth` calls `install()` when
-Python starts. Every program pays for that, which is why this package imports nothing but `sys`.
+It also observes a rank that has `BACKUPSYNC_OBSERVE` set. Neither Lightning nor torch has an entry point for
+this, so the wheel's `backupsync-lightning.pth` calls `install()` when Python starts. Every program pays for
+that, which is why this package imports only modules that are loaded by then.
 """
+
+import os
 
 from backupsync_lightning_hook.import_callbacks import after_import
 
@@ -25,6 +28,10 @@ def _register(module: "ModuleType") -> None:
 
 
 def install() -> None:
-    """Register the strategy now if Lightning has been imported, and otherwise when it is."""
+    """Register the strategy once Lightning is imported, and begin any observation once torch is."""
     for name in _REGISTRIES:
         after_import(name, _register)
+    if "BACKUPSYNC_OBSERVE" in os.environ:
+        from backupsync_lightning_hook.observation import observe_after_import  # noqa: PLC0415
+
+        observe_after_import()

@@ -31,7 +31,7 @@ class _CallingFinder:
         def execute_and_call(module: "ModuleType") -> None:
             execute(module)
             if module.__name__ == name:  # one loader may serve several modules
-                for callback in _callbacks[name]:
+                for callback in tuple(_callbacks[name]):  # one that they add is called at once
                     callback(module)
 
         setattr(spec.loader, "exec_module", execute_and_call)  # noqa: B010

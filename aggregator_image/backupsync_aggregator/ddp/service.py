@@ -221,7 +221,7 @@ class DdpService:
             status = structs.replace(
                 status, phase=finish.outcome, reason=finish.reason, message=finish.message
             )
-        self._status.export(status, self._link)
+        self._status.export(status, self._server, self._link)
         self._mailbox.publish(status)
         return status
 

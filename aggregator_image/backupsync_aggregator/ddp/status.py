@@ -88,16 +88,12 @@ class DdpStatus:
             remarks=self._warnings(over=over),
         )
 
-    def export(self, status: AggregatorStatus, link: Link) -> None:
+    def export(self, status: AggregatorStatus, server: RankServer, link: Link) -> None:
         """Update the metrics."""
         metrics = self._metrics
         self._recorder.keep_only({MemberId(member.rank, member.attempt) for member in status.members})
         metrics.set_status(status)
-        passes = {
-            rank: (outcomes.passes, outcomes.skipped)
-            for rank, outcomes in self._recorder.counters.ranks.items()
-        }
-        metrics.ddp.publish(passes, self._recorder.counters.saving(status.backups))
+        metrics.set_ddp(self._recorder.counters, status.backups, server.placement())
         metrics.received_bytes.inc(link.received_bytes - self._exported_received_bytes)
         metrics.sent_bytes.inc(link.sent_bytes - self._exported_sent_bytes)
         self._exported_received_bytes = link.received_bytes

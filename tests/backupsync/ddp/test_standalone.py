@@ -3,14 +3,21 @@
 import subprocess
 import sys
 from contextlib import ExitStack
+from socket import create_server
 from types import SimpleNamespace
+from urllib.request import urlopen
 
 import msgspec
 import pytest
 import zmq
+from message_facts import mentions
 
 from backupsync.ddp import __main__ as command_line
 from backupsync.ddp import standalone
+from backupsync.ddp.server import RankServer
+from backupsync.ddp.standalone_metrics import MetricsEndpoint, parse_port
+from backupsync.ddp.totals import SkipTotals
+from backupsync.status_fields import Hang
 from backupsync.trace import read_trace
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
@@ -72,6 +79,51 @@ def test_reports_count_for_two_seconds_after_rank_0_has_died(monkeypatch, second
     aggregator = standalone._Aggregator(standalone.Settings("", KEY, 1, 0, 1, None), router, None)
     aggregator.serve()
     assert aggregator.totals.updates == iterations
+
+
+@pytest.mark.parametrize(("seconds", "is_ignored"), [(29, False), (31, True)])
+def test_a_rank_that_never_connects_ends_the_timing_after_thirty_seconds(monkeypatch, seconds, is_ignored):
+    router = ScriptedRouter(reports_at=0.0)
+    ignored = []
+
+    def parent():
+        if router.now >= seconds and not ignored:
+            ignored.append(aggregator._server.ignores_training)
+        return 1 if ignored else 7
+
+    monkeypatch.setattr(standalone, "time", SimpleNamespace(monotonic=lambda: router.now))
+    monkeypatch.setattr(standalone, "os", SimpleNamespace(getppid=parent))
+    aggregator = standalone._Aggregator(standalone.Settings("", KEY, 2, 0, 1, None), router, None)
+    aggregator.serve()
+    assert ignored == [is_ignored]
+
+
+@pytest.mark.parametrize("text", ["0", "65536", "tcp://10.0.0.1:80"])
+def test_an_invalid_metrics_port_is_one_warning(text):
+    warnings = []
+    assert parse_port(text, warnings.append) is None
+    (warning,) = warnings
+    assert mentions(warning, "BACKUPSYNC_METRICS_PORT", text, "1 to 65535")
+
+
+@pytest.mark.integration
+def test_a_port_is_served_once_it_is_free_and_names_the_node_of_a_missing_rank():
+    server = RankServer("job", KEY, 1, processes=2, send=None, record=None, log=None)
+    server._waiting.nodes.update({0: "a", 1: "a", 2: "b", 3: "b"})
+    server.hang = Hang(cause="Stuck", seconds=61.0, ranks=(3,))
+    warnings = []
+    with create_server(("", 0)) as owner:
+        port = owner.getsockname()[1]
+        endpoint = MetricsEndpoint(port, 2, 0, SkipTotals(), warnings.append)
+        endpoint.update(server, 0.0)
+        endpoint.update(server, 1.0)
+    endpoint.update(server, 2.0)
+    with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+        page = response.read().decode()
+    assert len(warnings) == 1
+    assert 'backupsync_ddp_hang_seconds{cause="Stuck",rank="3"} 61.0' in page
+    assert 'backupsync_ddp_missing_rank_info{rank="3",rank_node="b"} 1.0' in page
+    assert 'backupsync_ddp_worker_info{rank="1",rank_node="b"} 1.0' in page
 
 
 @pytest.fixture

@@ -20,12 +20,14 @@ from backupsync_worker.ddp.model import Problem
 from backupsync_worker.ddp.reporter import Reporter
 
 _CONNECT_SECONDS: Final = 30.0
+_ADDRESS_KEY: Final = "observer"
 
 
 class AgreeingHooks(Hooks):
     """The hooks under the user's own launcher, where other ranks may not have them.
 
     `on_use` is called when a DDP model has been trained, or a warning says why its passes cannot be skipped.
+    While `is_passive` returns true, they neither announce themselves nor add a collective.
     """
 
     def __init__(
@@ -35,18 +37,20 @@ class AgreeingHooks(Hooks):
         on_plain_backward: Callable[[], None],
         on_plain_iteration: Callable[[], None],
         on_use: Callable[[], None],
+        is_passive: Callable[[], bool],
     ) -> None:
         super().__init__(
             reporter, on_all_reduce, self._all_ranks_agree, on_plain_backward, on_plain_iteration
         )
         self._on_use = on_use
+        self._is_passive = is_passive
         self._announced = ""
         """The key under which this rank has last announced itself."""
         self._verdict: bool | None = None
         """Whether all ranks have DDP mode; None until that is decided."""
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
-        if self._verdict is None:
+        if self._verdict is None and not self._is_passive():
             self._announce()
         super()._run(roots, backward, skipped=skipped)
 
@@ -70,8 +74,11 @@ class AgreeingHooks(Hooks):
     def _is_undecided(self, ddp: Any) -> bool:
         return self._verdict is None and ddp.process_group.size() == dist.get_world_size()
 
-    def _all_ranks_agree(self, ddp: Any) -> bool:
+    def _all_ranks_agree(self, ddp: Any) -> bool | None:
         self._on_use()
+        if self._is_passive():
+            self._on_plain_iteration()
+            return None  # the script may still call enable()
         if self._is_undecided(ddp):
             if ddp.device.type == "cuda":
                 torch.cuda.synchronize(ddp.device)
@@ -115,19 +122,25 @@ def all_use_loopback() -> bool:
 
 
 class SharedAddress:
-    """The address of an aggregator that only observes, in torch's store. Methods raise RuntimeError."""
+    """The address of an aggregator that only observes, in torch's store. Methods raise RuntimeError.
+
+    The store may outlast a restart of the ranks, and torchrun counts restarts separately on each node. So
+    all starts share the key of the address, and a rank may first read that of an earlier start.
+    """
 
     def __init__(self) -> None:
-        self._key = f"observer/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
+        self._absence_key = f"no-observer/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
         self._store = _own_client(_store())
 
     def publish(self, address: str) -> None:
-        """Make the address known to all ranks."""
-        self._store.set(self._key, address)
+        """Make the address known to all ranks. An empty one says that there is no such aggregator."""
+        self._store.set(_ADDRESS_KEY if address else self._absence_key, address)
 
     def read(self) -> str | None:
         """Return the address, or None if rank 0 has not published it yet."""
-        return self._store.get(self._key).decode() if self._store.check([self._key]) else None
+        if self._store.check([self._absence_key]):
+            return ""
+        return self._store.get(_ADDRESS_KEY).decode() if self._store.check([_ADDRESS_KEY]) else None
 
 
 def _own_client(store: Any) -> Any:

@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 import zmq
@@ -108,6 +109,7 @@ class Connection:
         """Called in the background with each command for a supervisor."""
         self.is_incompatible = False
         """Whether the aggregator is too old for this agent or supervisor."""
+        self.reports_outages = True
         self._credentials: Credentials | None = None
         self._heartbeat_due = 0.0
         self._leaving = False
@@ -269,7 +271,7 @@ class Connection:
                     self._closing.wait()
                 return
             affects_training = outage.affects_training(self._progress, time.monotonic())
-            if affects_training and not outage.is_reported and not self._leaving:
+            if affects_training and self.reports_outages and not outage.is_reported and not self._leaving:
                 outage.is_reported = True
                 cause = error.detail if isinstance(error, Refused) else error
                 say(
@@ -294,13 +296,14 @@ class Connection:
 
     def _connect(self, connector: Connector[wire.ToRank], credentials: Credentials) -> None:
         proof = credentials.proof
+        check = partial(self._check_wanted, credentials)
         protocols = [number for number in wire.SUPPORTED_DDP_PROTOCOLS if number >= _FIRST_PROTOCOLS[proof]]
         for protocol in reversed(protocols):
             hello = wire.RankHello(
                 credentials.job, credentials.rank, credentials.attempt, protocol, secrets.token_bytes(32)
             )
             try:
-                link, _ = connector.connect(hello, proof, wire.RankWelcome, 0, self._check_open)
+                link, _ = connector.connect(hello, proof, wire.RankWelcome, 0, check)
                 break
             except Refused as error:
                 if error.code != RefusalCode.PROTOCOL or protocol == protocols[0]:
@@ -315,6 +318,8 @@ class Connection:
                 self.send(notice)
             self._connected.set()
 
-    def _check_open(self) -> None:
+    def _check_wanted(self, credentials: Credentials) -> None:
+        if credentials is not self._credentials:
+            raise ConnectionLost("the aggregator has been replaced")
         if self._leaving or self._closing.is_set():
             raise ConnectionLost("the rank is exiting")

@@ -85,9 +85,9 @@ _OTHER_REDUCER: Final = Problem(
 class Hooks:
     """The hooks of this process.
 
-    `agree` is called once per DDP model, after its first all-reduce, and says whether all ranks have these
-    hooks. Only then do they add collectives. All ranks call `on_all_reduce` after DDP's, so it may use them
-    too. Until the script runs a DDP model, `on_plain_backward` follows each backward pass, and
+    `agree` is called after each all-reduce of a DDP model until it says whether all ranks have these hooks.
+    Only then do they add collectives. All ranks call `on_all_reduce` after DDP's, so it may use them too.
+    Until the script runs a DDP model, `on_plain_backward` follows each backward pass, and
     `on_plain_iteration` each iteration. The latter also follows an all-reduce that some ranks may miss.
     """
 
@@ -95,7 +95,7 @@ class Hooks:
         self,
         reporter: Reporter,
         on_all_reduce: Callable[[Any], None] = lambda _: None,
-        agree: Callable[[Any], bool] = lambda _: True,
+        agree: Callable[[Any], bool | None] = lambda _: True,
         on_plain_backward: Callable[[], None] = lambda: None,
         on_plain_iteration: Callable[[], None] = lambda: None,
     ) -> None:
@@ -156,6 +156,10 @@ class Hooks:
         )
         if getattr(sys.modules.get("torch._dynamo.config"), "optimize_ddp", "") == "python_reducer":
             self._uninstall()
+
+    def remove(self) -> None:
+        """Undo `install`, also one that has failed."""
+        self._patches.close()
 
     def _use_python_reducer(self, original: Function, ddp: Any) -> None:
         original(ddp)

@@ -72,7 +72,7 @@ def _outside(tensor: Tensor | None) -> Problem:
 class Model:
     """The state of one `DistributedDataParallel` model in this rank. `Hooks` explains `agree`."""
 
-    def __init__(self, ddp: DistributedDataParallel, agree: Callable[[Any], bool]) -> None:
+    def __init__(self, ddp: DistributedDataParallel, agree: Callable[[Any], bool | None]) -> None:
         self.ddp: Any = weakref.proxy(ddp)
         self.parameters: list[Tensor] = []
         self.pending = False
@@ -87,7 +87,7 @@ class Model:
         """The highest number that any rank gave the last all-reduce, if the ranks have exchanged it."""
         self._agree = agree
         self._agreed: bool | None = None
-        """What `agree` has answered; None before the first all-reduce."""
+        """What `agree` has answered; None until it has."""
         self._scales = False
         """Whether an exchange follows each all-reduce. All ranks agree on this."""
         self._all_reduces = 0

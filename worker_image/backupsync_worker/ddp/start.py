@@ -70,6 +70,8 @@ class Rank:
     """DDP mode in this process. `on_step_end` is the callback of `StepEnds`, and the others of `Reporter`."""
 
     current: ClassVar["Rank | None"] = None
+    is_passive = False
+    """Whether only `BACKUPSYNC_OBSERVE` has turned it on, so that it must leave training exactly as it is."""
 
     def __init__(
         self,
@@ -144,6 +146,8 @@ class Rank:
         """Without an aggregator, each rank prints where it is. A process that only starts ranks does not."""
         place = describe_place(position)
         if position.still_seconds < HANG_SECONDS or place in self._reported_places:
+            return
+        if self.is_passive and not position.started:  # the script may not be distributed at all
             return
         rank = own_rank() if position.started else launcher_rank()
         if rank is None:

@@ -188,7 +188,7 @@ class BalancedLoader:
         if self._balancer:
             return self._balancer
         rank = Rank.current
-        if rank is None or rank.hooks is None:
+        if rank is None or rank.hooks is None or rank.is_passive:
             return None
         if not dist.is_initialized() or dist.get_world_size() <= 1:
             return None

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
-from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch
+from backupsync.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
@@ -59,6 +59,7 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
     os.environ["OMP_NUM_THREADS"] = threads_for(spec, launch.threads, os.environ, bool(launch.standalone))
     for name in [name for name in os.environ if name.startswith(WORKER_VARIABLE)]:
         del os.environ[name]  # the rest of our API then behaves as it does under torchrun
+    os.environ.pop(OBSERVE_VARIABLE, None)  # the ranks have the job's own DDP mode
     if launch.supervised:
         return Supervisor(launch, spec, output, partial(_run_attempt, spec)).run()
     with temporary_rank_files() as files:

@@ -3,6 +3,9 @@
 With a DDP model, the aggregator's key goes through the process group. Until then, and with FSDP, no
 collective is safe to add. An aggregator that only observes therefore has its key in torch's store, which
 others can read. It permits no skip, and sends out nothing of what it learns.
+
+A rank that only has `BACKUPSYNC_OBSERVE` set is passive: it uses that aggregator even with a DDP model, and
+adds no collective. A later `enable` turns it into any other rank.
 """
 
 import atexit
@@ -22,6 +25,8 @@ import msgspec
 
 from backupsync.ddp import standalone
 from backupsync.errors import BackupSyncError
+from backupsync.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
+from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import SkipPolicy
 from backupsync.wire.ddp_messages import Heartbeat
 from backupsync_worker.ddp.connection import Credentials, say
@@ -37,6 +42,8 @@ _ADDRESS_SECONDS: Final = 15.0
 connects when it can."""
 _SEARCH_SECONDS: Final = 0.1
 """How often a rank asks torch's store for that aggregator's address."""
+_LATE_SEARCH_SECONDS: Final = 10.0
+"""The same after `_ADDRESS_SECONDS`, since all ranks may go on asking for as long as the job runs."""
 _STANDSTILL_SECONDS: Final = 10.0
 """Without progress for this long before the first iteration, rank 0 starts such an aggregator."""
 _MARKER: Final = "BACKUPSYNC_DDP_MARKER"
@@ -55,7 +62,10 @@ class Options(NamedTuple):
 
 def enable(options: Options) -> None:
     """See `backupsync.ddp.enable`."""
-    if isinstance(Rank.current, _OwnRank):
+    if isinstance(Rank.current, _OwnRank) and Rank.current.is_passive:
+        _validate(options)
+        Rank.current.activate(options)
+    elif isinstance(Rank.current, _OwnRank):
         for name, new, old in zip(options._fields, options, Rank.current.options, strict=True):
             if new != old:
                 say(
@@ -67,6 +77,30 @@ def enable(options: Options) -> None:
     else:
         _validate(options)
         atexit.register(_OwnRank(options).exit)
+
+
+def observe(torch_version: str) -> str:
+    """Make this process a passive rank, unless it is no rank or has DDP mode. Returns any obstacle."""
+    if Rank.current is not None or launcher_rank() is None:
+        return ""
+    if untested := untested_torch_warning(torch_version):  # its hooks might raise in the script
+        return f"{untested.fact}; upgrade BackupSync, or use torchrun -m backupsync.ddp --backup-workers 0"
+    options = Options(0, processes_per_worker=None, port=0, trace=None, skip_policy=SkipPolicy.THROUGHPUT)
+    try:
+        atexit.register(_OwnRank(options, is_passive=True).exit)
+    except Exception:
+        _remove_current_rank()
+        raise
+    return ""
+
+
+def _remove_current_rank() -> None:
+    rank = Rank.current
+    Rank.current = None
+    if rank is not None:
+        rank.connection.close()
+        if rank.hooks is not None:
+            rank.hooks.remove()
 
 
 def _validate(options: Options) -> None:
@@ -138,8 +172,9 @@ def _credentials(address: str, rank: int) -> Credentials | None:
 
 
 class _OwnRank(Rank):
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, *, is_passive: bool = False) -> None:
         self.options = options
+        self.is_passive = is_passive
         self._aggregator: subprocess.Popen[bytes] | None = None
         self._has_ddp_aggregator = False
         """Whether the ranks have begun to start the aggregator that permits skips."""
@@ -156,24 +191,46 @@ class _OwnRank(Rank):
         """Looks for an aggregator that only observes."""
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
+        self._has_address = False
+        """Whether the search has found an address, which this rank may be unable to reach."""
         self._was_observed = False
-        super().__init__(backups=options.backup_workers, node=socket.gethostname())
+        node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
+        super().__init__(backups=options.backup_workers, node=node)
         self.connection.start(None)
         if _is_first_on_one_of_several_nodes():
-            self.check_rdma(f"node {socket.gethostname()}")
+            self.check_rdma(f"node {node}")
+
+    def activate(self, options: Options) -> None:
+        """Give a passive rank the options of `enable`."""
+        self.options = options
+        self.backups = options.backup_workers
+        self.connection.has_backups = options.backup_workers > 0
+        self.connection.reports_outages = True
+        self.is_passive = False
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":
         from backupsync_worker.ddp.agreement import AgreeingHooks  # noqa: PLC0415 -- it imports torch
 
         return AgreeingHooks(
-            reporter, self._connect, self._on_plain_backward, self._on_plain_iteration, self._note_use
+            reporter,
+            self._connect,
+            self._on_plain_backward,
+            self._on_plain_iteration,
+            self._note_use,
+            lambda: self.is_passive,
         )
 
     def _on_plain_iteration(self) -> None:
         if not (self._has_iterated or self._has_ddp_aggregator) and self._pid is not None:
             self._has_iterated = True
             self._note_use()
-            self._start_search().join(_ADDRESS_SECONDS)
+            search = self._start_search()
+            search.join(_ADDRESS_SECONDS)
+            if self.is_passive and self._prints and search.is_alive() and not self._has_address:
+                say(
+                    "warning: the script trains without observation until rank 0 starts the aggregator; set "
+                    f"{OBSERVE_VARIABLE}=1 in every rank"
+                )
 
     def _heartbeat(self) -> Heartbeat:
         beat = super()._heartbeat()
@@ -200,16 +257,20 @@ class _OwnRank(Rank):
             return
         with suppress(BackupSyncError, RuntimeError, ValueError):  # the group or its store is gone
             rank = dist.get_rank()
+            self.connection.reports_outages = rank == 0 or not self.is_passive  # once for the whole job
             shared = SharedAddress()
             if rank == 0:
                 shared.publish(self._start_observer(dist.get_world_size()))
+            late_at = time.monotonic() + _ADDRESS_SECONDS
             address = None  # it is empty if rank 0 has started no such aggregator
             while address != "" and not (self.connection.is_open or self._search_over.is_set()):
                 latest = shared.read()
                 if latest not in (None, address):  # the first may be of an earlier start
                     address = latest
+                    self._has_address = True
                     self._connect_to_observer(_credentials(address or "", rank))
-                self._search_over.wait(_SEARCH_SECONDS)
+                is_late = time.monotonic() > late_at
+                self._search_over.wait(_LATE_SEARCH_SECONDS if is_late else _SEARCH_SECONDS)
             self._was_observed = address == "" or self.connection.is_open
 
     def _start_observer(self, world: int) -> str:
@@ -227,9 +288,8 @@ class _OwnRank(Rank):
         self._search_over.set()
         if self._search is not None:
             self._search.join(_ADDRESS_SECONDS)
-        if self._has_iterated and not (
-            self._has_ddp_aggregator or self._was_observed or self.connection.is_open
-        ):
+        has_connected = self._has_ddp_aggregator or self._was_observed or self.connection.is_open
+        if self._has_iterated and not (has_connected or self.is_passive):
             say(
                 f"warning: no iteration was timed, because rank {launcher_rank() or '?'} ended before it had "
                 "reached the aggregator beside rank 0"
@@ -260,7 +320,13 @@ class _OwnRank(Rank):
         if self._parent_pid != os.getpid():
             self._note_use()  # the parent need not warn again
 
+    def _warn_of_plain_passes(self, *, has_communicated: bool) -> None:
+        if not self.is_passive:  # else the script has not asked for anything, and need not be distributed
+            super()._warn_of_plain_passes(has_communicated=has_communicated)
+
     def _check_use(self) -> None:
+        if self.is_passive:
+            return
         if self._parent_pid == os.getpid() and not self._was_used and not self._marker.exists():
             copies = ", as with independent copies" if launcher_rank() else ""
             self._warn_unused(

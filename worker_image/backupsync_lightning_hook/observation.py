@@ -1,0 +1,97 @@
+"""Turns on observation in a rank that has `BACKUPSYNC_OBSERVE` set, once its script has imported torch.
+
+Every Python process with that variable loads this module when it starts, whatever its version. So it imports
+nothing that Python has not loaded by then, and runs on Python 3.7.
+"""
+
+import os
+import sys
+
+from backupsync_lightning_hook.import_callbacks import after_import
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import ModuleType
+
+OBSERVE_VARIABLE = "BACKUPSYNC_OBSERVE"
+PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13))
+MINIMUM_TORCH = (2, 6)
+_LAUNCH_VARIABLE = "BACKUPSYNC_OBSERVED_LAUNCH"
+"""A rank sets it for its children, which inherit its rank, but are no ranks unless a launcher starts them."""
+_LAUNCHERS = (
+    "torchrun",
+    "torch.distributed.run",
+    "torch.distributed.launch",
+    "accelerate",
+    "accelerate-launch",
+    "accelerate.commands.launch",
+    "deepspeed",
+    "deepspeed.launcher.launch",
+)
+"""These programs and modules have a rank under srun or in a PyTorchJob, but only start the real ranks."""
+_RANK_VARIABLES = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+
+
+def observe_after_import() -> None:
+    """Wait for torch, unless this process cannot be a rank."""
+    has_rank = any(name in os.environ for name in _RANK_VARIABLES)
+    is_child = os.environ.get(_LAUNCH_VARIABLE) == _launch()
+    if has_rank and not is_child and not _starts_other_processes():
+        after_import("torch", _observe)
+
+
+def _launch() -> str:
+    """Return a text that changes when torchrun or srun starts a process."""
+    return "/".join(os.environ.get(name, "") for name in ("TORCHELASTIC_RUN_ID", "SLURM_STEP_ID"))
+
+
+def _starts_other_processes() -> bool:
+    """Whether this is a launcher, or a process of multiprocessing, which has no parent_process() yet."""
+    arguments = getattr(sys, "argv", [""])
+    command = getattr(sys, "orig_argv", arguments)[-len(arguments) :]  # it names the module after -m
+    program = command[0] if command else ""
+    return program.rpartition("/")[2] in _LAUNCHERS or program.startswith("from multiprocessing.")
+
+
+def _belongs_to_our_job() -> bool:
+    """The operator and `backupsync run` choose the mode of their own processes."""
+    is_ours = "backupsync_client" in sys.modules or "backupsync_aggregator" in sys.modules
+    return is_ours or "BACKUPSYNC_WORKER" in os.environ
+
+
+def _observe(torch: "ModuleType") -> None:
+    value = os.environ.get(OBSERVE_VARIABLE, "").lower()
+    is_known = os.environ.get(_LAUNCH_VARIABLE) == _launch()
+    if value in ("", "0", "false") or is_known or _belongs_to_our_job():
+        return
+    os.environ[_LAUNCH_VARIABLE] = _launch()
+    try:
+        problem = _setup_problem(value, torch.__version__)
+        if not problem:
+            from backupsync_worker.ddp.launch.own_launcher import observe  # noqa: PLC0415
+
+            problem = observe(torch.__version__)
+    except ModuleNotFoundError as error:
+        problem = f"{error.name} is not installed; install BackupSync with its extra [worker]"
+    except Exception as error:  # it would otherwise come out of the script's `import torch`
+        problem = f"it failed with {error!r:.300}; please report this error"
+    local_rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID", "0")
+    if problem and local_rank == "0":
+        sys.stderr.write(f"backupsync: warning: the script trains without observation, because {problem}\n")
+
+
+def _setup_problem(value: str, torch_version: str) -> str:
+    """Return why BackupSync must not even be imported, or ""."""
+    if value not in ("1", "true"):
+        return f"{OBSERVE_VARIABLE} is {value!r}; set it to 1 or 0"
+    if sys.version_info[:2] not in PYTHON_VERSIONS:
+        oldest = _dotted(PYTHON_VERSIONS[0])
+        newest = _dotted(PYTHON_VERSIONS[-1])
+        return f"this is Python {_dotted(sys.version_info[:2])}; use Python {oldest} to {newest}"
+    if tuple(map(int, torch_version.split(".")[:2])) < MINIMUM_TORCH:
+        return f"this is torch {torch_version}; use torch {_dotted(MINIMUM_TORCH)} or newer"
+    return ""
+
+
+def _dotted(version: "tuple[int, ...]") -> str:
+    return ".".join(map(str, version))
