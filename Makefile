@@ -66,7 +66,7 @@ parity: setup ## Check that public architectures train as in a plain PyTorch loo
 chart-test: setup ## Test the chart, its alerts and dashboards (helm, promtool, prometheus: on the PATH, or `make cluster`)
 	REQUIRE_HELM=1 REQUIRE_PROMETHEUS=1 $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder --suite chart $(ARGS)
 
-test-all: ## Run the tests on Python 3.11 to 3.13, the lowest versions of the dependencies and the newest torch (ROWS=)
+test-all: ## Run the tests on Python 3.11 to 3.14, the lowest versions of the dependencies and the newest torch (ROWS=)
 	$(PYTHON) tests/matrix.py $(ROWS) --args='$(ARGS)'
 
 lint: setup ## Run ruff, mypy --strict and import-linter

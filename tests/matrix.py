@@ -22,6 +22,7 @@ ROWS = (
     ("3.11", "3.11", "constraints.txt", FULL),
     ("3.12", "3.12", "constraints.txt", FULL),
     ("3.13", "3.13", "constraints.txt", FULL),
+    ("3.14", "3.14", "constraints.txt", FULL),
     # Without the extras whose client needs newer versions; tests/conftest.py omits their tests.
     ("lowest", "3.11", "constraints-lowest.txt", ".[test]"),
     ("frameworks", "3.11", "constraints-lowest.txt", ".[test,transformers,lightning]"),

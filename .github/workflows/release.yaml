@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        row: ["3.11", "3.12", "3.13", lowest, frameworks, newest, older-nccl]
+        row: ["3.11", "3.12", "3.13", "3.14", lowest, frameworks, newest, older-nccl]
     env:
       OMP_WAIT_POLICY: PASSIVE
     steps:
@@ -38,6 +38,7 @@ jobs:
             3.11
             3.12
             3.13
+            3.14
       - uses: azure/setup-helm@v4
       - run: make test-all ROWS=${{ matrix.row }}
 

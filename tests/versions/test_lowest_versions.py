@@ -104,5 +104,5 @@ def test_every_python_promised_is_tried():
     matrix = (ROOT / "tests" / "matrix.py").read_text()
     prefix = "Programming Language :: Python :: 3."
     promised = [c.rpartition(" ")[2] for c in PROJECT["classifiers"] if c.startswith(prefix)]
-    assert promised == ["3.11", "3.12", "3.13"]
+    assert promised == ["3.11", "3.12", "3.13", "3.14"]
     assert all(f'("{version}", "{version}", "constraints.txt", FULL)' in matrix for version in promised)

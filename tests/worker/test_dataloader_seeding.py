@@ -38,7 +38,7 @@ class Stream:
     ("loader", "early"),
     [
         ("DataLoader(data, 4, shuffle=True)", False),
-        ("DataLoader(data, 4, shuffle=True, num_workers=1)", True),
+        ("DataLoader(data, 4, shuffle=True, num_workers=1, multiprocessing_context='fork')", True),
         ("DataLoader(data, 4, sampler=RandomSampler(data))", False),
         (Stream.SOURCE, False),
     ],

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 OBSERVE_VARIABLE = "BACKUPSYNC_OBSERVE"
-PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13))
+PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14))
 MINIMUM_TORCH = (2, 6)
 _LAUNCH_VARIABLE = "BACKUPSYNC_OBSERVED_LAUNCH"
 """A rank sets it for its children, which inherit its rank, but are no ranks unless a launcher starts them."""

@@ -2640,7 +2640,7 @@ spec:
                   installBackupSync:
                     description: >-
                       Installs BackupSync when the pod of a worker or chief starts, so that the template
-                      can name any image with Python 3.11 to 3.13 and torch 2.6 or newer. An init container
+                      can name any image with Python 3.11 to 3.14 and torch 2.6 or newer. An init container
                       brings the packages, so no network is needed. program.requirements implies it.
                     type: boolean
               aggregator:

@@ -32,6 +32,8 @@ class Home(Tiny):
         atexit.register(print, "said at the end")
 
     def evaluate(self, model):
+        if sys.version_info >= (3, 14):  # its default cannot pass on a lambda
+            multiprocessing.set_start_method("fork", force=True)
         rows = DataLoader(self.dataset(), 64, num_workers=2, collate_fn=lambda rows: rows)
         return {"rows": sum(map(len, rows))}
 """

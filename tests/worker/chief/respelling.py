@@ -49,7 +49,8 @@ def move_helpers(text):
         if not _is_movable(node):
             script.append(ast.unparse(node))
             continue
-        (scope,) = symtable.symtable(ast.unparse(node), "helper", "exec").get_children()
+        scopes = symtable.symtable(ast.unparse(node), "helper", "exec").get_children()
+        (scope,) = (one for one in scopes if one.get_name() == node.name)  # Python 3.14 adds `__annotate__`
         outer = variables & _globals(scope)
         for part in ast.walk(node):
             if isinstance(part, ast.Name) and part.id in outer:

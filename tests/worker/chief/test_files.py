@@ -255,7 +255,7 @@ with filelock.FileLock("guard"):
     save_file({role: torch.ones(1)}, "tensors")
     assert list(load_file("tensors")) == [role]
 assert pickle.loads(pickle.dumps((open, os.stat))) == (open, os.stat)
-assert len(list(DataLoader(data, num_workers=1))) == len(data)
+assert len(list(DataLoader(data, num_workers=1, multiprocessing_context="fork"))) == len(data)
 model.compile(backend="eager")
 train(".")
 assert list(load_file("tensors")) == ["chief"]

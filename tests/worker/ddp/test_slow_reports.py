@@ -63,7 +63,8 @@ class SlowSampler:
         yield from range(4)
 
 def loader(**options):
-    return DataLoader(TensorDataset(torch.rand(4, 1) + rank), num_workers=1, **options)
+    data = TensorDataset(torch.rand(4, 1) + rank)
+    return DataLoader(data, num_workers=1, multiprocessing_context="fork", **options)
 
 enable(0)
 model = wrap()

@@ -137,7 +137,12 @@ class TrainingData(NamedTuple):
         size = self.batch_size
         initialize = self.worker_init_fn if self.workers else None  # it may open the dataset's files
         loader: Callable[..., Any] = partial(
-            DataLoader, self.dataset, num_workers=1, collate_fn=self.collate, worker_init_fn=initialize
+            DataLoader,
+            self.dataset,
+            num_workers=1,
+            collate_fn=self.collate,
+            worker_init_fn=initialize,
+            multiprocessing_context="fork",  # like the loader processes, whatever Python's default is
         )
         if isinstance(self.dataset, IterableDataset):
             if initialize:
