@@ -1,8 +1,5 @@
 """Every panel of both dashboards returns series from the bundled Prometheus that match the job."""
 
-import os
-import time
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,62 +7,25 @@ from typing import Any
 import pytest
 
 from backupsync_dashboards import runner
-from backupsync_dashboards.picture import draw_dashboard
-from backupsync_dashboards.prometheus_api import Prometheus as Client
 from backupsync_dashboards.prometheus_api import Series
 from backupsync_dashboards.registry import DASHBOARDS
 from support.api import name_of
 from support.cli import Cli
-from support.job import Job
 from support.manifest import LONG, endless
 from support.namespace import Namespace
 from support.operator import NAMESPACE, Operator
+from support.panels import Panels
 from support.prometheus import Prometheus
 from support.waiting import wait
 from support.warning_events import CRASHED_WORKER
 
 RUNBOOKS = Path(__file__).parents[1] / "docs" / "runbooks"
 """One page for each alert."""
-SCRAPE_SECONDS = 1
-"""The scrape interval of the bundled Prometheus in these tests."""
 WATCHED: dict[str, Any] = {
     **endless(),
     "aggregation": {"workers": 2, "backupWorkers": 1},
     "stragglers": {"window": {"iterations": 8, "seconds": 2, "samples": 1}, "minimumPeers": 2},
 }
-
-
-class Panels:
-    """A dashboard's panels, queried for one job."""
-
-    def __init__(self, prometheus: Prometheus, job: Job) -> None:
-        self._job = job
-
-        def ask(path: str, parameters: Mapping[str, str]) -> Any:
-            return prometheus.ask(path, **parameters)
-
-        self._client = Client(ask)
-
-    def ask(self, name: str, minutes: float = 2) -> list[runner.QueryResult]:
-        """Run every query of a dashboard."""
-        now = time.time()
-        chosen = {"namespace": self._job.namespace, "job_name": self._job.name}
-        intervals = runner.intervals(SCRAPE_SECONDS)
-        self.span = runner.TimeSpan(now - 60 * minutes, now)
-        return list(runner.run_queries(DASHBOARDS[name], self._client, chosen | intervals, self.span))
-
-    def explain(self, name: str) -> str:
-        """List the queries that should return data but do not."""
-        return "\n".join(f"{one.panel.title}: {one.query.expr}" for one in self.ask(name) if one.missing)
-
-    def complete(self, name: str) -> bool:
-        """Whether every query that should return data does."""
-        return not self.explain(name)
-
-    def draw(self, name: str, found: list[runner.QueryResult]) -> None:
-        """Save a plot of the dashboard."""
-        if out := os.environ.get("E2E_OUT"):
-            draw_dashboard(DASHBOARDS[name], found, self.span).savefig(f"{out}/dashboard-{name}.png", dpi=110)
 
 
 def series(found: list[runner.QueryResult], title: str) -> tuple[Series, ...]:
@@ -78,7 +38,7 @@ def test_every_panel_returns_series_that_match_the_job(ns: Namespace, operator: 
     job = ns.start("watched", **WATCHED)
     job.wait(lambda: job.holds("MetricsAvailable", "MetricsFresh"))
     prometheus = Prometheus(operator.api)
-    panels = Panels(prometheus, job)
+    panels = Panels(prometheus, job.namespace, job.name)
     before = job.iteration()
     job.wait_for_more(60)
     for name in DASHBOARDS:
@@ -119,7 +79,7 @@ def test_all_views_show_the_same_slow_worker_and_the_same_time(
         aggregation={"workers": 3, "backupWorkers": 0},
         stragglers={"replacementSeconds": 5},
     )
-    panels = Panels(Prometheus(operator.api), job)
+    panels = Panels(Prometheus(operator.api), job.namespace, job.name)
     job.wait_until_live(3)
     job.wait_for_more(20)
     healthy = job.worker(0)

@@ -1,15 +1,11 @@
 """A real Kueue, installed from the chart in its Go module, with a quota that the test's jobs share."""
 
 import json
-import os
-import shutil
-import subprocess
-import tempfile
-from pathlib import Path
 from typing import Any, Final
 
-from cluster import Cluster, tools
 from support.api import Api, Object
+from support.controllers import chart_of, load_image
+from support.helm import helm
 from support.waiting import wait
 
 IMAGE: Final = "localhost/kueue:e2e"
@@ -19,8 +15,6 @@ VERSION: Final = f"{GROUP}/v1beta2"
 QUEUE: Final = "default"
 """With this queue name, Kueue also queues every pod in the namespace that it considers unowned."""
 PRIORITIES: Final = {"low": 10, "high": 1000}
-_MODULE: Final = tools.SOURCES / "kueue"
-_RECIPE: Final = 'FROM scratch\nCOPY kueue /manager\nUSER 65532:65532\nENTRYPOINT ["/manager"]\n'
 _VALUES: Final = {
     "image.repository": IMAGE.rpartition(":")[0],
     "image.tag": IMAGE.rpartition(":")[2],
@@ -51,21 +45,13 @@ class Kueue:
 
     def install(self) -> None:
         """Build Kueue if necessary, and install it as its documentation describes."""
-        cluster = Cluster.running()
-        tools.install(cluster.settings, ["kueue"])
-        with tempfile.TemporaryDirectory() as place:
-            shutil.copy(cluster.settings.bin / "kueue", place)
-            (Path(place) / "Dockerfile").write_text(_RECIPE)
-            storage = {"STORAGE_DRIVER": "overlay", "BUILDAH_ISOLATION": "chroot"}
-            _run("buildah", "bud", "-q", "-t", IMAGE, place, env=os.environ | storage)
-        cluster.load(IMAGE)
+        load_image("kueue", IMAGE)
         seen = ("--clusterrole=backupsync-view", f"--serviceaccount={NAMESPACE}:kueue-controller-manager")
         self._api.kubectl("create", "clusterrolebinding", "kueue-backupsync", *seen, check=False)
-        chart = _run("go", "list", "-m", "-f", "{{.Dir}}", "sigs.k8s.io/kueue", cwd=_MODULE).strip()
         values = [f"--set=controllerManager.manager.{key}={value}" for key, value in _VALUES.items()]
         values.append(f"--set-json=managerConfig.controllerManagerConfigYaml={json.dumps(_as_text())}")
         where = ["--namespace", NAMESPACE, "--create-namespace", "--wait", "--timeout=420s"]
-        self._helm("upgrade", "--install", "kueue", f"{chart}/charts/kueue", *where, *values)
+        helm(self._api, "upgrade", "--install", "kueue", chart_of("kueue"), *where, *values)
 
     def share(self, namespace: str, cpu: str) -> None:
         """Create a queue with a CPU quota for the jobs of a namespace."""
@@ -101,7 +87,7 @@ class Kueue:
             words = (f"{kind}.{GROUP}", "--all", "--ignore-not-found", "--timeout=60s")
             everywhere = ("--all-namespaces",) if kind in ("workloads", "localqueues") else ()
             self._api.kubectl("delete", *words, *everywhere, check=False)
-        self._helm("uninstall", "kueue", "--namespace", NAMESPACE, "--ignore-not-found", "--wait")
+        helm(self._api, "uninstall", "kueue", "--namespace", NAMESPACE, "--ignore-not-found", "--wait")
         self._api.kubectl("delete", "clusterrolebinding", "kueue-backupsync", "--ignore-not-found")
         self._api.delete("namespace", None, NAMESPACE)
 
@@ -111,9 +97,6 @@ class Kueue:
         reported = self._api.kubectl("get", kinds, "--all-namespaces", "-o", "yaml", check=False)
         log = ("logs", "deployment/kueue-controller-manager", "--tail=40")
         return reported + self._api.kubectl("--namespace", NAMESPACE, *log, check=False)
-
-    def _helm(self, *words: str) -> None:
-        _run(os.environ.get("HELM", "helm"), "--kubeconfig", str(self._api.kubeconfig), *words)
 
 
 def labels(priority: str = "low") -> dict[str, str]:
@@ -129,9 +112,3 @@ def _as_text() -> str:
 def _object(kind: str, name: str, namespace: str | None = None, **rest: Any) -> Object:
     metadata = {"name": name} | ({} if namespace is None else {"namespace": namespace})
     return {"apiVersion": VERSION, "kind": kind, "metadata": metadata, **rest}
-
-
-def _run(*command: str, **how: Any) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False, **how)
-    assert done.returncode == 0, f"{' '.join(command)}: {done.stderr.strip()}"
-    return str(done.stdout)
