@@ -58,6 +58,7 @@ nav:
           - advanced/long-jobs.md
           - advanced/restore-a-job.md
           - advanced/suspected-nodes.md
+          - advanced/observe-other-jobs.md
           - advanced/queues.md
           - advanced/gitops.md
           - advanced/service-mesh.md

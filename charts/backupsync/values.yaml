@@ -225,6 +225,10 @@ metrics:
     interval: ""
     # -- Labels for the PodMonitor.
     labels: {}
+  observedJobs:
+    # -- Also scrape torchrun jobs that the operator does not run, such as JobSets, if their pods have the label
+    # backupsync.dev/observe: "true". Applies to the bundled Prometheus and to metrics.podMonitor.
+    enabled: false
 
 prometheus:
   # -- Run a small Prometheus that scrapes the operator and job pods. Use it if the cluster has no Prometheus.

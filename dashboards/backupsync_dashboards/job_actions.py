@@ -4,6 +4,7 @@ from typing import Final
 
 from backupsync.stragglers.types import RemediationKind
 from backupsync_dashboards.model import BLUE, GREY, ORANGE, PURPLE, RED, Annotation, Panel, Query
+from backupsync_dashboards.observed_jobs import IS_OBSERVED, NOT_OBSERVED
 from backupsync_dashboards.query_helpers import JOB, MEMBER, NEVER_DONE, NEVER_SLOW, WORKER, largest, select
 
 _REMEDIATIONS: Final = "backupsync_remediations_total"
@@ -41,6 +42,7 @@ _GUARDS: Final = _new_events("guard", "backupsync_remediations_suppressed_total"
 _OBSERVED: Final = 1
 _HELD_BACK: Final = 2
 _ACTED: Final = 3
+_NOT_ITS_JOB: Final = 4
 
 ACTIONS: Final = Panel(
     title="What the operator did",
@@ -56,11 +58,13 @@ ACTIONS: Final = Panel(
             for action, name in _ACTION_NAMES.items()
         ),
         _bar(_NEW_PODS, _ACTED, f"started {MEMBER}", NEVER_DONE),
+        _bar(IS_OBSERVED, _NOT_ITS_JOB, "nothing: it never acts on an observed job", NOT_OBSERVED),
     ),
     states=(
         (str(_OBSERVED), "observed", ORANGE),
         (str(_HELD_BACK), "held back", GREY),
         (str(_ACTED), "acted", BLUE),
+        (str(_NOT_ITS_JOB), "does not apply", GREY),
     ),
     empty_text="No action was recorded",
 )

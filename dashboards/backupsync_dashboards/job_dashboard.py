@@ -23,7 +23,9 @@ from backupsync_dashboards.model import (
     Threshold,
     Variable,
 )
+from backupsync_dashboards.observed_jobs import with_notes
 from backupsync_dashboards.query_helpers import (
+    ANY_JOB,
     JOB,
     NEVER_SLOW,
     NO_OPERATOR,
@@ -79,24 +81,20 @@ OPERATOR: Final = PanelRow(
         ),
     ),
 )
-_ANY_JOB: Final = '__name__=~"backupsync_iteration|backupsync_job_info"'
-"""A local run has only the first metric, and a job without an aggregator only the second.
-
-At each refresh, Grafana replaces a chosen job that the variable does not list with the first that it does.
-"""
+_ROWS: Final = (OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR)
 DASHBOARD: Final = Dashboard(
     uid=JOB_UID,
     title="BackupSync / Job",
-    description="One BackupSyncJob: iteration times, slow workers, where the time goes, and remediations.",
+    description="One job: iteration times, slow workers, where the time goes, and remediations.",
     variables=(
-        Variable(name="namespace", title="Namespace", query=f"label_values({{{_ANY_JOB}}}, namespace)"),
+        Variable(name="namespace", title="Namespace", query=f"label_values({{{ANY_JOB}}}, namespace)"),
         Variable(
             name="job_name",
             title="Job",
-            query=f'label_values({{{_ANY_JOB}, namespace="$namespace"}}, job_name)',
+            query=f'label_values({{{ANY_JOB}, namespace="$namespace"}}, job_name)',
         ),
     ),
-    rows=(OVERVIEW, ITERATIONS, WAITING, SLOW, TIME, MEMBERS, DDP, CHIEF, SHARDS, OPERATOR),
+    rows=tuple(with_notes(row) for row in _ROWS),
     link=TO_PLATFORM,
     annotations=(REMEDIATION_MARKS, NEW_POD_MARKS),
 )

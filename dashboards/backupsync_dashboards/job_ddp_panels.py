@@ -9,26 +9,29 @@ from backupsync_dashboards.query_helpers import largest, one, rate
 NOT_DDP: Final = "it is not a DDP job"
 PASSES: Final = "backupsync_ddp_backward_passes_total"
 SKIPPED: Final = rate(PASSES, 'outcome="skipped"', by="rank")
+HANGS: Final = largest("rank, cause", "backupsync_ddp_hang_seconds")
+NODES: Final = largest("rank, rank_node", "backupsync_ddp_missing_rank_info")
+"""Lacks a rank that never connected."""
 
 DDP: Final = PanelRow(
-    title="DDP mode (with program.ddp)",
+    title="DDP mode (with program.ddp, and observed jobs)",
     panels=(
         Panel(
             title="Hangs and silent workers",
             description="How long the others have been waiting. A worker can have several processes, each "
-            "with its own torch rank. `backupsync explain` names the missing one's node and line. A long "
+            "with its own torch rank. `backupsync explain` names the missing one's line. A long "
             "evaluation in one process appears here too.",
             unit="s",
             width=8,
             queries=tuple(
-                Query(expr=largest(by, metric), legend=legend, optional="the job has not hung")
-                for metric, by, legend in (
+                Query(expr=expr, legend=legend, optional="the job has not hung")
+                for expr, legend in (
+                    (f"{HANGS} unless on (rank) {NODES}", "torch rank {{rank}} is missing: {{cause}}"),
                     (
-                        "backupsync_ddp_hang_seconds",
-                        "rank, cause",
-                        "torch rank {{rank}} is missing: {{cause}}",
+                        f"{HANGS} * on (rank) group_left (rank_node) topk by (rank) (1, {NODES})",
+                        "torch rank {{rank}} on {{rank_node}} is missing: {{cause}}",
                     ),
-                    ("backupsync_ddp_silent_seconds", "rank", "worker {{rank}} is silent"),
+                    (largest("rank", "backupsync_ddp_silent_seconds"), "worker {{rank}} is silent"),
                 )
             ),
         ),

@@ -1,5 +1,6 @@
 """The job dashboard's first screen: iteration time, slow workers, the operator's actions and the loss."""
 
+from dataclasses import replace
 from typing import Final
 
 from backupsync_client.plotting.colours import CAUSE_COLOURS
@@ -7,7 +8,8 @@ from backupsync_dashboards.iteration_time import iteration_seconds
 from backupsync_dashboards.job_actions import ACTIONS
 from backupsync_dashboards.job_training_panels import LIVE, NEEDED
 from backupsync_dashboards.job_worker_panels import CONFIRMED
-from backupsync_dashboards.model import BLUE, GREEN, ORANGE, Panel, PanelRow, Query, Threshold
+from backupsync_dashboards.model import BLUE, GREEN, GREY, ORANGE, Panel, PanelRow, Query, Threshold
+from backupsync_dashboards.observed_jobs import IS_OBSERVED
 from backupsync_dashboards.query_helpers import (
     AGGREGATOR,
     JOB,
@@ -24,6 +26,21 @@ from backupsync_dashboards.query_helpers import (
 WRITTEN: Final = one("backupsync_checkpoint_last_success_timestamp_seconds")
 SCORE: Final = largest("rank", "backupsync_straggler_score", of=JOB)
 FLAGGED: Final = largest("rank", "backupsync_straggler_info", of=JOB)
+NODES: Final = largest("rank, rank_node", "backupsync_ddp_worker_info")
+"""Only DDP jobs and observed jobs have it. A worker can have two nodes while two aggregators overlap."""
+SLOWDOWN: Final = (
+    f"({largest('rank, attempt, cause', 'backupsync_worker_slowdown_ratio')}"
+    f" and on (rank, attempt) ({CONFIRMED}))"
+)
+_NO_AGE: Final = -1
+"""The value for an observed job, which the panel replaces with a text."""
+CHECKPOINT_AGE: Final = number(
+    "Checkpoint age",
+    "Time since the latest checkpoint. This much training is lost with the aggregator, or with the "
+    "chief if the job has one. An observed job's checkpoints are not measured.",
+    "s",
+    f"time() - ({WRITTEN} > 0) or {IS_OBSERVED} * 0 + {_NO_AGE}",
+)
 
 
 def _mean_loss(outcome: str) -> str:
@@ -58,13 +75,7 @@ OVERVIEW: Final = PanelRow(
             f"{LIVE} - {NEEDED}",
             steps=(Threshold(value=0, colour=ORANGE), Threshold(value=1, colour=GREEN)),
         ),
-        number(
-            "Checkpoint age",
-            "Time since the latest checkpoint. This much training is lost with the aggregator, or with the "
-            "chief if the job has one.",
-            "s",
-            f"time() - ({WRITTEN} > 0)",
-        ),
+        replace(CHECKPOINT_AGE, states=((str(_NO_AGE), "Does not apply", GREY),)),
         Panel(
             title="Iteration time",
             description="The mean over the last minute, or the latest iteration if they take longer. While "
@@ -81,9 +92,13 @@ OVERVIEW: Final = PanelRow(
             unit="none",
             queries=(
                 Query(
-                    expr=largest("rank, attempt, cause", "backupsync_worker_slowdown_ratio")
-                    + f" and on (rank, attempt) ({CONFIRMED})",
+                    expr=f"{SLOWDOWN} unless on (rank) {NODES}",
                     legend=MEMBER + ": {{cause}}",
+                    optional=NEVER_SLOW,
+                ),
+                Query(
+                    expr=f"{SLOWDOWN} * on (rank) group_left (rank_node) topk by (rank) (1, {NODES})",
+                    legend=MEMBER + " on {{rank_node}}: {{cause}}",
                     optional=NEVER_SLOW,
                 ),
                 Query(

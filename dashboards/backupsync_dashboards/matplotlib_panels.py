@@ -238,6 +238,10 @@ def _number(canvas: Canvas) -> None:
         shown = legend_of(found, series) if named else format_value(series.last, panel.unit, panel.decimals)
         reached = [step.colour for step in panel.steps if series.last >= step.value]
         colour = NAMED[[*(["red"] if panel.steps else ["blue"]), *reached][-1]]
+        for value, text, state_colour in panel.states:
+            if series.last == float(value):
+                shown = text
+                colour = NAMED.get(state_colour, state_colour)
     axes.text(0.0, 0.35, shown, va="center", fontsize=17, color=colour, transform=axes.transAxes)
 
 

@@ -19,7 +19,12 @@ from backupsync_dashboards.model import (
     Threshold,
     Variable,
 )
+from backupsync_dashboards.observed_jobs import OBSERVED
+from backupsync_dashboards.platform_node_panels import SLOW_NODES
 from backupsync_dashboards.query_helpers import (
+    AGGREGATORS,
+    ANY_JOB,
+    JOBS,
     NEVER_DONE,
     NEVER_SLOW,
     NO_OPERATOR,
@@ -34,8 +39,6 @@ from backupsync_dashboards.query_helpers import (
 )
 from backupsync_dashboards.time_panels import time_panels
 
-JOBS: Final = 'namespace=~"$namespace"'
-AGGREGATORS: Final = f'{JOBS}, role="aggregator"'
 EACH: Final = "namespace, job_name"
 NAMED: Final = "{{namespace}}/{{job_name}}"
 CONDITIONS: Final = largest(f"{EACH}, type", "backupsync_job_condition", 'status="True"', JOBS)
@@ -50,6 +53,8 @@ BUDGET: Final = f"min by ({EACH}) ({select('backupsync_straggler_budget_remainin
 EACH_WORKER: Final = f"{EACH}, rank"
 CONFIRMED: Final = f"{largest(EACH_WORKER, 'backupsync_worker_slow', of=AGGREGATORS)} == 1"
 LOST: Final = f"({largest(EACH_WORKER, 'backupsync_worker_lost_seconds', of=AGGREGATORS)} and ({CONFIRMED}))"
+OBSERVED_JOBS: Final = largest(EACH, "backupsync_iteration", OBSERVED, AGGREGATORS)
+SLOW_WORKERS: Final = f"{STRAGGLERS} or (count by ({EACH}) ({CONFIRMED}) and {OBSERVED_JOBS})"
 COST: Final = largest(EACH, "backupsync_straggler_price_seconds", of=JOBS)
 RECONCILE: Final = "backupsync_operator_reconcile_seconds"
 QUERY: Final = "backupsync_metrics_query_duration_seconds"
@@ -67,9 +72,9 @@ OVERVIEW: Final = PanelRow(
         ),
         number(
             "Jobs",
-            "The number of jobs in any state.",
+            "The number of BackupSyncJobs in any state, and of running observed jobs.",
             "none",
-            f"count({largest(EACH, 'backupsync_job_info', of=JOBS)})",
+            f"count({largest(EACH, 'backupsync_job_info', of=JOBS)} or {OBSERVED_JOBS})",
         ),
         number(
             "Iterations per second",
@@ -82,7 +87,7 @@ OVERVIEW: Final = PanelRow(
             "Slow workers",
             "Workers that are currently persistently slow, across all jobs.",
             "none",
-            f"sum({STRAGGLERS})",
+            f"sum({SLOW_WORKERS})",
             optional=NO_OPERATOR,
             steps=(Threshold(value=0, colour=GREEN), Threshold(value=1, colour=ORANGE)),
             width=5,
@@ -134,7 +139,7 @@ OVERVIEW: Final = PanelRow(
                 Query(expr=largest(EACH, "backupsync_job_condition", 'type="Ready", status="True"', JOBS)),
                 Query(expr=largest(EACH, "backupsync_iteration", of=AGGREGATORS)),
                 Query(expr=ITERATION),
-                Query(expr=STRAGGLERS, optional=NO_OPERATOR),
+                Query(expr=SLOW_WORKERS, optional=NO_OPERATOR),
                 Query(expr=BUDGET, optional=NO_OPERATOR),
             ),
             columns=(
@@ -366,16 +371,16 @@ OPERATOR: Final = PanelRow(
 DASHBOARD: Final = Dashboard(
     uid=PLATFORM_UID,
     title="BackupSync / Platform",
-    description="All BackupSyncJobs, their slow workers and the operator's health.",
+    description="All jobs, their slow workers and nodes, and the operator's health.",
     variables=(
         Variable(
             name="namespace",
             title="Namespace",
-            query="label_values(backupsync_job_info, namespace)",
+            query=f"label_values({{{ANY_JOB}}}, namespace)",
             multiple=True,
         ),
     ),
-    rows=(OVERVIEW, TIME, ALL_JOBS, REMEDIATIONS, OPERATOR),
+    rows=(OVERVIEW, SLOW_NODES, TIME, ALL_JOBS, REMEDIATIONS, OPERATOR),
     link=TO_JOB,
     since="now-6h",
 )

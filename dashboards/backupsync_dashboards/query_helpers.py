@@ -8,6 +8,14 @@ JOB: Final = 'namespace="$namespace", job_name="$job_name"'
 """The labels of a job's series, set by the scrape config for its pods and by the operator for its own."""
 AGGREGATOR: Final = f'{JOB}, role="aggregator"'
 WORKER: Final = f'{JOB}, role="worker"'
+JOBS: Final = 'namespace=~"$namespace"'
+"""All jobs that the platform dashboard shows."""
+AGGREGATORS: Final = f'{JOBS}, role="aggregator"'
+ANY_JOB: Final = '__name__=~"backupsync_iteration|backupsync_job_info"'
+"""Local runs and observed jobs have only the first metric, and a job without an aggregator only the second.
+
+At each refresh, Grafana replaces a chosen job that the variable does not list with the first that it does.
+"""
 RATE: Final = "$__rate_interval"
 """Grafana's rate interval: at least four scrapes and at least one pixel."""
 MEMBER: Final = "worker {{rank}}-{{attempt}}"

@@ -17,6 +17,7 @@ GROUPS = yaml.safe_load(RULES.read_text())["groups"]
 ALERTS = {rule["alert"]: rule for group in GROUPS for rule in group["rules"]}
 SHORT = {
     "@aggregator": 'namespace="team",job_name="digits",pod="digits-aggregator-1",role="aggregator"',
+    "@observed": 'namespace="team",job_name="JobSet/digits",pod="digits-node-0-0-x",role="aggregator"',
     "@operator": 'namespace="system",pod="operator-a"',
     "@job": 'namespace="team",job_name="digits"',
 }
@@ -71,7 +72,8 @@ def promtool_test(name: str, situation: dict[str, Any]) -> dict[str, Any]:
     ]
     given = [series(key, values) for key, values in situation["series"].items()]
     test = {"interval": situation.get("interval", "30s"), "input_series": given, "alert_rule_test": checks}
-    return {"rule_files": ["rules.yaml"], "evaluation_interval": "30s", "tests": [test]}
+    every = situation.get("evaluation_interval", "30s")
+    return {"rule_files": ["rules.yaml"], "evaluation_interval": every, "tests": [test]}
 
 
 def run_promtool(

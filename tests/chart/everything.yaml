@@ -63,6 +63,7 @@ metrics:
   service: {enabled: true, port: 9090, annotations: {example.com/scrape: "yes"}}
   serviceMonitor: {enabled: true, renderMode: alwaysRender, interval: 30s, labels: {release: prometheus}}
   podMonitor: {enabled: true, renderMode: alwaysRender, interval: 15s, labels: {release: prometheus}}
+  observedJobs: {enabled: true}
 prometheus:
   bundled: true
   image: {repository: registry.example.com/prometheus, tag: "3", digest: "", pullPolicy: Always}

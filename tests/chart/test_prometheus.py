@@ -16,6 +16,10 @@ BUNDLED = {"prometheus": {"bundled": True}}
 LISTED = BUNDLED | {"watch": {"namespaces": ["a", "b"]}}
 MONITOR = {"metrics": {"podMonitor": {"enabled": True, "renderMode": "alwaysRender"}}}
 CAMEL = {"sourceLabels": "source_labels", "targetLabel": "target_label"}
+OBSERVED = "backupsync-observed-jobs"
+JOBSET_NAME = "label_jobset_sigs_k8s_io_jobset_name"
+JOB_INDEX = "label_jobset_sigs_k8s_io_job_index"
+POD_INDEX = "annotation_batch_kubernetes_io_job_completion_index"
 
 
 def config_of(objects):
@@ -39,7 +43,7 @@ def relabelled(rules, meta):
         elif action == "labeldrop":
             labels = {name: v for name, v in labels.items() if not re.fullmatch(rule["regex"], name)}
         elif match is not None:
-            labels[rule["target_label"]] = match.expand(r"\1" if match.groups() else "") or value
+            labels[rule["target_label"]] = match.expand(rule.get("replacement", "$1").replace("$", "\\"))
     return {name: value for name, value in labels.items() if value and not name.startswith("__")}
 
 
@@ -155,6 +159,87 @@ def test_the_operators_own_series_keep_the_namespace_of_the_job(helm, bundled):
     }
     rules = scrape_of(bundled, "backupsync-operator")["relabel_configs"]
     assert relabelled(rules, meta) == {"namespace": "system", "pod": "backupsync-1"}
+
+
+# ---- observed jobs
+
+
+@pytest.fixture(scope="module")
+def observing(helm):
+    metrics = MONITOR["metrics"] | {"observedJobs": {"enabled": True}}
+    return helm.template(LISTED | {"metrics": metrics})
+
+
+def observed_target(objects, **changes):
+    """Return the target labels of the first pod of a JobSet, with changed discovery labels."""
+    of_pod = {
+        "name": "llama-node-0-0-x",
+        "uid": "pod-uid",
+        "node_name": "node1",
+        "phase": "Running",
+        "container_port_name": "backupsync",
+        "controller_kind": "Job",
+        "controller_name": "llama-node-0",
+        JOBSET_NAME: "llama",
+        JOB_INDEX: "0",
+        POD_INDEX: "0",
+    }
+    meta = {f"__meta_kubernetes_pod_{name}": value for name, value in (of_pod | changes).items()}
+    rules = scrape_of(objects, OBSERVED)["relabel_configs"]
+    return relabelled(rules, meta | {"__meta_kubernetes_namespace": "team"})
+
+
+def test_observed_jobs_are_not_scraped_by_default(helm, bundled):
+    assert OBSERVED not in [scrape["job_name"] for scrape in config_of(bundled)["scrape_configs"]]
+    assert not helm.template(MONITOR).of("PodMonitor", "-observed")
+
+
+@pytest.mark.parametrize(
+    ("changes", "job_name"),
+    [
+        ({}, "JobSet/llama"),
+        ({JOBSET_NAME: "", JOB_INDEX: ""}, "Job/llama-node-0"),
+        (
+            dict.fromkeys((JOBSET_NAME, JOB_INDEX, POD_INDEX, "controller_kind", "controller_name"), ""),
+            "Pod/llama-node-0-0-x",
+        ),
+    ],
+)
+def test_an_observed_job_has_a_name_that_no_backupsyncjob_can_have(observing, changes, job_name):
+    assert observed_target(observing, **changes) == {
+        "namespace": "team", "pod": "llama-node-0-0-x", "node": "node1", "job_name": job_name,
+        "job_uid": "pod-uid", "role": "aggregator",
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {POD_INDEX: "1"},
+        {POD_INDEX: "10"},
+        {JOB_INDEX: "1"},
+        {"container_port_name": ""},
+        {"container_port_name": "metrics"},
+        {"phase": "Pending"},
+        {"phase": "Succeeded"},
+    ],
+    ids=str,
+)
+def test_a_port_that_does_not_answer_is_no_target_and_so_is_never_down(observing, changes):
+    assert observed_target(observing, **changes) is None
+
+
+def test_the_pod_monitor_scrapes_observed_jobs_as_the_bundled_prometheus_does(observing):
+    scrape = scrape_of(observing, OBSERVED)
+    monitor = observing.one("PodMonitor", "-observed")["spec"]
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    spelt = [{CAMEL.get(k, k): v for k, v in rule.items()} for rule in endpoint["relabelings"]]
+    assert spelt == scrape["relabel_configs"]
+    assert (endpoint["port"], endpoint["honorLabels"], scrape["honor_labels"]) == ("backupsync", False, False)
+    (discovery,) = scrape["kubernetes_sd_configs"]
+    assert discovery["selectors"] == [{"role": "pod", "label": "backupsync.dev/observe=true"}]
+    assert monitor["selector"] == {"matchLabels": {"backupsync.dev/observe": "true"}}
+    assert monitor["namespaceSelector"]["matchNames"] == discovery["namespaces"]["names"] == ["a", "b"]
 
 
 # ---- optional objects and their permissions

@@ -2,7 +2,7 @@
 # PrometheusRule and adds a runbook_url, based on alerts.runbookUrl, to each alert. The rules expect the labels from the
 # chart's monitors (namespace, job_name, role), and honorLabels for the operator. Severities: critical means act now,
 # because every job is at risk; warning means check this job within a day; info needs no action. The chart's
-# alerts.severities overrides them.
+# alerts.severities overrides them. An observed job, which the operator does not run, has a slash in its job_name.
 groups:
   - name: backupsync-jobs
     rules:
@@ -105,9 +105,10 @@ groups:
 
       - alert: BackupSyncDdpWorkersMissing
         # A DDP job needs all N + b workers to start. Later, a worker leaves when its script ends, which is no fault.
+        # An observed job trains even if some of its ranks never connect.
         expr: |
           max by (namespace, job_name) (
-            backupsync_aggregator_phase{phase="Joining"} == 1
+            backupsync_aggregator_phase{phase="Joining", job_name!~".+/.+"} == 1
             and on (namespace, job_name, pod)
             backupsync_ddp_saved_seconds
           )
@@ -142,7 +143,10 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.job_name }} hangs ({{ $labels.cause }})"
           description: >-
             The ranks of this DDP job have waited for five minutes for a rank that is unlikely to come.
-            `backupsync explain` names the rank, its node and its line.
+            {{- range printf "backupsync_ddp_missing_rank_info{namespace=%q, job_name=%q}" $labels.namespace
+            $labels.job_name | query | sortByLabel "rank" }} Rank {{ .Labels.rank }}{{ with .Labels.rank_node }} on
+            {{ . }}{{ end }} is missing.{{ end }}
+            `backupsync explain`, or rank 0's log in an observed job, names the line.
 
       - alert: BackupSyncShardMissing
         # The aggregator may be replaced along with a lost shard, so the pod label is dropped. A job with a chief keeps
@@ -337,6 +341,39 @@ groups:
             {{- range printf "backupsync_straggler_info{namespace=%q, job_name=%q}" $labels.namespace $labels.job_name
             | query | sortByLabel "rank" }} Worker {{ .Labels.rank }}{{ with .Labels.rank_node }} on {{ . }}{{ end }} is
             slow.{{ end }}
+
+      - alert: BackupSyncNodeSlow
+        # Jobs that take whole nodes run on a node one after another, so the jobs of a day count. Each needs five slow
+        # minutes, which leaves out a passing disturbance. Slow data loading and a CPU limit are not the node's fault.
+        # The alert outlasts the gap between two jobs, and ends an hour after the node was last slow.
+        expr: |
+          count by (rank_node) (
+            count_over_time(
+              max by (rank_node, namespace, job_name) (
+                backupsync_straggler_info{cause=~"compute|contention|push", rank_node!=""}
+                or
+                backupsync_ddp_worker_info{rank_node!=""}
+                and on (namespace, job_name, pod, rank)
+                backupsync_worker_slow{cause=~"compute|contention|push"} == 1
+              )[1d:1m]
+            ) >= 5
+          ) >= 2
+          and on (rank_node)
+          max_over_time(
+            (
+              backupsync_straggler_info{cause=~"compute|contention|push"}
+              or
+              backupsync_ddp_worker_info
+              and on (namespace, job_name, pod, rank)
+              backupsync_worker_slow{cause=~"compute|contention|push"} == 1
+            )[1h:1m]
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.rank_node }} has been slow in {{ $value }} jobs"
+          description: >-
+            Within a day, workers of several jobs were slower on this node than their peers on other nodes, most
+            recently within the last hour. The node is the likely cause.
 
       - alert: BackupSyncShardSlow
         expr: |

@@ -200,6 +200,48 @@ annotations:
   action: labeldrop
 {{- end -}}
 
+{{/* The label with which a pod of another launcher's job asks to be scraped. */}}
+{{- define "backupsync.observedSelectorLabels" -}}
+backupsync.dev/observe: "true"
+{{- end -}}
+
+{{/* Relabelings for the pods of observed jobs. Only rank 0 serves metrics, so pods with another index are not targets.
+     `job_name` is KIND/NAME of the pod's JobSet, or else of its controller or of the pod, which no BackupSyncJob can be
+     called. `job_uid` is the pod's own UID. Without that target label, a pod could report a BackupSyncJob's. */}}
+{{- define "backupsync.observedRelabelings" -}}
+{{- $pod := "__meta_kubernetes_pod" -}}
+{{- $jobSet := "__meta_kubernetes_pod_label_jobset_sigs_k8s_io" -}}
+- sourceLabels: [{{ $pod }}_container_port_name, {{ $pod }}_phase]
+  regex: backupsync;Running
+  action: keep
+- sourceLabels: [{{ $jobSet }}_job_index, {{ $pod }}_annotation_batch_kubernetes_io_job_completion_index]
+  regex: 0?;0?
+  action: keep
+- sourceLabels: [__meta_kubernetes_namespace]
+  targetLabel: namespace
+- sourceLabels: [{{ $pod }}_name]
+  targetLabel: pod
+- sourceLabels: [{{ $pod }}_node_name]
+  targetLabel: node
+- sourceLabels: [{{ $pod }}_name]
+  targetLabel: job_name
+  replacement: Pod/$1
+- sourceLabels: [{{ $pod }}_controller_kind, {{ $pod }}_controller_name]
+  regex: (.+);(.+)
+  targetLabel: job_name
+  replacement: $1/$2
+- sourceLabels: [{{ $jobSet }}_jobset_name]
+  regex: (.+)
+  targetLabel: job_name
+  replacement: JobSet/$1
+- sourceLabels: [{{ $pod }}_uid]
+  targetLabel: job_uid
+- targetLabel: role
+  replacement: aggregator
+- regex: container|endpoint
+  action: labeldrop
+{{- end -}}
+
 {{/* Limits for one scrape. A scrape that exceeds them is discarded entirely. */}}
 {{- define "backupsync.sampleLimit" -}}100000{{- end -}}
 {{- define "backupsync.bodySizeLimit" -}}32MB{{- end -}}

@@ -11,23 +11,10 @@ storage:
       {{- end }}
 rule_files: [alerts.yaml]
 scrape_configs:
-  - job_name: backupsync-jobs
-    # A pod must not set its own identity labels or timestamps.
-    honor_labels: false
-    honor_timestamps: false
-    sample_limit: {{ include "backupsync.sampleLimit" . }}
-    body_size_limit: {{ include "backupsync.bodySizeLimit" . }}
-    kubernetes_sd_configs:
-      - role: pod
-        {{- with .Values.watch.namespaces }}
-        namespaces:
-          names: {{ toJson (uniq .) }}
-        {{- end }}
-        selectors:
-          - role: pod
-            label: {{ include "backupsync.jobSelectorLabels" . | replace ": " "=" | replace "\n" "," | quote }}
-    relabel_configs:
-      {{- include "backupsync.jobRelabelings" . | replace "sourceLabels:" "source_labels:" | replace "targetLabel:" "target_label:" | nindent 6 }}
+  {{- include "backupsync.podScrape" (list . "backupsync-jobs" "backupsync.jobSelectorLabels" "backupsync.jobRelabelings") | nindent 2 }}
+  {{- if (.Values.metrics.observedJobs).enabled }}
+  {{- include "backupsync.podScrape" (list . "backupsync-observed-jobs" "backupsync.observedSelectorLabels" "backupsync.observedRelabelings") | nindent 2 }}
+  {{- end }}
   - job_name: backupsync-operator
     # A job's series keep the job's namespace, not the operator's.
     honor_labels: true
@@ -48,4 +35,26 @@ scrape_configs:
         target_label: pod
       - source_labels: [__meta_kubernetes_pod_node_name]
         target_label: node
+{{- end -}}
+
+{{/* A scrape configuration for the pods of jobs: (list $ NAME SELECTOR_TEMPLATE RELABELINGS_TEMPLATE). */}}
+{{- define "backupsync.podScrape" -}}
+{{- $root := index . 0 -}}
+- job_name: {{ index . 1 }}
+  # A pod must not set its own identity labels or timestamps.
+  honor_labels: false
+  honor_timestamps: false
+  sample_limit: {{ include "backupsync.sampleLimit" $root }}
+  body_size_limit: {{ include "backupsync.bodySizeLimit" $root }}
+  kubernetes_sd_configs:
+    - role: pod
+      {{- with $root.Values.watch.namespaces }}
+      namespaces:
+        names: {{ toJson (uniq .) }}
+      {{- end }}
+      selectors:
+        - role: pod
+          label: {{ include (index . 2) $root | replace "\"" "" | replace ": " "=" | replace "\n" "," | quote }}
+  relabel_configs:
+    {{- include (index . 3) $root | replace "sourceLabels:" "source_labels:" | replace "targetLabel:" "target_label:" | nindent 4 }}
 {{- end -}}

@@ -21,17 +21,19 @@ spec:
       {{- end }}
 {{- end }}
 {{- end }}
-{{- with .Values.metrics.podMonitor }}
-{{- if include "backupsync.monitored" (list $ .) }}
+{{- $jobs := dict "suffix" "jobs" "ports" (list "http" "metrics") "selector" "backupsync.jobSelectorLabels" "relabelings" "backupsync.jobRelabelings" }}
+{{- $observed := dict "suffix" "observed" "ports" (list "backupsync") "selector" "backupsync.observedSelectorLabels" "relabelings" "backupsync.observedRelabelings" }}
+{{- if and .Values.metrics.podMonitor (include "backupsync.monitored" (list $ .Values.metrics.podMonitor)) }}
+{{- range $pods := ternary (list $jobs $observed) (list $jobs) (not (empty (.Values.metrics.observedJobs).enabled)) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "backupsync.metadata" (list $ (printf "%s-jobs" $name) $.Release.Namespace dict .labels) | nindent 2 }}
+  {{- include "backupsync.metadata" (list $ (printf "%s-%s" $name $pods.suffix) $.Release.Namespace dict $.Values.metrics.podMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels:
-      {{- include "backupsync.jobSelectorLabels" $ | nindent 6 }}
+      {{- include $pods.selector $ | nindent 6 }}
   namespaceSelector:
     {{- if $.Values.watch.namespaces }}
     matchNames: {{ toJson (uniq $.Values.watch.namespaces) }}
@@ -41,7 +43,7 @@ spec:
   sampleLimit: {{ include "backupsync.sampleLimit" $ }}
   bodySizeLimit: {{ include "backupsync.bodySizeLimit" $ }}
   podMetricsEndpoints:
-    {{- range list "http" "metrics" }}
+    {{- range $pods.ports }}
     - port: {{ . }}
       # A pod must not set its own identity labels or timestamps.
       honorLabels: false
@@ -50,7 +52,7 @@ spec:
       interval: {{ . }}
       {{- end }}
       relabelings:
-        {{- include "backupsync.jobRelabelings" $ | nindent 8 }}
+        {{- include $pods.relabelings $ | nindent 8 }}
     {{- end }}
 {{- end }}
 {{- end }}

@@ -21,3 +21,8 @@
   series:
     'backupsync_aggregator_phase{@aggregator,phase="Joining"}': 1x60
   at: {20m: []}
+- when: some ranks of an observed job train without connecting
+  series:
+    'backupsync_aggregator_phase{@observed,phase="Joining"}': 1x60
+    'backupsync_ddp_saved_seconds{@observed}': 0x60
+  at: {20m: []}

@@ -86,6 +86,28 @@ class World:
         await self.api.put("pods", pod_object, namespace)
         return address
 
+    async def observed_pod(self, name: str, response: str) -> None:
+        """Run rank 0 of a JobSet that copies the name, the namespace and the labels of the job in `ASKED`."""
+        address = f"127.0.0.{next(self._hosts)}"
+        self.pages.responses[address] = response
+        labels = {
+            "backupsync.dev/observe": "true",
+            "jobset.sigs.k8s.io/jobset-name": ASKED.job,
+            "jobset.sigs.k8s.io/jobset-uid": ASKED.uid,
+            "backupsync.dev/job": ASKED.job,
+            "backupsync.dev/job-uid": ASKED.uid,
+            "backupsync.dev/role": "aggregator",
+        }
+        port = {"name": "backupsync", "containerPort": names.METRICS_PORT}
+        pod_object = {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": name, "namespace": ASKED.namespace, "labels": labels},
+            "spec": {"nodeName": "node1", "containers": [{"name": "aggregator", "ports": [port]}]},
+            "status": {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}]},
+        }
+        await self.api.put("pods", pod_object, ASKED.namespace)
+
     @contextlib.asynccontextmanager
     async def source(self, **changes: Any) -> AsyncIterator[SampleSource]:
         """Yield the operator's Prometheus client."""
@@ -121,7 +143,8 @@ def binary() -> Path:
 
 @pytest.fixture(scope="module")
 def objects() -> helm.Rendered:
-    return helm.find().template({"prometheus": {"bundled": True}})
+    values = {"prometheus": {"bundled": True}, "metrics": {"observedJobs": {"enabled": True}}}
+    return helm.find().template(values)
 
 
 @pytest.fixture(scope="module")
@@ -228,6 +251,31 @@ def test_pods_that_impersonate_the_aggregator_are_ignored(run: Callable[..., Any
             + "\n"
         )
         assert (await world.query_until(window(2))).at <= time.time()
+
+    run(body)
+
+
+def test_an_observed_job_of_the_same_name_never_reaches_the_straggler_rules(run: Callable[..., Any]) -> None:
+    """The rules see only the samples of this query, so `Enforce` cannot act on such a job's figures."""
+    slow = page(9, {(0, 1): 9.0})
+    forged = slow.replace("{attempt=", f'{{job_uid="{ASKED.uid}",attempt=')
+    assert forged != slow
+    next_aggregator = ASKED._replace(epoch=2)
+
+    async def body(world: World) -> None:
+        await world.pod(AGGREGATOR, page(1))
+        await world.observed_pod("digits-node-0-0", slow)
+        await world.observed_pod(next_aggregator.pod, forged)
+
+        async def scraped() -> bool:
+            query = 'backupsync_window_id{namespace="lab", job_name="JobSet/digits"} == 9'
+            return len((await world.prometheus.ask("query", query=query))["result"]) == 2
+
+        await world.prometheus.until("both observed pods", scraped)
+        samples = await world.query_until(window(1))
+        assert {(w.rank, w.attempt): w.busy_p50 for w in samples.workers} == BUSY
+        assert (await world.prometheus.ask("query", query=promql(next_aggregator)))["result"] == []
+        assert (await world.query_until(lambda _: True, next_aggregator)).reason == "MetricsMissing"
 
     run(body)
 
