@@ -29,7 +29,7 @@ E2E = ROOT / "e2e"
 OUT = ROOT / "out" / "e2e"
 IMAGES = ("operator", "worker", "aggregator")
 PYTEST = (sys.executable, "-m", "pytest", "-c", str(E2E / "pytest.ini"), f"--rootdir={E2E}")
-KUEUE_TESTS = "test_kueue.py"
+CONTROLLER_TESTS = {"jobset": "test_observed_jobs.py", "kueue": "test_kueue.py"}
 NAMESPACE, RELEASE = "backupsync-system", "backupsync"
 
 
@@ -115,10 +115,11 @@ def _own(clock: Stopwatch, binaries: Sequence[str]) -> Iterator[None]:
 
 
 def _binaries(arguments: Sequence[str]) -> Sequence[str]:
-    """Return the binaries to prepare while the images build, including Kueue if a selected test needs it."""
+    """Return the binaries to prepare while the images build, including the controllers that tests need."""
     command = [*PYTEST, *arguments, "--collect-only"]
     listed = subprocess.run(command, cwd=E2E, capture_output=True, text=True, check=False)
-    return (*tools.REQUIRED, "kueue") if KUEUE_TESTS in listed.stdout else tools.REQUIRED
+    controllers = [binary for binary, tests in CONTROLLER_TESTS.items() if tests in listed.stdout]
+    return (*tools.REQUIRED, *controllers)
 
 
 def _is_foreign() -> bool:

@@ -21,7 +21,7 @@ Three saturate two cores, and the examples then take up to five times as long, c
 """
 EXCLUSIVE_FIXTURES: Final = frozenset({"faults", "operator"})
 """With these, a test can break a node or restart the operator, which every other test would notice."""
-CONTROLLER_FIXTURES: Final = frozenset({"kueue"})
+CONTROLLER_FIXTURES: Final = frozenset({"jobset", "kueue"})
 """These build another project's controller, which takes longer than a commit's whole share of the tests."""
 
 
