@@ -56,6 +56,21 @@ def test_every_example_is_trained_on_once(jobs, programs, kind, from_the_start, 
     assert {line.reason for line in job.lines(Noticed)} & {"StreamReadAgain", "ShareTakenOver"} == warnings
 
 
+def test_the_workers_shards_return_to_the_checkpoint_with_a_new_aggregator(jobs, programs):
+    pytest.importorskip("datasets", reason="datasets is not installed")
+    job = write(jobs("stream"), programs, "sharded", {"workers": 2}, iterations=None, epochs=1)
+    (job.directory / "crawl.50").touch()
+    job.start().wait_for_iteration(50)
+    job.stop()
+    (job.directory / "crawl.50").rename(job.directory / "crawl.100")
+    job.start(resume=True).wait_for_iteration(100)
+    job.kill(job.aggregator_pid())
+    (job.directory / "crawl.100").unlink()
+    assert job.finish() == 0, job.explain()
+    assert job.lines(Resumed)[-1].iteration < 100
+    assert trained_rows(job) == list(range(ROWS))
+
+
 def test_a_replacement_that_catches_up_is_shown_and_the_others_train_without_it(jobs, programs):
     aggregation = {"workers": 2, "belowQuorum": {"policy": "Redistribute"}}
     job = write(jobs("stream"), programs, "stateless", aggregation, iterations=100_000)

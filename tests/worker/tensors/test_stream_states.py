@@ -17,7 +17,7 @@ from msgspec import UNSET, msgpack
 from torch.utils.data import IterableDataset
 
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import CatchingUp, ShardRead, StreamState
+from backupsync.wire.messages import Assign, CatchingUp, ShardRead, StreamState
 from backupsync_worker.data import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.state_encoding import decode_state, encode_state
@@ -172,7 +172,10 @@ class Worker:
         return [one.data for one in self.sent if isinstance(one, StreamState) and one.first <= ticket][-1]
 
     def after(self, other: "Worker", ticket: int, shard_position: Any = UNSET) -> "Worker":
-        self.batches.stream.continue_from(other.state_before(ticket), shard_position)
+        return self.assigned(stream_state=other.state_before(ticket), shard_position=shard_position)
+
+    def assigned(self, aggregator: int = 1, iteration: int = 1, **fields: Any) -> "Worker":
+        self.batches.stream.continue_from(Assign(aggregator, iteration, 0, None, to_the_end=False, **fields))
         return self
 
 
@@ -249,6 +252,21 @@ def test_a_shard_with_a_state_continues_exactly_and_any_other_warns():
     assert (second.read(500), second.warnings) == (expected[30:], [])
     rescaled = Worker(Sharded(), total=3).after(first, 30, shard_position=30)
     assert [reason for reason, *_ in rescaled.warnings] == ["ShareTakenOver"]
+
+
+@pytest.mark.parametrize(
+    ("aggregator", "iteration", "has_state", "position", "warnings"),
+    [(2, 20, True, 20, 0), (2, 0, False, 0, 0), (2, 20, False, 30, 1), (1, 30, True, 30, 0)],
+    ids=["a checkpoint", "the start", "a checkpoint without a state", "the same aggregator"],
+)
+def test_a_shard_follows_the_job_back(aggregator, iteration, has_state, position, warnings):
+    expected = Worker(Sharded(), total=2, reading="first").read(0, 40)
+    worker = Worker(Sharded(), total=2, reading="first").assigned(iteration=30)
+    worker.read(0, 30)
+    saved = {"stream_state": worker.state_before(20), "shard_position": 20} if has_state else {}
+    worker.assigned(aggregator, iteration, **saved)
+    assert worker.read(0, 5) == expected[position : position + 5]
+    assert len(worker.warnings) == warnings
 
 
 def test_the_time_between_snapshots_doubles_up_to_a_limit(monkeypatch):

@@ -134,8 +134,10 @@ class ShardPosition:
         return self._repeats[0] if self._repeats else self._next or 0
 
     def continue_at(self, number: int) -> None:
-        """Begin at the mini-batch at which the previous worker has stopped."""
+        """Continue at the first mini-batch that the job has not trained on."""
         self._next = number
+        self._repeats = []
+        self._numbers_of_ticket = {}
 
     def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
         """Return the number of the mini-batch for `ticket`, and the one that will come next.

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
 from backupsync import reasons
-from backupsync.wire.messages import CatchingUp, ShardRead, StreamState
+from backupsync.wire.messages import Assign, CatchingUp, ShardRead, StreamState
 from backupsync_worker.data import stream_reader
 from backupsync_worker.data.readers import ShardPosition
 from backupsync_worker.data.stream_reader import Exchange, Report, StreamReader
@@ -31,6 +31,13 @@ _INEXACT_SHARD: Final = (
     "a worker has restored its part of the streaming dataset from a state that leaves something out, such "
     "as a shuffle buffer, so some examples are repeated or skipped",
     "no action is needed unless every example matters; plain PyTorch loses such a buffer too",
+)
+_SHARD_NOT_REWOUND: Final = (
+    reasons.SHARE_TAKEN_OVER,
+    "the job has returned to a checkpoint that does not say how far each part of the streaming dataset was "
+    "read, so the examples that were trained on since then are skipped",
+    "if every example matters, give the shard state_dict() and load_state_dict(), or remove the dataset's "
+    "shard() method",
 )
 BEHIND_ITERATIONS: Final = 4
 """A reader catches up if it is this many mini-batches per worker behind. A slow stream is one or two."""
@@ -63,20 +70,30 @@ class StreamProgress:
         """The snapshot that the reader has been given for its next read."""
         self._report: Future[Report] | None = None
         self._is_catching_up = False
+        self._latest_assign: Assign | None = None
 
-    def continue_from(self, data: bytes | UnsetType, shard_position: int | UnsetType) -> None:
-        """Give the reader the state that came with a ticket, unless it is of other mini-batches or shards."""
-        if not self._uses_state:
-            return
-        snapshot = self._decode(data)
+    def continue_from(self, assign: Assign) -> None:
+        """Give the reader the state that came with a ticket, unless it is of other mini-batches or shards.
+
+        A shard also goes back to where a new aggregator continues, which may be an earlier checkpoint.
+        """
+        previous = self._latest_assign
+        self._latest_assign = assign
+        snapshot = self._decode(assign.stream_state) if self._uses_state else None
         if snapshot is not None:
             self._given = snapshot
             self._take(self._submit(Exchange(snapshot)).result())
-        if self._shard is None or self._shard.has_begun:
+        shard = self._shard
+        has_new_aggregator = previous is not None and previous.epoch != assign.epoch
+        if shard is None or (shard.has_begun and not has_new_aggregator):
             return
-        if snapshot is not None and shard_position is not UNSET:
-            self._shard.continue_at(shard_position)
-        elif self._shard.is_estimated:
+        if snapshot is not None and assign.shard_position is not UNSET:
+            shard.continue_at(assign.shard_position)
+        elif has_new_aggregator and assign.iteration == 0:
+            shard.continue_at(0)
+        elif previous is not None and assign.iteration < previous.iteration:
+            self._notice(*_SHARD_NOT_REWOUND)
+        elif self._uses_state and shard.is_estimated:
             self._notice(*APPROXIMATE_RESUME)
 
     def _decode(self, data: bytes | UnsetType) -> Snapshot | None:

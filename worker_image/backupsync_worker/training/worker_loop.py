@@ -247,7 +247,7 @@ class WorkerLoop:
         if task.is_first_batch:
             self._note_unapplied(self._batches)
             if self._batches.stream is not None:
-                self._batches.stream.continue_from(task.assign.stream_state, task.assign.shard_position)
+                self._batches.stream.continue_from(task.assign)
         self._batches.set_order(task.assign.order or "list")
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket
