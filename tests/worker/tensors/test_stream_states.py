@@ -235,6 +235,22 @@ def test_a_mini_batch_that_the_cache_has_lost_is_read_from_a_snapshot(monkeypatc
     assert len(READ) <= 12 * BATCH
 
 
+@pytest.mark.parametrize("extra", [0, bytes(1 << 20)], ids=["no snapshot so early", "an unusable state"])
+@pytest.mark.parametrize(("reached", "late"), [(30, 0), (70, 50)])
+def test_a_stream_that_keeps_its_position_goes_back_to_the_start(monkeypatch, extra, reached, late):
+    class Stream(Rows):
+        def state_dict(self):
+            return {"position": self.position, "extra": extra}
+
+    expected = Worker(Rows()).read(0)
+    monkeypatch.setattr(stream_cache, "CACHE_BYTES", 0)
+    worker = Worker(Stream())
+    worker.read(0, reached)
+    assert (
+        worker.read(late, late + 2) + worker.read(reached) == expected[late : late + 2] + expected[reached:]
+    )
+
+
 def test_a_state_of_other_mini_batches_is_ignored():
     first = Worker(Rows())
     expected = first.read(0)

@@ -5,14 +5,16 @@ repeated or skipped when workers are late, lost or new. A slow stream should def
 A stream with `state_dict` continues from a snapshot, and any other is read again from its start.
 """
 
+import copy
 import time
 from bisect import bisect_right
 from collections import deque
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
-from backupsync_worker.data.stream_restore import begin_next_pass, restore
+from backupsync_worker.data.stream_restore import begin_next_pass, restore, starts_where_it_stopped
 from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
 
 PROGRESS_SECONDS: Final = 1.0
@@ -63,6 +65,10 @@ class StreamReader:
         )
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
+        self._has_one_position = starts_where_it_stopped(dataset)
+        self._is_unread = True
+        self._first_state: Any = None
+        """Such a stream's state before its first pass. It need not be small, and is never sent."""
         self._passes = passes
         self._epoch_starts = [0]
         """The first mini-batch of each epoch, as far as the original stream has been read."""
@@ -123,15 +129,27 @@ class StreamReader:
             return max(behind, key=lambda cursor: cursor.number)
         epoch = bisect_right(self._epoch_starts, number) - 1
         start = self._epoch_starts[epoch]
-        cursor = self._restored(start, number) or Cursor(self._dataset, self.batching, epoch, start)
-        if self.uses_state:  # the state describes only one of a stream's iterators
+        restored = self._restored(start, number)
+        if self.uses_state or self._has_one_position:  # the state describes only one of a stream's iterators
             self._cursors = []
-            self._taker = SnapshotTaker()
         elif self._cursors:
             furthest = max(self._cursors, key=lambda cursor: cursor.number)
             self._cursors = [furthest]
+        self._taker = SnapshotTaker() if self.uses_state else None
+        if restored is None and self._has_one_position:
+            self._rewind()
+        cursor = restored or Cursor(self._dataset, self.batching, epoch, start)
         self._cursors.append(cursor)
         return cursor
+
+    def _rewind(self) -> None:
+        """Make the original stream's next pass begin at its start, although the last one was left halfway."""
+        with suppress(Exception):  # a stream without working methods is left to its own `__iter__`
+            if self._is_unread:
+                self._is_unread = False
+                self._first_state = copy.deepcopy(self._dataset.state_dict())
+            elif self._first_state is not None:
+                self._dataset.load_state_dict(copy.deepcopy(self._first_state))
 
     def _restored(self, start: int, number: int) -> Cursor | None:
         """Return a cursor from the latest snapshot between these mini-batches, if there is a usable one."""

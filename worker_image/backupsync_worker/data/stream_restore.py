@@ -19,7 +19,7 @@ import torch
 from backupsync_worker.data.state_encoding import decode_state, encode_state, example_bytes, values_in
 from backupsync_worker.data.stream_cache import StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor
-from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
+from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError, has_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 _SHARED_BYTES: Final = 16 << 20
@@ -83,6 +83,11 @@ def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
         if examples and is_explained and as_restored <= values_in(encode_state(unread.dataset.state_dict())):
             return examples
     raise InexactRestoreError("load_state_dict() also changes where the next epoch begins")
+
+
+def starts_where_it_stopped(dataset: Any) -> bool:
+    """Whether a new iterator may continue where the last one stopped. Those of Hugging Face start over."""
+    return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 
 def _reads_the_same(cursor: Cursor, snapshot: Snapshot, seeded_as: int) -> bool:
