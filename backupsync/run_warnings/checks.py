@@ -280,7 +280,7 @@ def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterat
     if context.adaptive_wait and context.requeues:
         return  # they were all trained on later
     min_difference = max(_MIN_STANDARD_ERRORS * differences.error, _MIN_LOSS_FRACTION * loss)
-    if differences.count < _MIN_GRADIENTS or abs(differences.mean) < min_difference:
+    if differences.count < _MIN_GRADIENTS or abs(differences.mean) <= min_difference:
         return
     remedy = "set aggregation.droppedBatches: Requeue to retry them, or backupWorkers: 0 to drop none"
     if context.ddp:

@@ -164,6 +164,20 @@ def test_a_worker_that_is_always_late_is_named(run):
     assert run.warnings(over=False) == {}, "the worker may still catch up"
 
 
+def test_losses_that_are_all_zero_show_no_bias():
+    run = Run()
+    for _ in range(200):
+        run.gradient(0, loss=0.0)
+        run.gradient(2, "dropped", "late", loss=0.0)
+        run.counters.take(
+            Iteration(
+                at=0.0, iteration=run.iteration, required=1, accepted=1, live=3, seconds=1, examples=1, loss=0
+            )
+        )
+        run.iteration += 1
+    assert "SlowBatchesDiffer" not in run.warnings()
+
+
 def test_biased_dropping_is_reported():
     run, draw = Run(), random.Random(0)
     for _ in range(200):
