@@ -84,7 +84,7 @@ def test_an_unchanged_torchrun_serves_its_slow_node_also_after_a_restart(tmp_pat
     variables |= {"BACKUPSYNC_METRICS_PORT": free_port(), "BACKUPSYNC_NODE": "node-a"}
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "backupsync: warning" not in done.stderr
+    assert "without observation" not in done.stderr
     families = list(text_string_to_metric_families((tmp_path / "1.txt").read_text()))
     labels = {family.name: [sample.labels for sample in family.samples] for family in families}
     assert "1" in [worker["rank"] for worker in labels["backupsync_worker_slow"]]
@@ -108,6 +108,22 @@ def test_a_rank_without_the_variable_costs_one_line(launch, unobserved, fact):
     output = launch(OBSERVE + patience + f"if rank != {unobserved}: observe()" + COUNT_COLLECTIVES)
     assert mentions(output, fact, "BACKUPSYNC_OBSERVE=1", "every rank")
     assert output.count("backupsync:") == 1
+
+
+def test_an_aggregator_that_starts_slowly_is_not_taken_for_a_missing_variable(launch):
+    script = """
+import threading
+own_launcher._ADDRESS_SECONDS = 1.0
+trained = threading.Event()
+own_launcher._OwnRank._start_observer = lambda *_: trained.wait() and ""
+observe()
+search = own_launcher.Rank.current._start_search()
+while not own_launcher.Rank.current._is_announced:
+    search.join(0.01)
+train(wrap(), 2)
+trained.set()
+"""
+    assert "backupsync:" not in launch(OBSERVE + script)
 
 
 @pytest.mark.parametrize("observed_steps", [0, 3])

@@ -21,6 +21,7 @@ from backupsync_worker.ddp.reporter import Reporter
 
 _CONNECT_SECONDS: Final = 30.0
 _ADDRESS_KEY: Final = "observer"
+_ANNOUNCEMENT_KEY: Final = "starts-observer"
 
 
 class AgreeingHooks(Hooks):
@@ -131,6 +132,14 @@ class SharedAddress:
     def __init__(self) -> None:
         self._absence_key = f"no-observer/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
         self._store = _own_client(_store())
+
+    def announce(self) -> None:
+        """Say that an address will follow, as an aggregator may take long to start."""
+        self._store.set(_ANNOUNCEMENT_KEY, "1")
+
+    def is_announced(self) -> bool:
+        """Whether rank 0 has called `announce`."""
+        return bool(self._store.check([_ANNOUNCEMENT_KEY]))
 
     def publish(self, address: str) -> None:
         """Make the address known to all ranks. An empty one says that there is no such aggregator."""

@@ -191,8 +191,8 @@ class _OwnRank(Rank):
         """Looks for an aggregator that only observes."""
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
-        self._has_address = False
-        """Whether the search has found an address, which this rank may be unable to reach."""
+        self._is_announced = False
+        """Whether rank 0 has said that it starts such an aggregator."""
         self._was_observed = False
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
         super().__init__(backups=options.backup_workers, node=node)
@@ -226,7 +226,7 @@ class _OwnRank(Rank):
             self._note_use()
             search = self._start_search()
             search.join(_ADDRESS_SECONDS)
-            if self.is_passive and self._prints and search.is_alive() and not self._has_address:
+            if self.is_passive and self._prints and search.is_alive() and not self._is_announced:
                 say(
                     "warning: the script trains without observation until rank 0 starts the aggregator; set "
                     f"{OBSERVE_VARIABLE}=1 in every rank"
@@ -260,14 +260,16 @@ class _OwnRank(Rank):
             self.connection.reports_outages = rank == 0 or not self.is_passive  # once for the whole job
             shared = SharedAddress()
             if rank == 0:
+                self._is_announced = True
+                shared.announce()
                 shared.publish(self._start_observer(dist.get_world_size()))
             late_at = time.monotonic() + _ADDRESS_SECONDS
             address = None  # it is empty if rank 0 has started no such aggregator
             while address != "" and not (self.connection.is_open or self._search_over.is_set()):
+                self._is_announced = self._is_announced or shared.is_announced()
                 latest = shared.read()
                 if latest not in (None, address):  # the first may be of an earlier start
                     address = latest
-                    self._has_address = True
                     self._connect_to_observer(_credentials(address or "", rank))
                 is_late = time.monotonic() > late_at
                 self._search_over.wait(_LATE_SEARCH_SECONDS if is_late else _SEARCH_SECONDS)
