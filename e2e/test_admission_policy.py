@@ -1,4 +1,4 @@
-"""`kubectl apply` warns about exactly those jobs whose model the operator will not keep."""
+"""`kubectl apply` warns about the same jobs as the operator: a lost model, and changed permissions."""
 
 import json
 from collections.abc import Iterator
@@ -8,6 +8,8 @@ import pytest
 
 from backupsync import reasons
 from backupsync.kube.names import CHECKPOINT_DIRECTORY
+from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION, permission_warnings
+from backupsync.spec import BackupSyncJob
 from support.api import Api, Object
 from support.helm import helm, try_helm
 from support.manifest import job_manifest, merged, pod_template
@@ -92,6 +94,51 @@ LOST: dict[str, Object] = {
     "ddp": DDP,
     "ddp-aggregators-volume": DDP | mounting("aggregator", kept=CHECKPOINT_DIRECTORY),
 }
+KEEPS: Object = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}
+CHANGES: Object = {"annotations": {PERMISSIONS_ANNOTATION: "Change"}}
+WRITES = mounting("worker", kept="/data")
+READ_ONLY = {"name": "kept", "mountPath": "/data", "readOnly": True}
+READS = merged(
+    WRITES,
+    {"worker": {"template": {"spec": {"containers": [{"name": "worker", "volumeMounts": [READ_ONLY]}]}}}},
+)
+
+
+def writes_with(**template: Object) -> Object:
+    """Return a workers' section that mounts a claim for writing, with further parts of a template."""
+    return merged(WRITES, {"worker": {"template": template}})
+
+
+def writes_to(**claim: object) -> Object:
+    """Return a workers' section whose writable mount has this claim."""
+    return writes_with(spec={"volumes": [{"name": "kept", "persistentVolumeClaim": claim}]})
+
+
+UNCHANGED: dict[str, Object] = {
+    "no-templates": LOST["no-templates"],
+    "reads": READS,
+    "read-only-claim": writes_to(claimName="mine", readOnly=True),
+    "own": STORAGE | writes_to(claimName="own-checkpoint"),
+    "one-worker": WRITES | {"aggregation": {"workers": 1}},
+    "only-the-aggregator": mounting("aggregator", kept="/data"),
+    "chosen-group": writes_with(spec={"securityContext": {"fsGroup": 2000}}),
+    "annotated": writes_with(metadata=KEEPS),
+    "chief-reads": CHIEF | READS,
+    "chief-inherits-annotation": CHIEF | IN_DATA | writes_with(metadata=KEEPS),
+    "chief-inherits-group": CHIEF | writes_with(spec={"securityContext": {"fsGroup": 2000}}),
+}
+CHANGED: dict[str, Object] = {
+    "writes": WRITES,
+    "with-a-backup": WRITES | {"aggregation": {"workers": 1, "backupWorkers": 1}},
+    "with-a-store": WRITES | KEPT["store"],
+    "other-user": writes_with(spec={"securityContext": {"runAsUser": 1000}}),
+    "init-container": merged(READS, {"worker": {"template": {"spec": {"initContainers": [SIDECAR]}}}}),
+    "checkpoints": READS | IN_DATA | mounting("aggregator", kept="/data"),
+    "shard": READS | mounting("shard", kept="/data") | {"aggregation": {"shards": 2}},
+    "chief": CHIEF | READS | mounting("chief", kept="/data"),
+    "chief-overrides": CHIEF | writes_with(metadata=KEEPS) | {"chief": {"template": {"metadata": CHANGES}}},
+    "ddp": DDP | IN_DATA | WRITES,
+}
 
 
 def suspended(name: str, sections: Object) -> Object:
@@ -100,10 +147,13 @@ def suspended(name: str, sections: Object) -> Object:
     return merged(manifest, {"spec": {"runPolicy": {"suspend": True}}})
 
 
-def warnings(api: Api, namespace: str, manifest: Object, policy: str = POLICY) -> list[str]:
-    """Return a policy's warnings about a manifest, from a dry run that must succeed."""
+def warnings(
+    api: Api, namespace: str, manifest: Object, policy: str = POLICY, about: str = "its model"
+) -> list[str]:
+    """Return a policy's warnings on one subject, from a dry run of a manifest that must succeed."""
     output = api.kubectl("-n", namespace, "apply", "--dry-run=server", "-f", "-", text=json.dumps(manifest))
-    return [line for line in output.splitlines() if line.startswith("Warning:") and f"'{policy}'" in line]
+    lines = [line for line in output.splitlines() if line.startswith("Warning:")]
+    return [line for line in lines if f"'{policy}'" in line and about in line]
 
 
 def wait_until_it_warns(ns: Namespace, policy: str = POLICY) -> None:
@@ -111,7 +161,7 @@ def wait_until_it_warns(ns: Namespace, policy: str = POLICY) -> None:
     wait(lambda: warnings(ns.api, ns.name, suspended("probe", {}), policy))
 
 
-@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT, reasons.CONTAINER_MISNAMED)
+@pytest.mark.allow_warnings(reasons.MODEL_NOT_KEPT, reasons.CONTAINER_MISNAMED, reasons.VOLUME_PERMISSIONS)
 def test_kubectl_and_the_operator_warn_about_the_same_jobs(ns: Namespace) -> None:
     wait_until_it_warns(ns)
     manifests = {name: suspended(name, sections) for name, sections in (KEPT | LOST).items()}
@@ -134,6 +184,17 @@ def test_kubectl_and_the_operator_warn_about_the_same_jobs(ns: Namespace) -> Non
 
     wait(lambda: not_kept() >= LOST.keys(), explain=lambda: f"no event for {LOST.keys() - not_kept()}")
     assert not_kept() == LOST.keys()
+
+
+def test_kubectl_and_validate_warn_about_the_same_claims(ns: Namespace) -> None:
+    wait_until_it_warns(ns)
+    manifests = {name: suspended(name, sections) for name, sections in (UNCHANGED | CHANGED).items()}
+    manifests["annotated-job"] = merged(suspended("annotated-job", WRITES), {"metadata": KEEPS})
+
+    for name, manifest in manifests.items():
+        printed = warnings(ns.api, ns.name, manifest, about="shared claim mine")
+        validated = list(permission_warnings(BackupSyncJob.model_validate(manifest)))
+        assert bool(printed) == bool(validated) == (name in CHANGED), name
 
 
 def test_changes_and_jobs_of_other_controllers_get_no_warning(ns: Namespace) -> None:

@@ -141,9 +141,10 @@ rbac:
   aggregate: true
 
 admissionPolicy:
-  # -- Create a ValidatingAdmissionPolicy that makes `kubectl apply` warn about a job that will not keep its model:
-  # true, false or auto. It never refuses a job. With auto, a new release has it if it also creates ClusterRoles, and
-  # an upgrade neither adds nor removes it. Set false if you may not create such policies.
+  # -- Create a ValidatingAdmissionPolicy that makes `kubectl apply` warn about a job that will not keep its model, or
+  # that may change the permissions of shared data: true, false or auto. It never refuses a job. With auto, a new
+  # release has it if it also creates ClusterRoles, and an upgrade neither adds nor removes it. Set false if you may
+  # not create such policies.
   enabled: auto
 
 # -- Labels of the operator's pods.

@@ -1,9 +1,12 @@
 """When the chart includes the admission policy, and what it covers. Its expressions are tested in e2e/."""
 
+import re
+
 import pytest
 from helm import Refused
 
 from backupsync.kube import names
+from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION
 from backupsync.lifecycle.plan import MANAGER
 
 POLICY = "ValidatingAdmissionPolicy"
@@ -59,6 +62,17 @@ def test_its_constants_are_the_operators(rendered):
     expressions = " ".join(part["expression"] for part in spec["matchConditions"] + spec["variables"])
     assert f"'{names.CHECKPOINT_DIRECTORY}'" in expressions
     assert f"'{MANAGER}'" in expressions
+
+
+def test_it_knows_the_annotation_that_the_installation_gives_each_role(helm):
+    values = {
+        "jobs": {"podDefaults": {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}},
+        "worker": {"podDefaults": {"annotations": {PERMISSIONS_ANNOTATION: "Change"}}},
+    }
+    variables = helm.template(values, *SERVED).one(POLICY)["spec"]["variables"]
+    (expression,) = (variable["expression"] for variable in variables if variable["name"] == "changedClaims")
+    of_worker_aggregator_shard_and_chief = re.findall(rf"""orValue\("(\w*)"\) == '{KEEP}'""", expression)
+    assert of_worker_aggregator_shard_and_chief == ["Change", KEEP, KEEP, "Change"]
 
 
 def test_it_covers_only_the_watched_namespaces(helm):

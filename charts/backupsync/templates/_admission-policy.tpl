@@ -36,3 +36,33 @@ true
 {{- define "backupsync.celDirectory" -}}
 '/' + string({{ . }}).split('/').filter(part, part != '' && part != '.').map(part, part + '/').join('')
 {{- end -}}
+
+{{/* CEL for the claims of a pod that have a mount `m` of a volume `v` with a condition: (list POD-SPEC CONDITION). */}}
+{{- define "backupsync.celClaims" -}}
+{{- $pod := index . 0 -}}
+{{ $pod }}.?volumes.orValue([]).filter(v, has(v.persistentVolumeClaim) &&
+  ({{ $pod }}.?containers.orValue([]) + {{ $pod }}.?initContainers.orValue([])).exists(c,
+    has(c.volumeMounts) && c.volumeMounts != null && c.volumeMounts.exists(m, m.name == v.name &&
+      {{ index . 1 }})))
+  .map(v, string(v.persistentVolumeClaim.claimName))
+{{- end -}}
+
+{{/* CEL for the claims to which the pods of a role apply the default fsGroup: (list $ ROLE). */}}
+{{- define "backupsync.celChangedClaims" -}}
+{{- $values := (index . 0).Values -}}
+{{- $role := index . 1 -}}
+{{- $pod := printf "variables.%sPod" $role -}}
+{{- $key := "backupsync.dev/volume-permissions" -}}
+{{- $sections := ternary (list "chief" "worker") (list $role) (eq $role "chief") -}}
+{{- $default := "" -}}
+{{- range append $sections "jobs" -}}
+  {{- $default = $default | default (get (default dict ((get $values . | default dict).podDefaults).annotations) $key) -}}
+{{- end -}}
+{{- $writable := "!m.?readOnly.orValue(false) && !v.persistentVolumeClaim.?readOnly.orValue(false)" -}}
+({{ $pod }}.?securityContext.?fsGroup.hasValue() ||
+  {{- range $sections }}
+  variables.spec.?{{ . }}.?template.?metadata.?annotations[?'{{ $key }}'].or(
+  {{- end }}
+  dyn(object).metadata.?annotations[?'{{ $key }}']{{ repeat (len $sections) ")" }}.orValue({{ toJson $default }}) == 'Keep' ? [] :
+  {{- include "backupsync.celClaims" (list $pod $writable) | nindent 2 }})
+{{- end -}}
