@@ -42,6 +42,14 @@ class Linear(Program):
         return {"mse": nn.functional.mse_loss(model(self.x), self.y).item()}
 
 
+class Reading(Linear):
+    """Cannot start unless it can read `file`."""
+
+    def __init__(self, file: str) -> None:
+        super().__init__()
+        Path(file).read_bytes()
+
+
 class Slowing(Linear):
     """In a worker's first attempt, each step takes a tenth longer than the last. Later attempts are fast.
 

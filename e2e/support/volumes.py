@@ -34,7 +34,10 @@ class Volumes:
         size = {"requests": {"storage": "64Mi"}}
         if self._disk is None:
             return {"spec": {"accessModes": ["ReadWriteOnce"], "resources": size}}
-        name = self._bound(job)
+        self.directory(job).mkdir(parents=True)
+        self.directory(job).chmod(0o777)  # hostPath volumes ignore fsGroup
+        source = {"hostPath": {"path": str(self._disk.there / self._namespace / job)}}
+        name = self._bound(f"{self._namespace}-{job}", names.claim_name(job), source)
         spec = {
             "accessModes": ["ReadWriteMany"],
             "storageClassName": "",
@@ -42,6 +45,30 @@ class Volumes:
             "resources": size,
         }
         return {"spec": spec}
+
+    def local_claim(self, claim: str) -> Path:
+        """Create a shared claim to which the kubelet applies fsGroup, and return its directory."""
+        assert self._disk is not None, "the nodes' disks are not accessible"
+        self.directory(claim).mkdir(parents=True)
+        any_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+        source = {
+            "local": {"path": str(self._disk.there / self._namespace / claim)},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [any_node]}},
+        }
+        spec = {
+            "accessModes": ["ReadWriteMany"],
+            "storageClassName": "",
+            "volumeName": self._bound(f"{self._namespace}-{claim}", claim, source),
+            "resources": {"requests": {"storage": "64Mi"}},
+        }
+        body = {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": claim},
+            "spec": spec,
+        }
+        self._api.create("claim", self._namespace, body)
+        return self.directory(claim)
 
     @property
     def reachable(self) -> bool:
@@ -60,13 +87,8 @@ class Volumes:
         if self._disk is not None:
             shutil.rmtree(self._disk.here / self._namespace, ignore_errors=True)
 
-    def _bound(self, job: str) -> str:
-        """Create a volume on the shared disk that is pre-bound to the job's PVC."""
-        assert self._disk is not None
-        name, directory = f"{self._namespace}-{job}", self.directory(job)
-        directory.mkdir(parents=True)
-        directory.chmod(0o777)  # hostPath volumes ignore fsGroup
-        claim = {"namespace": self._namespace, "name": names.claim_name(job)}
+    def _bound(self, name: str, claim: str, source: Object) -> str:
+        """Create a volume that is pre-bound to a PVC, and return its name."""
         body = {
             "apiVersion": "v1",
             "kind": "PersistentVolume",
@@ -75,8 +97,8 @@ class Volumes:
                 "capacity": {"storage": "64Mi"},
                 "accessModes": ["ReadWriteMany"],
                 "persistentVolumeReclaimPolicy": "Retain",
-                "claimRef": claim,
-                "hostPath": {"path": str(self._disk.there / self._namespace / job)},
+                "claimRef": {"namespace": self._namespace, "name": claim},
+                **source,
             },
         }
         self._api.create("volume", None, body)
