@@ -25,6 +25,9 @@ nav:
           - advanced/bring-your-own-image.md
           - advanced/data-recipes.md
           - advanced/coming-from-ddp.md
+          - advanced/fine-tune.md
+          - advanced/samplers.md
+          - advanced/debug-a-program.md
           - repository/examples/README.md
           - repository/examples/reinforcement-learning.md
       - Scripts with a chief:

@@ -70,7 +70,7 @@ FAILED_MOUNT = groups.PODS.declare(
     remedy="Create what the message names, such as the ConfigMap of `program.configMap` with `kubectl create "
     "configmap NAME --from-file=train.py`. The job continues when the kubelet retries, which can take two "
     "minutes. After a node was lost, see [lost "
-    "nodes](../guide/operations.md#lost-nodes).",
+    "nodes](../advanced/node-maintenance.md#lost-nodes).",
 )
 INITIALIZING = groups.PODS.declare(
     "Initializing",

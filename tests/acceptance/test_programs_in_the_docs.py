@@ -39,7 +39,8 @@ def test_a_copied_program_learns_and_its_model_loads(jobs, monkeypatch):
 
 
 def recipe(language, word):
-    (block,) = (block for block in blocks("docs/guide/write-a-program.md", language) if word in block)
+    pages = ("docs/guide/write-a-program.md", "docs/advanced/samplers.md", "docs/advanced/fine-tune.md")
+    (block,) = (block for page in pages for block in blocks(page, language) if word in block)
     return block
 
 

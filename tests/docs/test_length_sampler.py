@@ -7,7 +7,7 @@ from statistics import fmean
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-GUIDE = Path(__file__).parents[2] / "docs/guide/make-it-faster.md"
+PAGE = Path(__file__).parents[2] / "docs/advanced/samplers.md"
 RANKS = 3
 RANDOM = random.Random(0)
 LENGTHS = [min(2048, 16 + int(RANDOM.lognormvariate(5.7, 0.9))) for _ in range(3005)]
@@ -15,7 +15,7 @@ LENGTHS = [min(2048, 16 + int(RANDOM.lognormvariate(5.7, 0.9))) for _ in range(3
 
 def steps_of(epoch):
     """Return each step's batches, one for each rank."""
-    code = re.search(r"class SimilarLengthSampler[^`]*", GUIDE.read_text(encoding="utf-8"))[0]
+    code = re.search(r"class SimilarLengthSampler[^`]*", PAGE.read_text(encoding="utf-8"))[0]
     names = {"random": random, "DistributedSampler": DistributedSampler}
     exec(code, names)
     loaders = []
