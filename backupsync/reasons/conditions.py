@@ -131,8 +131,7 @@ AGGREGATOR_UNREACHABLE = groups.READY.declare(
     "The condition is `Unknown`: the aggregator has stopped responding to the operator, but its kubelet "
     "last reported it as healthy. This is reported within `wire.timeoutSeconds`. If its node is down, the "
     "aggregator is replaced as on any [lost node](../advanced/node-maintenance.md#lost-nodes). "
-    "Otherwise training "
-    "most likely continues, and nothing is replaced.",
+    "Otherwise training most likely continues, and nothing is replaced.",
     remedy="Check NetworkPolicies and the network between the operator and port 8080 of the pod. The status "
     "catches up when the aggregator responds again. If the job ends in the meantime, the operator learns "
     "that from the termination message.",

@@ -189,7 +189,7 @@ class SurgeSpec(SpecModel):
     pending_seconds: float = Field(default=300.0, gt=0)
     """Seconds that a replacement may wait for a node before it is withdrawn and the old pod is kept. An
     in-place restart that takes longer counts as unsuccessful. In any mode, a worker that has not joined after
-    this long while others train is replaced."""
+    this long while others train is replaced. The time that a new pod gets to start is derived from it."""
 
 
 class StragglerSpec(SpecModel):
