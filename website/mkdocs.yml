@@ -56,6 +56,7 @@ nav:
           - advanced/test-with-stragglers.md
       - Platform:
           - advanced/install-options.md
+          - advanced/upgrade.md
           - advanced/watch-in-grafana.md
           - advanced/node-maintenance.md
           - advanced/long-jobs.md
