@@ -47,8 +47,6 @@ def with_adamw(checkpoint=None, **training) -> JobSpec:
         "README.md",
         "examples/slow-pod.yaml",
         "docs/guide/first-job.md",
-        "docs/guide/run-a-job.md",
-        "docs/guide/write-a-program.md",
         "docs/advanced/volume-size.md",
         f"{TEMPLATES}/program.yaml",
     ],
