@@ -2487,7 +2487,7 @@ spec:
                           Seconds that a replacement may wait for a node before it is withdrawn and the
                           old pod is kept. An in-place restart that takes longer counts as unsuccessful.
                           In any mode, a worker that has not joined after this long while others train
-                          is replaced.
+                          is replaced. The time that a new pod gets to start is derived from it.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
