@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -28,6 +29,8 @@ LENGTH: Final = 64
 WIDTH: Final = 16
 FAULT_STEP: Final = 5
 WARM_UP: Final = 3
+STARTED_FILE: Final = "started"
+"""Created in the working directory when the training loop begins."""
 
 
 class Case(NamedTuple):
@@ -125,6 +128,7 @@ def train(case: Case) -> None:
     torch.manual_seed(rank)
     batches = _Batches(case, rank, case.fault if rank == case.ranks - 1 else "")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    Path(STARTED_FILE).touch()
     for step, inputs in enumerate(DataLoader(batches, None)):
         _Layer.seconds = batches.pattern.at(step, rank).factor * case.step_seconds / LAYERS
         model(inputs).square().mean().backward()
