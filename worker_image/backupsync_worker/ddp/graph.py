@@ -2,7 +2,8 @@
 
 import sys
 import traceback
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections import UserDict
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from functools import cache, lru_cache
@@ -207,22 +208,25 @@ class CommunicationCounter:
 
 
 def tensors_in(value: Any, depth: int = 4) -> list[Tensor]:
-    """Find the tensors in containers, dataclasses and other objects that hold a batch."""
+    """Find the tensors in containers, dataclasses and other objects of a batch, without loading any."""
     if isinstance(value, Tensor):
-        return [value]
+        return [] if isinstance(value, nn.parameter.UninitializedTensorMixin) else [value]
     if not depth:
         return []
-    tensors = []
-    for part in islice(_parts_of(value), _MAX_INPUTS):
-        tensors += tensors_in(part, depth - 1)
-    return tensors
+    parts: list[Any] = []
+    with suppress(Exception):  # a script can pass any object to its model
+        parts = list(islice(_parts_of(value), _MAX_INPUTS))
+    return [tensor for part in parts for tensor in tensors_in(part, depth - 1)]
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
     if isinstance(value, list | tuple):
         return value
-    if isinstance(value, Mapping):
-        return value.values()
+    # The values of any other mapping may be computed on access, so only its attributes are searched.
+    if isinstance(value, dict):
+        return dict.values(value)
+    if isinstance(value, UserDict):  # such as a tokenizer's output
+        return value.data.values()
     if callable(value):  # a module, a class or a tokenizer holds no data
         return ()
     if is_dataclass(value) and (names := [field.name for field in fields(value)]):
