@@ -12,6 +12,7 @@ from backupsync.checkpoints.layout import trace_file
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
 from backupsync.kube.security_context import container_security
+from backupsync.kube.template_validation import pod_spec_of
 from backupsync.launch_config import (
     HASH_SEED,
     HASH_SEED_VARIABLE,
@@ -24,7 +25,7 @@ from backupsync.launch_config import (
 )
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.runtime import clean_stop, termination_message
-from backupsync.spec.pods import GPU_RESOURCES
+from backupsync.spec.pods import GPU_RESOURCES, value_at
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.training import OptimizerSpec, steps_elementwise
 from backupsync_operator.render import installer, project
@@ -391,7 +392,8 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
         result.append({"name": names.CHECKPOINT_VOLUME, "persistentVolumeClaim": claim})
     elif role == context.place.role and context.place.kind == "Scratch":
         result.append({"name": names.CHECKPOINT_VOLUME, "emptyDir": {}})
-    if role == "aggregator" and (warm_start_claim := _warm_start_claim(context)):
+    warm_start_claim = _warm_start_claim(context) if role == "aggregator" else None
+    if warm_start_claim and _warm_start_volume(context) == _WARM_START:
         result.append({"name": _WARM_START, "persistentVolumeClaim": {"claimName": warm_start_claim}})
     return [*kept, *result]
 
@@ -407,6 +409,15 @@ def _warm_start_claim(context: JobContext) -> str | None:
     return None if beginning is None or beginning.mounted else beginning.claim
 
 
+def _warm_start_volume(context: JobContext) -> str:
+    """Return the name of the volume with the warm start. A pod that lists a claim twice may never start."""
+    for volume in pod_spec_of(context.job, "aggregator").get("volumes") or ():
+        is_same_claim = value_at(volume, "persistentVolumeClaim", "claimName") == _warm_start_claim(context)
+        if is_same_claim and volume.get("name") not in OUR_VOLUMES:
+            return str(volume.get("name"))
+    return _WARM_START
+
+
 def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ours: list[dict[str, Any]] = [
         {"name": _KEY, "mountPath": names.KEY_DIRECTORY, "readOnly": True},
@@ -415,7 +426,8 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
     if context.writes_checkpoints(role) and context.place.kind in ("Claim", "Scratch"):
         ours.append({"name": names.CHECKPOINT_VOLUME, "mountPath": names.CHECKPOINT_DIRECTORY})
     if role == "aggregator" and _warm_start_claim(context):
-        ours.append({"name": _WARM_START, "mountPath": names.WARM_START_DIRECTORY, "readOnly": True})
+        volume = _warm_start_volume(context)
+        ours.append({"name": volume, "mountPath": names.WARM_START_DIRECTORY, "readOnly": True})
     our_paths = {m["mountPath"] for m in ours}
     kept = [m for m in given if _path(m) not in our_paths and m.get("name") not in OUR_VOLUMES]
     if not any(_path(m) == "/tmp" for m in kept):  # noqa: S108  a mount point

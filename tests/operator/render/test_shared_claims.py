@@ -143,6 +143,15 @@ def test_an_fs_group_that_the_user_chose_stays_and_is_not_warned_of(role, writer
         assert security.items() <= render(replica, spec, KEEPS)["spec"]["securityContext"].items()
 
 
+def test_a_warm_start_from_a_mounted_claim_lists_it_once():
+    checkpoint = {"path": "/data/new", "from": {"claim": "team", "path": "old"}}
+    spec = render(AGGREGATOR, mounting("aggregator") | {"checkpoint": checkpoint})["spec"]
+    (volume,) = (volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume)
+    mounts = [mount for mount in spec["containers"][0]["volumeMounts"] if mount["name"] == volume["name"]]
+    assert [mount["readOnly"] for mount in mounts] == [False, True]
+    assert not volume["persistentVolumeClaim"].get("readOnly")
+
+
 def test_on_openshift_the_annotation_adds_no_group():
     rendered = pod(replace(context_of(mounting("worker"), KEEPS), openshift=True), WORKER)
     assert "supplementalGroups" not in rendered["spec"]["securityContext"]
