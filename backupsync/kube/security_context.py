@@ -24,8 +24,9 @@ def without_fs_group(security: Mapping[str, Any]) -> dict[str, Any]:
     """
     result = {key: value for key, value in security.items() if key != "fsGroup"}
     groups = result.get("supplementalGroups") or []
-    if isinstance(groups, list) and USER not in groups:  # the API server explains a malformed field better
-        result["supplementalGroups"] = [*groups, USER]
+    group = security.get("fsGroup") or USER
+    if isinstance(groups, list) and group not in groups:  # the API server explains a malformed field better
+        result["supplementalGroups"] = [*groups, group]
     return result
 
 

@@ -81,8 +81,8 @@ def _shared_claim_warning(job: BackupSyncJob, claim: str, writers: Sequence[Role
     return Remark(
         reasons.VOLUME_PERMISSIONS,
         f"spec.{writers[0]}.template mounts the shared claim {claim} for writing, so the default fsGroup can "
-        f"make Kubernetes give all its files the group {USER} and make them writable for that group, which "
-        "cannot be undone",
+        f"make Kubernetes give all its files the pod's group (usually {USER}) and make them writable for "
+        "that group, which cannot be undone",
         remedy,
     )
 
@@ -109,23 +109,26 @@ def _roles(job: BackupSyncJob) -> list[Role]:
 
 def _claims_at_risk(job: BackupSyncJob, role: Role) -> set[str]:
     """Return the user's claims to which a role's pods would apply the default `fsGroup`."""
-    if _chooses_fs_group(job, role):
+    if _sets_fs_group(job, role):
         return set()
     claims = _writable_claims(pod_spec_of(job, role))
+    if _inherits_fs_group(job, role):  # the user has chosen it only for the claims of the other role
+        claims -= _writable_claims(pod_spec_of(job, checkpoint_location(job, "").role))
     if checkpoint_location(job, "").kind == "Claim":
         claims.discard(names.claim_name(job.metadata.name))
     return claims
 
 
-def _chooses_fs_group(job: BackupSyncJob, role: Role) -> bool:
-    """Whether a role's template sets `fsGroup`, or inherits it from the role whose checkpoints it shares."""
-    pod_spec = pod_spec_of(job, role)
-    if "fsGroup" in (pod_spec.get("securityContext") or {}):
-        return True
+def _sets_fs_group(job: BackupSyncJob, role: Role) -> bool:
+    return "fsGroup" in (pod_spec_of(job, role).get("securityContext") or {})
+
+
+def _inherits_fs_group(job: BackupSyncJob, role: Role) -> bool:
+    """Whether a role gets the `fsGroup` from the template of the role whose checkpoints it shares."""
     writer = checkpoint_location(job, "").role
-    has_own_context = role == "shard" and "securityContext" in pod_spec
+    has_own_context = role == "shard" and "securityContext" in pod_spec_of(job, role)
     inherits = role != writer and writes_checkpoints(job, role) and not has_own_context
-    return inherits and _chooses_fs_group(job, writer)
+    return inherits and _sets_fs_group(job, writer)
 
 
 def _mounts_own_claim(job: BackupSyncJob, role: Role) -> bool:

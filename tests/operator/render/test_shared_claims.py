@@ -152,6 +152,15 @@ def test_a_warm_start_from_a_mounted_claim_lists_it_once():
     assert not volume["persistentVolumeClaim"].get("readOnly")
 
 
+def test_an_inherited_fs_group_does_not_change_another_claim_in_silence():
+    on_own_claim = mounting("worker", claim="runs", securityContext={"fsGroup": 3000})
+    spec = DDP | ON_THE_CLAIM | on_own_claim | mounting("aggregator")
+    assert mentions(warnings(spec, mode="ReadWriteMany"), "spec.aggregator.template", "team")
+    rendered = render(AGGREGATOR, spec, KEEPS)
+    assert changed_claims(rendered) == set()
+    assert rendered["spec"]["securityContext"]["supplementalGroups"] == [3000]
+
+
 def test_on_openshift_the_annotation_adds_no_group():
     rendered = pod(replace(context_of(mounting("worker"), KEEPS), openshift=True), WORKER)
     assert "supplementalGroups" not in rendered["spec"]["securityContext"]
