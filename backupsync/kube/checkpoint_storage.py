@@ -270,7 +270,19 @@ def path_problem(job: BackupSyncJob) -> str | None:
             f"spec.{role}.template; mount a volume there, or use a relative path and set "
             "spec.checkpoint.storage"
         )
+    if path.startswith("/") and _is_read_only(job, path, role):
+        return (
+            f"{text} is on a read-only mount of the container `{role}` in spec.{role}.template; remove "
+            "readOnly there, or use a relative path and set spec.checkpoint.storage"
+        )
     return None
+
+
+def _is_read_only(job: BackupSyncJob, path: str, role: Role) -> bool:
+    """Whether every mount of the volume that contains `path` is read-only."""
+    name = _mount_of(job, path, role)
+    mounts = container_of(job, role).get("volumeMounts") or ()
+    return all(mount.get("readOnly") for mount in mounts if mount.get("name") == name)
 
 
 def sharing_problem(job: BackupSyncJob) -> str | None:

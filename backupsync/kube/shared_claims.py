@@ -89,11 +89,14 @@ def _shared_claim_warning(job: BackupSyncJob, claim: str, writers: Sequence[Role
 
 def _own_claim_warning(job: BackupSyncJob, role: Role) -> Remark:
     claim = min(_claims_at_risk(job, role))
+    writer = checkpoint_location(job, "").role
+    is_mounted = claim in _mounted_claims(pod_spec_of(job, writer))
+    where = claim if is_mounted else f"{claim} and mount it in spec.{writer}.template too"
     return Remark(
         reasons.VOLUME_PERMISSIONS,
         f"the {role}'s pod gets no fsGroup, because it writes to the claim {claim} and has the annotation "
         f"{_KEEP_SETTING}, so it may be unable to write to a new claim {names.claim_name(job.metadata.name)}",
-        f"set spec.checkpoint.path to a directory on {claim}, or mount {claim} read-only",
+        f"set spec.checkpoint.path to a directory on {where}, or mount {claim} read-only",
     )
 
 

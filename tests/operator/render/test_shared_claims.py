@@ -11,6 +11,7 @@ from backupsync.kube.security_context import USER
 from backupsync.kube.shared_claims import KEEP, PERMISSIONS_ANNOTATION, permission_warnings
 from backupsync.lifecycle.types import Relocation, ReplicaId
 from backupsync_client.cli.validation import check_job
+from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import pod, project
 from backupsync_operator.render.placeholders import placeholder_pod
 from backupsync_operator.render.pod_defaults import PodDefaults
@@ -159,6 +160,19 @@ def test_an_inherited_fs_group_does_not_change_another_claim_in_silence():
     rendered = render(AGGREGATOR, spec, KEEPS)
     assert changed_claims(rendered) == set()
     assert rendered["spec"]["securityContext"]["supplementalGroups"] == [3000]
+
+
+@pytest.mark.parametrize(("role", "kind"), [("aggregator", {}), ("worker", DDP)])
+def test_checkpoints_on_a_read_only_mount_are_refused(role, kind):
+    with pytest.raises(InvalidSpec) as refusal:
+        context_of(kind | ON_THE_CLAIM | mounting(role, read_only=True))
+    assert mentions(str(refusal.value), "spec.checkpoint.path", "/data/run", "read-only", f"{role}.template")
+
+
+def test_the_advice_for_a_new_claim_names_the_template_that_lacks_the_mount():
+    shared = {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteMany"]}}}
+    spec = DDP | {"checkpoint": shared} | mounting("aggregator")
+    assert mentions(warnings(spec, KEEPS), "spec.checkpoint.path", "mount it in spec.worker.template")
 
 
 def test_on_openshift_the_annotation_adds_no_group():
