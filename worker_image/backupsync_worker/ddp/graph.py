@@ -210,7 +210,7 @@ class CommunicationCounter:
 def tensors_in(value: Any, depth: int = 4) -> list[Tensor]:
     """Find the tensors in containers, dataclasses and other objects of a batch, without loading any."""
     if isinstance(value, Tensor):
-        return [] if isinstance(value, nn.parameter.UninitializedTensorMixin) else [value]
+        return [] if nn.parameter.is_lazy(value) else [value]
     if not depth:
         return []
     parts: list[Any] = []
