@@ -57,10 +57,12 @@ def fit_to_test_cluster(pod: Object, image: str) -> None:
     (container,) = pod["containers"]
     container["image"] = image
     container["resources"] = {}
-    container["volumeMounts"] = [{"name": "script", "mountPath": "/program"}]
+    container["volumeMounts"] = [
+        {"name": "programs", "subPath": "plain_ddp.py", "mountPath": "/program/train.py"},
+        {"name": "programs", "subPath": "torchrun_without_libuv.py", "mountPath": "/usr/local/bin/torchrun"},
+    ]
     container["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
-    script = {"name": PROGRAMS, "items": [{"key": "plain_ddp.py", "path": "train.py"}]}
-    pod["volumes"] = [{"name": "script", "configMap": script}]
+    pod["volumes"] = [{"name": "programs", "configMap": {"name": PROGRAMS, "defaultMode": 0o555}}]
     pod["securityContext"] = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
     spread = {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"}
     selector = {"matchExpressions": [{"key": NAME_LABEL, "operator": "Exists"}]}
