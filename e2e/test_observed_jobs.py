@@ -102,6 +102,8 @@ def test_the_dashboards_name_the_slow_node_of_the_manuals_jobset(
     (row,) = wait(lambda: panels.shown("platform", "Slow nodes of the last 24 hours"))
     assert (row.labels["job_name"], row.labels["rank_node"]) == (job_name, nodes[slow])
 
+    # Most panels about workers are empty until the first window of two minutes has closed.
+    wait(lambda: panels.shown("job", "Compute"), timeout=300, explain=logs)
     found = panels.ask("job")
     with_data = {one.panel.title for one in found if one.series and not one.constant}
     with_note = {one.panel.title for one in found if one.panel.empty_text == DOES_NOT_APPLY}
