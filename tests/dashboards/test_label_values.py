@@ -75,6 +75,7 @@ VALUES: dict[str, set[str]] = {
     "action": set(get_args(RemediationKind)),
     "attempt": {"1"},
     "code": {"200"},
+    "job_name": {".+/.+"},  # the chart's scrape configuration names an observed job KIND/NAME
 }
 USED: list[Any] = sorted(
     {
