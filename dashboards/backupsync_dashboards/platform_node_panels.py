@@ -8,7 +8,7 @@ from backupsync_dashboards.query_helpers import AGGREGATORS, JOBS, NEVER_SLOW, l
 
 _EACH_WORKER: Final = "namespace, job_name, rank"
 _ON_NODE: Final = f"{_EACH_WORKER}, rank_node"
-_OF_OPERATOR: Final = largest(f"{_ON_NODE}, cause", "backupsync_straggler_info", of=JOBS)
+_OF_OPERATOR: Final = largest(f"{_ON_NODE}, cause", "backupsync_straggler_info", 'rank_node!=""', of=JOBS)
 _CONFIRMED: Final = largest(f"{_EACH_WORKER}, pod, cause", "backupsync_worker_slow", of=AGGREGATORS)
 _NODES: Final = largest(f"{_ON_NODE}, pod", "backupsync_ddp_worker_info", of=AGGREGATORS)
 _OF_DDP_JOBS: Final = f"({_CONFIRMED} == 1) * on ({_EACH_WORKER}, pod) group_left (rank_node) {_NODES}"

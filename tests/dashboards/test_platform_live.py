@@ -37,7 +37,9 @@ BUSY = {(rank, 1): 0.4 if rank == 1 else 0.1 for rank in range(5)}
 NAMED = (
     "backupsync_job_stragglers == 1 and on () sum(backupsync_remediations_suppressed_total) > 1"
     " and on () rate(backupsync_iteration_duration_seconds_count[1m]) > 0"
+    " and on () rate(backupsync_remediations_suppressed_total[4s]) > 0"
 )
+"""The last condition waits for two scrapes of the operator within the panels' interval for rates."""
 CHOSEN = {"namespace": "default"} | runner.intervals(1)
 STRAGGLERS = {
     "mode": "Observe",
@@ -146,6 +148,7 @@ def test_every_panel_shows_something(live):
         "Failed Prometheus queries",  # none did
         "Enforce would have saved",  # its rule is Threshold
         "Lost time as a share of twice the replacement cost",  # likewise
+        "Jobs with a slow worker, by node", "Slow nodes of the last 24 hours",  # its pods have no node
     }  # fmt: skip
 
 
