@@ -160,11 +160,15 @@ def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterato
 def placement_families(placement: Placement) -> Iterator[Metric]:
     """Yield the metrics that give a slow worker or a missing rank its node."""
     for name, nodes, text in (
-        ("worker", placement.workers, "each worker of a DDP job"),
-        ("missing_rank", placement.missing_ranks, "each rank in `backupsync_ddp_hang_seconds`"),
+        ("backupsync_ddp_worker_info", placement.workers, "each worker of a DDP job"),
+        (
+            "backupsync_ddp_missing_rank_info",
+            placement.missing_ranks,
+            "each rank in `backupsync_ddp_hang_seconds`",
+        ),
     ):
         family = GaugeMetricFamily(
-            f"backupsync_ddp_{name}_info",
+            name,
             f"Always 1; the node of {text}, if known.",
             labels=("rank", "rank_node"),
         )
