@@ -12,5 +12,5 @@ from backupsync_worker.ddp.launch.rendezvous import Rendezvous
 
 static_tcp_rendezvous.StaticTCPRendezvous = Rendezvous  # type: ignore[misc]
 # The agent's store has the master port, so the script's store takes the one that the rendezvous chooses.
-api._get_addr_and_port = lambda _: (None, None)
-run.main()  # type: ignore[no-untyped-call]
+api._get_addr_and_port = lambda rdzv_parameters: (None, None)  # noqa: ARG005
+run.main()
