@@ -62,12 +62,12 @@ def test_the_workers_shards_return_to_the_checkpoint_with_a_new_aggregator(jobs,
     (job.directory / "crawl.50").touch()
     job.start().wait_for_iteration(50)
     job.stop()
-    (job.directory / "crawl.50").rename(job.directory / "crawl.100")
-    job.start(resume=True).wait_for_iteration(100)
+    (job.directory / "crawl.50").rename(job.directory / "crawl.75")
+    job.start(resume=True).wait_for_iteration(75)
     job.kill(job.aggregator_pid())
-    (job.directory / "crawl.100").unlink()
+    (job.directory / "crawl.75").unlink()
     assert job.finish() == 0, job.explain()
-    assert job.lines(Resumed)[-1].iteration < 100
+    assert job.lines(Resumed)[-1].iteration < 75
     assert trained_rows(job) == list(range(ROWS))
 
 
