@@ -19,12 +19,15 @@ from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
 
 StreamMessage = CatchingUp | ShardRead | StreamState
 
+_SHARD_STATE_REMEDY: Final = (
+    "if every example matters, give the shard state_dict() and load_state_dict(), or remove the dataset's "
+    "shard() method"
+)
 APPROXIMATE_RESUME: Final = (
     reasons.SHARE_TAKEN_OVER,
     "a worker that replaces another can only estimate how far that worker had read its part of the "
     "streaming dataset, so some examples are repeated or skipped",
-    "if every example matters, give the shard state_dict() and load_state_dict(), or remove the dataset's "
-    "shard() method",
+    _SHARD_STATE_REMEDY,
 )
 _INEXACT_SHARD: Final = (
     reasons.SHARE_TAKEN_OVER,
@@ -36,8 +39,7 @@ _SHARD_NOT_REWOUND: Final = (
     reasons.SHARE_TAKEN_OVER,
     "the job has returned to a checkpoint that does not say how far each part of the streaming dataset was "
     "read, so the examples that were trained on since then are skipped",
-    "if every example matters, give the shard state_dict() and load_state_dict(), or remove the dataset's "
-    "shard() method",
+    _SHARD_STATE_REMEDY,
 )
 BEHIND_ITERATIONS: Final = 4
 """A reader catches up if it is this many mini-batches per worker behind. A slow stream is one or two."""
