@@ -29,12 +29,12 @@ from backupsync.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
 from backupsync.lifecycle.roles.server_memory import check_server_memory
 from backupsync.lifecycle.roles.sharding.shard_redundancy import report_takeovers
-from backupsync.lifecycle.state.clock_skew import correct_clock_skew
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, StartTimer
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.spec import BackupSyncJob
 from backupsync.status_fields import TrainingMetrics, WorkerMetrics, values_of
+from backupsync.timestamps import shift_back
 
 MANAGER = "backupsync.dev/operator"
 """The value of `runPolicy.managedBy` that selects BackupSync's own backends."""
@@ -103,6 +103,13 @@ def must_persist(old: JobStatus, new: JobStatus) -> bool:
         )
 
     return without_volatile(old) != without_volatile(new)
+
+
+def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
+    """Shift the timers back if the clock was set back, as by a new backend on another node."""
+    if status.observed_at is None or status.observed_at <= now:
+        return status
+    return structs.replace(shift_back(status, status.observed_at - now), observed_at=now)
 
 
 def _ignore(draft: PlanBuilder) -> Plan:

@@ -2,7 +2,7 @@
 
 from backupsync.stragglers.assess import assess
 from backupsync.stragglers.detection import detection_latency, window_length
-from backupsync.stragglers.remediation_history import remaining_budget, shift_back
+from backupsync.stragglers.remediation_history import remaining_budget
 from backupsync.stragglers.samples import METRICS, Samples, Series, WorkerSample, samples_of, unusable_samples
 from backupsync.stragglers.types import (
     Assessment,
@@ -17,6 +17,7 @@ from backupsync.stragglers.types import (
     StragglerHistory,
     WorkerHealth,
 )
+from backupsync.timestamps import shift_back
 
 __all__ = [
     "METRICS",

@@ -18,7 +18,6 @@ from backupsync.stragglers.surges import (
     with_room_wait,
 )
 from backupsync.stragglers.types import (
-    BreakEvenHistory,
     JobView,
     MemberView,
     NodeSuspicion,
@@ -106,28 +105,6 @@ def recent_remediations(
 ) -> list[RemediationRecord]:
     """Return the remediations that count against the budgets at `now`."""
     return [past for past in history.steps if now - past.at < spec.budget.period_seconds]
-
-
-def shift_back(history: StragglerHistory, by: float) -> StragglerHistory:
-    """Return the history with all times moved `by` seconds back, after the clock was set back."""
-    under_way = history.under_way
-    return structs.replace(
-        history,
-        break_even=_shift_break_even(history.break_even, by),
-        steps=tuple(structs.replace(past, at=past.at - by) for past in history.steps),
-        under_way=None if under_way is None else structs.replace(under_way, at=under_way.at - by),
-        nodes=tuple(structs.replace(suspicion, at=suspicion.at - by) for suspicion in history.nodes),
-    )
-
-
-def _shift_break_even(state: BreakEvenHistory, by: float) -> BreakEvenHistory:
-    wait = state.room_wait
-    return structs.replace(
-        state,
-        failures=tuple(at - by for at in state.failures),
-        follow_ups=tuple(structs.replace(follow_up, at=follow_up.at - by) for follow_up in state.follow_ups),
-        room_wait=wait if wait.retry_at is None else structs.replace(wait, retry_at=wait.retry_at - by),
-    )
 
 
 def remaining_budget(spec: StragglerSpec, history: StragglerHistory, now: float) -> int:

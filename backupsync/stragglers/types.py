@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 
 from backupsync import reasons
 from backupsync.spec.stragglers import StragglerRule
+from backupsync.timestamps import Timestamp
 
 State = Literal["Healthy", "Slow", "Straggler", "Recovering", "Uncertain", "WarmingUp"]
 Cause = Literal["", "data", "compute", "push", "contention", "throttling"]
@@ -204,7 +205,7 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int
     start: int = 0
     """The worker's in-place restarts at that time."""
-    at: float
+    at: Timestamp
     others: tuple[tuple[int, int], ...] = ()
     """Rank and attempt of the other slow workers that get a surge replica at the same time."""
     fault_domain: str = ""
@@ -234,7 +235,7 @@ class RoomWait(Struct, frozen=True, kw_only=True, omit_defaults=True):
     waits_for: str = ""
     """What is missing, with the remedy."""
     backoff_seconds: float = 0.0
-    retry_at: float | None = None
+    retry_at: Timestamp | None = None
 
     def seconds_left(self, now: float) -> float:
         """Return the seconds until the backoff ends."""
@@ -246,7 +247,7 @@ class NodeSuspicion(Struct, frozen=True, kw_only=True):
 
     node: str
     weight: float
-    at: float
+    at: Timestamp
     """Unix time of the latest evidence, from which `weight` decays."""
     evidence: str = ""
     """A sentence that names the worker, its slowdown and the cause."""
@@ -273,7 +274,7 @@ class FollowUp(Struct, frozen=True, kw_only=True, omit_defaults=True):
     start: int = 0
     """With `attempt`, the slow process."""
     node: str = ""
-    at: float = 0.0
+    at: Timestamp = 0.0
     """When it was decided."""
     by_thresholds: bool = False
     """Only the thresholds found it slow, so only they can tell whether the new process is."""
@@ -295,7 +296,7 @@ class BreakEvenHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The aggregator's epoch and its count of blocks at the last assessment."""
     price: float = 0.0
     """The seconds that the next replacement is taken to cost; 0 before the first assessment."""
-    failures: tuple[float, ...] = ()
+    failures: tuple[Timestamp, ...] = ()
     """The Unix times at which replacements turned out not to have helped."""
     follow_ups: tuple[FollowUp, ...] = ()
     slow_since: ProgressMark | None = None

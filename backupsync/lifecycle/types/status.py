@@ -1,7 +1,8 @@
 """The planner's stored state of a job: `JobStatus`, at the end of this module, and its parts.
 
 `JobStatus` is persisted before the actions run, so a crash in between neither loses nor repeats them. The
-local backend stores it in a file, the operator in the custom resource's status. Times are Unix seconds.
+local backend stores it in a file, the operator in the custom resource's status. Times are Unix seconds,
+and those that a timer counts from are declared as `Timestamp`.
 """
 
 from operator import attrgetter
@@ -19,6 +20,7 @@ from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
 from backupsync.spec.stragglers import StragglerRule
 from backupsync.stragglers import StragglerHistory
+from backupsync.timestamps import Timestamp
 
 JobPhase = Literal["Pending", "Running", "Suspended", "Succeeded", "Failed"]
 Halt = Literal["", "Suspended", "Stopped"]
@@ -39,7 +41,7 @@ class MemberIntent(Struct, frozen=True, kw_only=True):
     """Its number of in-place restarts when it last joined."""
     starts: int = 0
     """The number of in-place restarts that it should have had by now."""
-    running_since: float | None = None
+    running_since: Timestamp | None = None
     """Since when it has been running without joining; None before it runs and after it joins."""
     dismissed: bool = False
     """An externally terminated aggregator told it to exit, so its exit is not a crash."""
@@ -68,7 +70,7 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
     seen: bool = False
     joined: bool = False
     """It has connected to an aggregator."""
-    silent_since: float | None = None
+    silent_since: Timestamp | None = None
     """Since when it has been running without a connection to the current aggregator."""
     leaves: str = ""
     """The node on which its pod must not run."""
@@ -76,7 +78,7 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
     """Nodes that its pod should avoid if it can."""
     moves: int = 0
     """The number of candidates that were allocated to take over from it."""
-    moved_at: float | None = None
+    moved_at: Timestamp | None = None
     """When its latest candidate was allocated or given up."""
     told: tuple[str, ...] = ()
     """Reasons of the events that were emitted since it became slow."""
@@ -110,10 +112,10 @@ class Migration(Struct, frozen=True, kw_only=True):
     attempt: int
     successor: int
     """Attempt of its surge replica; 0 during the backoff after a failed one."""
-    at: float
+    at: Timestamp
     """When the surge replica was allocated, or the backoff began."""
     tries: int = 1
-    running_since: float | None = None
+    running_since: Timestamp | None = None
     """When the surge replica was first seen to run."""
 
 
@@ -127,7 +129,7 @@ class Relocation(Struct, frozen=True, kw_only=True):
     attempt: int
     """The attempt that moves; in the stage Starting, that of the successors."""
     stage: RelocationStage
-    since: float
+    since: Timestamp
     """When the stage began."""
     cause: str = ""
     nodes: tuple[str, ...] = ()
@@ -145,7 +147,7 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     """The highest attempt allocated for this rank, counting from 1."""
     crashes: int = 0
     """Crashes that count against backoffLimit, until the rank has trained for a while without one."""
-    trained_since: float | None = None
+    trained_since: Timestamp | None = None
     """When the first gradient after the last crash was seen."""
     trained_gradients: int = 0
     pardoned: bool = False
@@ -155,7 +157,7 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     """The node of its latest crash; empty for a process."""
     commits_seen: int = 0
     """The current attempt's COMMIT count at the last reconcile."""
-    retry_at: float = 0.0
+    retry_at: Timestamp = 0.0
     """The rank is not restarted before this time (exponential backoff)."""
     losses: int = 0
     """Consecutive disruptions. They delay the next start but do not count against backoffLimit."""
@@ -175,9 +177,9 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     """The attempt that was stopped before it joined. Its log is reported, and no crash is counted."""
     start_seconds: float = 0.0
     """Seconds from its last start until it joined."""
-    lost_since: float | None = None
+    lost_since: Timestamp | None = None
     """Since when it has not responded although its replica runs (frozen or disconnected)."""
-    left_since: float | None = None
+    left_since: Timestamp | None = None
     """When it was first seen to have exited while the job was still running."""
     pod_attempt: int = 0
     """In a DDP job, the attempt in which the pod of its latest attempt was created; 0 for `attempts`."""
@@ -198,14 +200,14 @@ class CrashNode(Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int = 0
     steps: int = 0
     """The steps that this attempt had completed."""
-    at: float
-    previous_at: float
+    at: Timestamp
+    previous_at: Timestamp
     """The time of the crash before it; `at` if there was none."""
     crashes: int = 0
     """Reset when the rank recovers on this node, or the node becomes suspected."""
     unexplained: int = 0
     """How many of the latest crashes had no known cause, such as a lack of memory."""
-    trained_since: float | None = None
+    trained_since: Timestamp | None = None
     """Since when a later attempt of the rank has been training."""
     suspected: bool = False
 
@@ -245,7 +247,7 @@ class SlowAggregatorState(Struct, frozen=True, kw_only=True, omit_defaults=True)
     told: tuple[str, ...] = ()
     """Reasons of the events that were emitted about this slowdown."""
     move: AggregatorMove | None = None
-    moved_at: tuple[float, ...] = ()
+    moved_at: tuple[Timestamp, ...] = ()
     """The times of the moves within `stragglers.budget.periodSeconds`."""
     useless_moves: int = 0
 
@@ -289,7 +291,7 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ranks that crash so often that staying would fail the job."""
     stage: Literal["Starting", "Stopping", "Backoff"] = "Starting"
     """Stopping: the ranks have been asked to stop once their step has ended."""
-    since: float
+    since: Timestamp
     """When the stage began."""
     tries: int = 1
 
@@ -297,7 +299,7 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Downtime(Struct, frozen=True, kw_only=True):
     """The time for which a restart keeps a DDP job from training."""
 
-    since: float
+    since: Timestamp
     cause: str
     later_cause: str = ""
     """That of the latest restart, if there has been another one since."""
@@ -332,7 +334,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """That report names only a lost connection, and gives way to one that names the cause."""
     iteration: int = 0
     """The job's iteration when they were allocated."""
-    retry_at: float = 0.0
+    retry_at: Timestamp = 0.0
     succeeded: tuple[int, ...] = ()
     """The ranks of the workers that have exited with 0, whose pods may be deleted before the job ends."""
     finished: tuple[int, ...] = ()
@@ -343,17 +345,17 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The previous attempt hung or lost a rank, so the others are blocked and cannot use a grace period."""
     abandoned: tuple[int, ...] = ()
     """The workers of the previous attempt that were silent."""
-    exited_at: float | None = None
+    exited_at: Timestamp | None = None
     """When the failure of a rank was first observed."""
-    closing_since: float | None = None
+    closing_since: Timestamp | None = None
     """Since when the job has been waiting only for the aggregator's final status."""
     in_place: bool = False
     """The attempt runs in supervised pods, which start their ranks only when they are told to."""
-    started_at: float | None = None
+    started_at: Timestamp | None = None
     """When they were told to."""
     previous_attempt: int = 0
     """The latest earlier attempt whose ranks may have started."""
-    unreachable_since: float | None = None
+    unreachable_since: Timestamp | None = None
     """Since when the start has been waiting for an aggregator that can pass it on."""
     failed_first: int | None = None
     """The worker whose crash or hang has ended the previous attempt."""
@@ -372,14 +374,14 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class ScriptWait(Struct, frozen=True, kw_only=True):
     """The state of a job that has finished training and waits for the code after the scripts' loops."""
 
-    since: float
+    since: Timestamp
     announced: bool = False
     failure: tuple[reasons.Reason, str] | None = None
     """Reason and message of the first script that failed."""
     empty_loop: str = ""
     """The first failure of a script whose loop ran no step. It counts only if no script succeeds."""
     one_succeeded: bool = False
-    closing_since: float | None = None
+    closing_since: Timestamp | None = None
     """Since when the job has been waiting only for the aggregator's final status."""
 
 
@@ -421,7 +423,7 @@ class StartTimer(Struct, frozen=True, kw_only=True):
     """Whether a pod was still doing that in the last plan."""
     timed_attempts: int = 0
     """The sum of the workers' attempts at that time, which changes with every new worker."""
-    since: float | None = None
+    since: Timestamp | None = None
     """Since when the new workers have had their nodes."""
     iteration: int | None = None
     """The iteration at which all of them had joined."""
@@ -472,7 +474,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     """Ordered by index and attempt. An index has one entry, and a second one during a move."""
     shard_histories: tuple[RankHistory, ...] = ()
     """Like `ranks`, with a shard's index as the rank."""
-    slow_shard_moves: tuple[tuple[int, float], ...] = ()
+    slow_shard_moves: tuple[tuple[int, Timestamp], ...] = ()
     """Index and time of each move of a slow shard within `stragglers.budget.periodSeconds`."""
     chief: ChiefIntent | None = None
     """None before the first start, and without `program.chief`. It is kept when the job stops or ends."""
@@ -496,17 +498,17 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     start_timer: StartTimer = StartTimer()
     halt: Halt = ""
     """Why the job is suspended or suspending: by its spec, or by Ctrl-C (Stopped)."""
-    halting_since: float | None = None
+    halting_since: Timestamp | None = None
     """When the aggregator was first asked to suspend; None unless the job is suspending."""
-    halted_at: float | None = None
+    halted_at: Timestamp | None = None
     desired: Desired | None = None
     start_time: float | None = None
     active_seconds: float = 0.0
     """Time spent running, excluding suspensions."""
     time: TimeAccount = TimeAccount()
-    observed_at: float | None = None
+    observed_at: Timestamp | None = None
     completion_time: float | None = None
-    pending_since: float | None = None
+    pending_since: Timestamp | None = None
     """Since when training has been waiting for pods that cannot start."""
     pending_told: tuple[str, ...] = ()
     """Reasons already reported for the pods that are currently pending."""
