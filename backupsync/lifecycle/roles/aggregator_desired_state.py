@@ -20,25 +20,6 @@ _WAITING_VERSION: Final = 2
 """The control version that added `Desired.waiting`."""
 _NOTICE_VERSION: Final = 3
 """The control version that added `Desired.notice`."""
-_FIELD_NAMES = {
-    "term": "the operator's leader",
-    "members": "the set of workers",
-    "workers": "aggregation.workers",
-    "backup_workers": "aggregation.backupWorkers",
-    "suspend": "the request to suspend",
-    "stop": "the request to stop",
-    "restart": "the set of workers to restart",
-    "waiting": "the job's wait for pending pods",
-    "notice": "the shutdown notice for its node",
-    "hand_over": "the request to hand over",
-    "shards": "the set of shards",
-    "chief": "the chief",
-    "outcome": "the job's outcome",
-    "group": "the request to start or stop the ranks",
-    "continues_from": "the iteration from which it counts",
-    "settings": "stragglers.window or runPolicy.suspendGraceSeconds",
-}
-"""How messages refer to the fields of the desired state."""
 
 
 def update_desired(draft: PlanBuilder) -> None:
@@ -181,15 +162,3 @@ def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:
         return
     generation = (applied_generation if is_overtaken else old.generation) + 1
     draft.update(desired=structs.replace(wanted, generation=generation))
-    draft.note(
-        f"the aggregator needs an updated worker list and settings (version {generation}), because "
-        f"{_changes(old, wanted)}"
-    )
-
-
-def _changes(old: Desired, new: Desired) -> str:
-    fields = (name for name in Desired.__struct_fields__ if name != "generation")
-    changed = [_FIELD_NAMES.get(name, name) for name in fields if getattr(old, name) != getattr(new, name)]
-    if not changed:
-        return "it reports a later version than the job's status has"
-    return f"{' and '.join(changed)} changed"
