@@ -328,6 +328,16 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     """Set in virtual time; `members` are then the processes that compute."""
 
     @property
+    def is_training(self) -> bool:
+        """Whether it is in a phase in which iterations run."""
+        return self.phase in ("Training", "Evaluating")
+
+    @property
+    def live_workers(self) -> int:
+        """The number of workers that are connected."""
+        return sum(member.state == "Live" for member in self.members)
+
+    @property
     def older_evaluation(self) -> int | None:
         """The iteration of `evaluation`, if updates were applied after it."""
         return None if self.evaluation_iteration == self.iteration else self.evaluation_iteration

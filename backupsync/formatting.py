@@ -49,3 +49,8 @@ def name_workers(ranks: Collection[int]) -> str:
 def was_or_were(count: int) -> str:
     """Return "was" or "were" to agree with `count`."""
     return "was" if count == 1 else "were"
+
+
+def join_clauses(*clauses: str) -> str:
+    """Join the parts of a message that are not empty."""
+    return "; ".join(filter(None, clauses))

@@ -2,6 +2,7 @@
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.pending_pods import describe_pending, list_pending
@@ -31,7 +32,7 @@ def check_training_failed(draft: PlanBuilder) -> None:
         parts = [agg.message or "the aggregator reported a failure", pending_pods]
         if agg.reason == reasons.BELOW_QUORUM:
             parts += [describe_missing_gpus(draft), describe_start_failure(draft)]
-        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, "; ".join(filter(None, parts)))
+        draft.fail(agg.reason or reasons.AGGREGATOR_FAILED, join_clauses(*parts))
 
 
 def check_deadline(draft: PlanBuilder) -> None:

@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.control_api import WAITING_FOR_CHIEF, AggregatorStatus, SplitChoice
-from backupsync.formatting import format_ranks
+from backupsync.formatting import format_count, format_ranks, join_clauses
 from backupsync.lifecycle.job.ineffective_settings import ineffective_settings
 from backupsync.lifecycle.job.suspension import queued, why_refused
 from backupsync.lifecycle.roles.aggregator import briefly_silent, stopped_responding
@@ -20,9 +20,9 @@ from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
 from backupsync.lifecycle.roles.sharding.shard_redundancy import set_shards_redundant
 from backupsync.lifecycle.state.backoff import RESET_RULE
 from backupsync.lifecycle.state.descriptions import on_node
-from backupsync.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
 from backupsync.lifecycle.state.rejections import is_permanent
-from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection
+from backupsync.lifecycle.types import JobCondition, RankHistory, Rejection, Role
 from backupsync.lifecycle.types.status import ConditionStatus
 from backupsync.run_warnings.checks import SUMMED_UP
 
@@ -38,7 +38,10 @@ _UNREACHABLE = (
 _BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count resets after {RESET_RULE}"
 _CRASHES_IN_A_LOOP: Final = 2
 """A replica is in a crash loop once a crash has repeated before its crash count was reset."""
-_TRAINING_PHASES = ("Training", "Evaluating")
+_CRASH_REASONS: Final[dict[Role, reasons.Reason]] = {
+    "aggregator": reasons.AGGREGATOR_CRASHES,
+    "chief": reasons.CHIEF_CRASHES,
+}
 _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
 """Long-lived reasons of the aggregator. Short-lived ones would cause an API write per evaluation."""
 
@@ -121,11 +124,11 @@ def _describe_rejection(rejection: Rejection) -> str:
 def refresh_conditions(draft: PlanBuilder) -> None:
     """Update the conditions from the status. Succeeded and Failed become true where the job finishes."""
     set_accepted(draft)
-    if draft.status.scripts is None:  # otherwise `wait_for_scripts` has set it
-        _set_ready(draft)
-    _set_suspended(draft)
+    if draft.status.scripts is None and (ready := _ready(draft)):  # otherwise `wait_for_scripts` has set it
+        draft.condition("Ready", *ready)
+    draft.condition("Suspended", *_suspended(draft))
     _set_straggler_conditions(draft)
-    _set_crash_looping(draft)
+    draft.condition("CrashLooping", *_crash_looping(draft))
     if not draft.status.shards:
         draft.remove_condition("SlowShards")
     if not draft.status.active:
@@ -136,67 +139,62 @@ def refresh_conditions(draft: PlanBuilder) -> None:
             draft.condition(kind, "False", reasons.NOT_FINISHED)
 
 
-def _set_ready(draft: PlanBuilder) -> None:
-    status = draft.status
-    if status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
-        return draft.condition("Ready", "True", reasons.FINISHED, "the job has succeeded")
-    if draft.finished:
-        return draft.condition("Ready", "False", reasons.FINISHED, "the job has ended")
-    if status.phase == "Suspended" and queued(draft):
-        return draft.condition("Ready", "False", reasons.QUEUED, draft.observed.held)
-    if status.phase == "Suspended":
-        return draft.condition(
-            "Ready", "False", reasons.SUSPENDED, "no workers run while the job is suspended"
-        )
+def _ready(draft: PlanBuilder) -> ConditionValue | None:
+    if draft.status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
+        return "True", reasons.FINISHED, "the job has succeeded"
+    if draft.status.phase == "Suspended" and queued(draft):
+        return "False", reasons.QUEUED, draft.observed.held
+    if not draft.status.active:
+        return "False", *_why_inactive(draft)
     if draft.script_finished:
-        return draft.condition(
-            "Ready", "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
-        )
-    return draft.kind.set_ready(draft)
+        return "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
+    return draft.kind.readiness(draft)
+
+
+def _why_inactive(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
+    if draft.finished:
+        return reasons.FINISHED, "the job has ended"
+    return reasons.SUSPENDED, "no workers run while the job is suspended"
 
 
 def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
     """Return the pods that have not started, and their description."""
     pending = list_pending(draft) if draft.observed.pods else []
-    return pending, "; ".join(filter(None, (describe_pending(pending), describe_sidecars(draft))))
+    return pending, join_clauses(describe_pending(pending), describe_sidecars(draft))
 
 
-def set_ready_with_aggregator(draft: PlanBuilder) -> None:
-    """Set Ready for a job that trains through its aggregator."""
+def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
+    """Return Ready for a job that trains through its aggregator."""
     pending, pending_text = _list_and_describe_pending(draft)
     agg = draft.aggregator
     if stopped_responding(draft):
-        return _set_not_responding(draft)
+        return _not_responding(draft)
     if draft.status.quota_wait is not None:
-        return draft.condition(
-            "Ready", "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), pending_text
-        )
+        return "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), pending_text
     if agg is None:
-        replica = draft.replicas.get(draft.aggregator_id)
-        if replica is not None and replica.phase == "Running" and briefly_silent(draft):
+        if draft.is_running(draft.aggregator_id) and briefly_silent(draft):
             return None  # a newly started backend keeps the condition until its first poll
-        causes = ("the aggregator is not responding yet", describe_shard_wait(draft), pending_text)
-        message = "; ".join(filter(None, causes))
-        return draft.condition("Ready", "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), message)
+        message = join_clauses(
+            "the aggregator is not responding yet", describe_shard_wait(draft), pending_text
+        )
+        return "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), message
     if draft.awaits_chief:
-        causes = (_describe_missing_chief(agg), pending_text, _describe_crash_loops(draft))
-        message = "; ".join(filter(None, causes))
-        return draft.condition("Ready", "False", _root_cause(pending, WAITING_FOR_CHIEF), message)
-    return _set_ready_to_train(draft, agg, pending, pending_text)
+        message = join_clauses(_describe_missing_chief(agg), pending_text, _describe_crash_loops(draft))
+        return "False", _root_cause(pending, WAITING_FOR_CHIEF), message
+    return _ready_to_train(draft, agg, pending, pending_text)
 
 
-def _set_not_responding(draft: PlanBuilder) -> None:
+def _not_responding(draft: PlanBuilder) -> ConditionValue:
     replica = draft.replicas[draft.aggregator_id]
     message = f"the aggregator{on_node(replica.node)} has stopped responding"
     if replica.ready:
-        draft.condition("Ready", "Unknown", reasons.AGGREGATOR_UNREACHABLE, f"{message}; {_UNREACHABLE}")
-    else:
-        cause = "" if replica.node_ready else "; its node is unreachable"
-        draft.condition("Ready", "False", reasons.AGGREGATOR_NOT_READY, message + cause)
+        return "Unknown", reasons.AGGREGATOR_UNREACHABLE, f"{message}; {_UNREACHABLE}"
+    cause = "" if replica.node_ready else "; its node is unreachable"
+    return "False", reasons.AGGREGATOR_NOT_READY, message + cause
 
 
-def set_ready_with_ddp(draft: PlanBuilder) -> None:
-    """Set Ready for a DDP job, which needs all of its workers but not the aggregator."""
+def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
+    """Return Ready for a DDP job, which needs all of its workers but not the aggregator."""
     pending, pending_text = _list_and_describe_pending(draft)
     total = draft.spec.aggregation.total
     agg = draft.aggregator
@@ -204,24 +202,20 @@ def set_ready_with_ddp(draft: PlanBuilder) -> None:
     cause = "" if downtime is None else downtime.later_cause or downtime.cause
     if draft.kind.cannot_train(draft):
         restart = f"the ranks are restarting; cause: {cause}" if cause else ""
-        message = "; ".join(
-            filter(None, (f"training needs all {total} workers to run", pending_text, restart))
-        )
-        draft.condition("Ready", "False", _root_cause(pending, reasons.JOINING), message)
-        return
+        message = join_clauses(f"training needs all {total} workers to run", pending_text, restart)
+        return "False", _root_cause(pending, reasons.JOINING), message
     if (hang := describe_hang(draft)) is not None:
         reason, message = hang
-        draft.condition("Ready", "True" if may_be_normal(draft, reason) else "False", reason, message)
-        return
+        return "True" if may_be_normal(draft, reason) else "False", reason, message
     silent = stopped_responding(draft)
-    if silent or not briefly_silent(draft):
-        alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
-        started = f"all {total} workers have started"
-        if cause:
-            progress = "" if agg is None else ", but have not completed an iteration yet"
-            started += f" again{progress}; cause: {cause}"
-        message = "; ".join(filter(None, (started, alone, pending_text)))
-        draft.condition("Ready", "True", reasons.TRAINING, message)
+    if not silent and briefly_silent(draft):
+        return None
+    alone = "no backward pass is skipped until the aggregator responds" if silent or agg is None else ""
+    started = f"all {total} workers have started"
+    if cause:
+        progress = "" if agg is None else ", but have not completed an iteration yet"
+        started += f" again{progress}; cause: {cause}"
+    return "True", reasons.TRAINING, join_clauses(started, alone, pending_text)
 
 
 def _describe_missing_chief(agg: AggregatorStatus) -> str:
@@ -232,13 +226,12 @@ def _describe_missing_chief(agg: AggregatorStatus) -> str:
     return "waiting for the chief's script to reach its next training step"
 
 
-def _set_ready_to_train(
+def _ready_to_train(
     draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
-) -> None:
-    """Set Ready for a job whose aggregator responds."""
-    live = sum(member.state == "Live" for member in agg.members)
-    needed = agg.required if live >= agg.required > 0 else draft.quorum
-    workers = f"{live} live worker{'' if live == 1 else 's'}; an iteration needs {needed}"
+) -> ConditionValue | None:
+    """Return Ready for a job whose aggregator responds."""
+    needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
+    workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
     if agg.reason == reasons.REDISTRIBUTED:
         workers = agg.message
     if catching_up := sum(member.is_catching_up for member in agg.members):
@@ -248,33 +241,30 @@ def _set_ready_to_train(
     missing = [] if shards else draft.missing_shards
     if missing:
         shards = f"waiting for shard{'s' if len(missing) > 1 else ''} {format_ranks(missing)}"
-    summary = "; ".join(filter(None, (shards, workers, pending_text, crash_loops)))
+    summary = join_clauses(shards, workers, pending_text, crash_loops)
     phase = reasons.Reason(agg.phase)
     if draft.kind.cannot_train(draft):
         if crash_loops:
             reason = reasons.CRASH_LOOP
         elif missing:
             reason = reasons.WAITING_FOR_SHARDS
-        elif agg.phase in _TRAINING_PHASES:
-            reason = reasons.BELOW_QUORUM
         else:
-            reason = phase
+            reason = reasons.BELOW_QUORUM if agg.is_training else phase
         # The aggregator's message counts seconds, which would cause an API write on every reconcile.
         message = summary if draft.observed.pods or not agg.message else agg.message
-        return draft.condition("Ready", "False", _root_cause(pending, reason), message)
-    if agg.phase not in _TRAINING_PHASES:
-        return draft.condition("Ready", "False", phase, agg.message or summary)
-    if agg.reason == reasons.CHECKPOINT_FAILED:
-        summary = f"{summary}; {agg.message}"
-        if not any(c.type == "Ready" and c.reason == agg.reason for c in draft.status.conditions):
-            message = f"{agg.message}; training continues"
-            draft.emit_event("Warning", reasons.CHECKPOINT_FAILED, message)
+        return "False", _root_cause(pending, reason), message
+    if not agg.is_training:
+        return "False", phase, agg.message or summary
     usual = reasons.REDISTRIBUTED if draft.is_redistributing and agg.phase == "Training" else phase
     reason = agg.reason if agg.reason in _PERSISTENT_REASONS else usual
     was_reported = any(c.type == "Ready" and c.reason == reason for c in draft.status.conditions)
+    if reason == reasons.CHECKPOINT_FAILED:
+        summary = f"{summary}; {agg.message}"
+        if not was_reported:
+            draft.emit_event("Warning", reason, f"{agg.message}; training continues")
     if reason == reasons.REDISTRIBUTED and was_reported and agg.reason not in (reason, reasons.NONE):
         return None  # keep the cost in the message while a short-lived reason replaces the aggregator's
-    return draft.condition("Ready", "True", reason, summary)
+    return "True", reason, summary
 
 
 def _latest_node(history: RankHistory) -> str:
@@ -303,48 +293,29 @@ def _describe_crash_loops(draft: PlanBuilder) -> str:
     return "; ".join(loops)
 
 
-def _set_crash_looping(draft: PlanBuilder) -> None:
-    """Set CrashLooping, which alerts can use: unlike Ready, it holds until the crash count is reset."""
-    status = draft.status
-    aggregator_history = status.aggregator.history
-    chief_history = draft.history(0, "chief")
-    if draft.finished:
-        draft.condition("CrashLooping", "False", reasons.FINISHED, "the job has ended")
-    elif status.phase == "Suspended":
-        message = "no workers run while the job is suspended"
-        draft.condition("CrashLooping", "False", reasons.SUSPENDED, message)
-    elif aggregator_history.crashes >= _CRASHES_IN_A_LOOP:
-        message = f"{_describe_crashes(draft, 'the aggregator', aggregator_history)}; {_BACKOFF_NOTE}"
-        draft.condition("CrashLooping", "True", reasons.AGGREGATOR_CRASHES, message)
-    elif chief_history.crashes >= _CRASHES_IN_A_LOOP:
-        message = f"{_describe_crashes(draft, 'the chief', chief_history)}; {_BACKOFF_NOTE}"
-        draft.condition("CrashLooping", "True", reasons.CHIEF_CRASHES, message)
-    elif looping := _describe_crash_loops(draft):
-        shards = any(
-            draft.history(shard.index, "shard").crashes >= _CRASHES_IN_A_LOOP
-            for shard in draft.current_shards
-        )
-        reason = reasons.SHARDS_CRASH if shards else reasons.WORKERS_CRASH
-        draft.condition("CrashLooping", "True", reason, f"{looping}; {_BACKOFF_NOTE}")
-    else:
-        draft.condition("CrashLooping", "False", reasons.NOT_LOOPING, "no replica is crashing repeatedly")
+def _crash_looping(draft: PlanBuilder) -> ConditionValue:
+    """Return CrashLooping, which alerts can use: unlike Ready, it holds until the crash count is reset."""
+    if not draft.status.active:
+        return "False", *_why_inactive(draft)
+    for role, reason in _CRASH_REASONS.items():
+        if (history := draft.history(0, role)).crashes >= _CRASHES_IN_A_LOOP:
+            return "True", reason, f"{_describe_crashes(draft, f'the {role}', history)}; {_BACKOFF_NOTE}"
+    if looping := _describe_crash_loops(draft):
+        crashes = (draft.history(shard.index, "shard").crashes for shard in draft.current_shards)
+        shards_crash = max(crashes, default=0) >= _CRASHES_IN_A_LOOP
+        reason = reasons.SHARDS_CRASH if shards_crash else reasons.WORKERS_CRASH
+        return "True", reason, f"{looping}; {_BACKOFF_NOTE}"
+    return "False", reasons.NOT_LOOPING, "no replica is crashing repeatedly"
 
 
 def _set_straggler_conditions(draft: PlanBuilder) -> None:
     """Set the straggler conditions where detection did not run."""
-    if draft.finished:
-        reason = reasons.FINISHED
-        message = "the job has ended"
-    elif draft.status.phase == "Suspended":
-        reason = reasons.SUSPENDED
-        message = "straggler detection is off while the job is suspended"
-    else:
-        reason = reasons.NOT_JUDGED
-        message = "straggler detection has not run yet"
-    if not draft.status.active or draft.find_condition("StragglersPresent") is None:
-        draft.condition("StragglersPresent", "False", reason, message)
-    if not draft.status.active or draft.find_condition("MetricsAvailable") is None:
-        draft.condition("MetricsAvailable", "Unknown", reason, message)
+    is_active = draft.status.active
+    why = (reasons.NOT_JUDGED, "straggler detection has not run yet") if is_active else _why_inactive(draft)
+    if not is_active or draft.find_condition("StragglersPresent") is None:
+        draft.condition("StragglersPresent", "False", *why)
+    if not is_active or draft.find_condition("MetricsAvailable") is None:
+        draft.condition("MetricsAvailable", "Unknown", *why)
 
 
 def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
@@ -352,27 +323,24 @@ def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons
     return next((pod.reason for pod in pending if pod.reason), otherwise)
 
 
-def _set_suspended(draft: PlanBuilder) -> None:
+def _suspended(draft: PlanBuilder) -> ConditionValue:
     status = draft.status
-    has_pods = any(replica.phase != "Exited" or replica.lingers for replica in draft.observed.replicas)
     if draft.finished:
-        draft.condition("Suspended", "False", reasons.FINISHED)
-    elif status.phase == "Suspended" and has_pods:
-        draft.condition("Suspended", "False", reasons.SUSPENDING, "waiting for the last pods to terminate")
-    elif status.phase == "Suspended" and queued(draft):
-        draft.condition("Suspended", "True", reasons.QUEUED, draft.observed.held)
-    elif status.phase == "Suspended" and status.halt == "Stopped":
-        message = "the user stopped the job; training can be resumed"
-        draft.condition("Suspended", "True", reasons.STOPPED, message)
-    elif status.phase == "Suspended":
+        return "False", reasons.FINISHED, ""
+    if status.phase == "Suspended":
+        if any(replica.phase != "Exited" or replica.lingers for replica in draft.observed.replicas):
+            return "False", reasons.SUSPENDING, "waiting for the last pods to terminate"
+        if queued(draft):
+            return "True", reasons.QUEUED, draft.observed.held
+        if status.halt == "Stopped":
+            return "True", reasons.STOPPED, "the user stopped the job; training can be resumed"
         cause = "spec.runPolicy.suspend is true" if status.halt == "Suspended" else "the job was suspended"
-        draft.condition("Suspended", "True", reasons.SUSPENDED, f"{cause}; training can be resumed")
-    elif status.halting_since is not None:
-        draft.condition("Suspended", "False", reasons.SUSPENDING, draft.kind.suspension.message)
-    elif status.suspend_refused:
-        draft.condition("Suspended", "False", reasons.SUSPEND_REFUSED, why_refused(draft))
-    else:
-        draft.condition("Suspended", "False", reasons.ACTIVE)
+        return "True", reasons.SUSPENDED, f"{cause}; training can be resumed"
+    if status.halting_since is not None:
+        return "False", reasons.SUSPENDING, draft.kind.suspension.message
+    if status.suspend_refused:
+        return "False", reasons.SUSPEND_REFUSED, why_refused(draft)
+    return "False", reasons.ACTIVE, ""
 
 
 def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
@@ -387,9 +355,8 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
             continue  # the chief cannot tell a failure from a suspension
         if remark.reason not in draft.status.remarked:
             draft.update(remarked=(*draft.status.remarked, remark.reason))
-            draft.emit_event(
-                "Normal" if remark.reason == SUMMED_UP else "Warning", remark.reason, remark.message
-            )
+            is_normal = remark.reason == SUMMED_UP
+            draft.emit_event("Normal" if is_normal else "Warning", remark.reason, remark.message)
 
 
 def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
@@ -412,6 +379,5 @@ def _report_evaluation(draft: PlanBuilder, problem: str) -> None:
     if problem:
         more = "; the traceback is in the log of the worker that ran it" if "\n" in problem.strip() else ""
         last_line = problem.strip().splitlines()[-1]
-        draft.emit_event(
-            "Warning", reasons.EVALUATION_FAILED, f"the latest evaluation failed: {last_line}{more}"
-        )
+        message = f"the latest evaluation failed: {last_line}{more}"
+        draft.emit_event("Warning", reasons.EVALUATION_FAILED, message)

@@ -112,8 +112,7 @@ def _stands_still(draft: PlanBuilder) -> bool:
         return has_new_pods or draft.status.group.downtime is not None
     if draft.aggregator is None:
         return not _runs_without_response(draft) or draft.replicas[draft.aggregator_id].ready is False
-    trains = draft.aggregator.phase in ("Training", "Evaluating")
-    return not trains or draft.awaits_chief or draft.kind.cannot_train(draft)
+    return not draft.aggregator.is_training or draft.awaits_chief or draft.kind.cannot_train(draft)
 
 
 def _runs_without_response(draft: PlanBuilder) -> bool:

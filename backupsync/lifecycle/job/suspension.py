@@ -200,11 +200,8 @@ def _wait_for_chief(draft: PlanBuilder, since: float) -> None:
     release_chief(draft, since, "the job is being suspended")
     saving = draft.running_replicas("chief")
     replica = draft.chief_replica
-    aggregator_trains = draft.aggregator is not None and draft.aggregator.phase in (
-        "Joining",
-        "Training",
-        "Evaluating",
-    )
+    agg = draft.aggregator
+    aggregator_trains = agg is not None and (agg.is_training or agg.phase == "Joining")
     if saving or (aggregator_trains and not draft.desired_applied and draft.waits_until(until)):
         draft.note("waiting for the chief's checkpoint before stopping the other replicas")
         send_desired(draft)

@@ -6,7 +6,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.lifecycle.job import completion
-from backupsync.lifecycle.job.conditions import is_editable, set_ready_with_aggregator, set_ready_with_ddp
+from backupsync.lifecycle.job.conditions import is_editable, readiness_with_aggregator, readiness_with_ddp
 from backupsync.lifecycle.job.job_key import (
     membership_is_frozen,
     restarts_with_new_key,
@@ -133,7 +133,7 @@ def _set_start_time(draft: PlanBuilder) -> None:
 
 def _report_phase(draft: PlanBuilder) -> None:
     agg = draft.aggregator
-    if agg is not None and agg.phase in ("Training", "Evaluating") and draft.status.phase == "Pending":
+    if agg is not None and agg.is_training and draft.status.phase == "Pending":
         draft.update(phase="Running")
         draft.emit_event("Normal", reasons.RUNNING, f"training is running at iteration {agg.iteration}")
     if draft.is_empty:
@@ -267,7 +267,7 @@ _AGGREGATOR: Final = JobKind(
     reconcile=_reconcile_with_aggregator,
     keeps_checkpoints=aggregator.has_durable_storage,
     cannot_train=pending_pods.lacks_replicas,
-    set_ready=set_ready_with_aggregator,
+    readiness=readiness_with_aggregator,
     suspension=AGGREGATOR_SAVES,
 )
 _CHIEF: Final = replace(
@@ -288,7 +288,7 @@ _DDP: Final = JobKind(
     checkpoint_owner="worker",
     keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
     cannot_train=ddp_workers.lacks_workers,
-    set_ready=set_ready_with_ddp,
+    readiness=readiness_with_ddp,
     suspension=ddp_shutdown.SUSPENSION,
     needs_aggregator=False,
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from backupsync import reasons
+from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.lifecycle.roles.membership import replace_worker
 from backupsync.lifecycle.state.descriptions import name_of
@@ -235,10 +236,7 @@ def watch_pending(draft: PlanBuilder) -> None:
             f"(spec.runPolicy.pendingDeadlineSeconds is {limit:g}): "
             f"{describe_pending(_by_severity(_not_started(draft)))}"
         )
-        draft.fail(
-            reasons.PENDING_DEADLINE_EXCEEDED,
-            "; ".join(filter(None, (message, describe_missing_gpus(draft)))),
-        )
+        draft.fail(reasons.PENDING_DEADLINE_EXCEEDED, join_clauses(message, describe_missing_gpus(draft)))
     else:
         draft.note(describe_pending(pending))
 
@@ -268,7 +266,7 @@ def below_quorum(draft: PlanBuilder) -> bool:
     agg = draft.aggregator
     if agg is None:
         return True
-    live = sum(member.state == "Live" for member in agg.members)
+    live = agg.live_workers
     if draft.awaits_chief:  # the aggregator lists no workers yet
         live = sum(draft.is_running(m.id) for m in draft.status.members if not m.candidate)
     return live < draft.quorum

@@ -47,9 +47,9 @@ BUSY_CHIEF_SECONDS = 10.0
 """A chief that is busy for longer is probably evaluating or saving."""
 # Action order: the aggregator releases a rank before its replica stops, and stops free capacity for starts.
 _ORDER: tuple[type[Action], ...] = (EmitEvent, SendDesired, Stop, Start, Delete)
-
-
 _CONDITIONS = get_args(ConditionType)
+ConditionValue = tuple[ConditionStatus, reasons.Reason, str]
+"""The status, the reason and the message of a condition."""
 
 
 def with_condition(
@@ -125,9 +125,7 @@ class PlanBuilder:
         if not self.spec.aggregation.redistributes:
             return False
         progress = self.status.progress
-        if progress is None or progress.fewest_workers:
-            return True
-        return progress.phase not in ("Training", "Evaluating")
+        return progress is None or bool(progress.fewest_workers) or not progress.is_training
 
     def _awaits_first_workers(self) -> bool:
         """Whether a job that has never trained still waits for N workers. If so, requeue for the deadline.
@@ -150,9 +148,7 @@ class PlanBuilder:
     def is_redistributing(self) -> bool:
         """Whether the current aggregator has fewer than N live workers, but enough to train."""
         agg = self.aggregator
-        if agg is None or not agg.fewest_workers:
-            return False
-        return agg.fewest_workers <= sum(member.state == "Live" for member in agg.members) < agg.required
+        return agg is not None and 0 < agg.fewest_workers <= agg.live_workers < agg.required
 
     @property
     def chief_replica(self) -> Replica | None:
@@ -502,8 +498,8 @@ class JobKind:
     """Whether a new owner could resume from the checkpoints."""
     cannot_train: Callable[[PlanBuilder], bool]
     """Whether a replica that training needs is missing."""
-    set_ready: Callable[[PlanBuilder], None]
-    """Sets the condition Ready of a job that should train."""
+    readiness: Callable[[PlanBuilder], ConditionValue | None]
+    """Returns the condition Ready of a job that should train, or None to keep the last one."""
     suspension: SuspensionSteps
     needs_aggregator: bool = True
     """Whether the aggregator's failures can fail the job."""

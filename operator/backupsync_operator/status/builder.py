@@ -253,7 +253,7 @@ def _is_current(memory: JobStatus) -> bool:
 def _live(memory: JobStatus) -> int:
     if memory.progress is None or not _is_current(memory):
         return 0
-    return sum(m.state == "Live" for m in memory.progress.members)
+    return memory.progress.live_workers
 
 
 def _workers(memory: JobStatus, view: StatusInputs) -> dict[str, Any]:

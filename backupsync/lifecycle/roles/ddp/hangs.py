@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, MemberStatus
-from backupsync.formatting import format_ranks
+from backupsync.formatting import format_ranks, join_clauses
 from backupsync.lifecycle.roles.aggregator import stopped_responding
 from backupsync.lifecycle.roles.ddp.supervisors import current_attempts
 from backupsync.lifecycle.roles.ddp.workers import update_group, why_no_restart
@@ -120,10 +120,10 @@ def describe_hang(draft: PlanBuilder) -> tuple[reasons.Reason, str] | None:
             action = f"the workers are not restarted, because {why}"
         else:
             action = f"all workers restart once it has blocked training for {silence_limit(draft):g} s"
-        return reasons.WORKER_SILENT, "; ".join(filter(None, (silence, hang.message if hang else "", action)))
+        return reasons.WORKER_SILENT, join_clauses(silence, hang.message if hang else "", action)
     if hang is None or hang.cause == "Silent":  # a worker that has exited is silent too
         return None
-    return reasons.RANKS_WAITING, "; ".join(filter(None, (hang.message, hang.remedy)))
+    return reasons.RANKS_WAITING, join_clauses(hang.message, hang.remedy)
 
 
 def may_be_normal(draft: PlanBuilder, reason: reasons.Reason) -> bool:
