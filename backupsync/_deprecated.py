@@ -1,19 +1,27 @@
 """Exported names that the project no longer uses. `_compat.txt` maps their old paths to this module."""
 
+import math
 import statistics
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from backupsync.control_api import MemberStatus
 from backupsync.kube import template_validation
 from backupsync.kube.template_validation import container_of, template_of
-from backupsync.lifecycle.types import MemberIntent, ReplicaId
-from backupsync.moves import cooldown_after
+from backupsync.lifecycle.state.backoff import count_progress, with_rank
+from backupsync.lifecycle.types import JobStatus, MemberIntent, RankHistory, ReplicaId
+from backupsync.moves import RESTART_BACKOFF, cooldown_after
 from backupsync.report.builder import WorkersByIteration
 from backupsync.report.trace_history import History
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.stragglers import SlowSpec, StragglerSpec
-from backupsync.stragglers.remediation_history import recent_remediations
-from backupsync.stragglers.types import StragglerHistory
+from backupsync.stragglers.remediation_history import (
+    AVOIDED_ABOVE,
+    HALF_LIFE_SECONDS,
+    recent_remediations,
+    weight_of,
+)
+from backupsync.stragglers.types import NodeSuspicion, StragglerHistory
 
 __all__ = ["SLOW_RATIO", "Places", "container_of", "slowness", "template_of", "template_problems"]
 
@@ -57,3 +65,41 @@ def cooldown_end(spec: StragglerSpec, history: StragglerHistory, rank: int, now:
 def id_of(intent: MemberIntent) -> ReplicaId:
     """Return a worker's replica ID."""
     return intent.id
+
+
+BACKOFF_SECONDS = RESTART_BACKOFF.first_seconds
+BACKOFF_CAP_SECONDS = RESTART_BACKOFF.longest_seconds
+
+
+class CrashCount(NamedTuple):
+    """The crash count of a replica."""
+
+    crashes: int
+    trained_since: float | None
+    """When training was first observed after the last crash."""
+
+
+def backoff(failures: int) -> float:
+    """Return the delay in seconds after `failures` consecutive failures: 0, 0.5, 1, 2, ... 60."""
+    return RESTART_BACKOFF.after_tries(failures)
+
+
+def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
+    """Return the crash count of a replica that is training at `now`, `gradients` after its last crash."""
+    before = RankHistory(rank=0, crashes=count.crashes, trained_since=count.trained_since)
+    after = count_progress(before, now, gradients)
+    return CrashCount(after.crashes, after.trained_since)
+
+
+def map_aggregator(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
+    """Apply `change` to the aggregator's history."""
+    return with_rank(status, change(status.aggregator.history), "aggregator")
+
+
+def decayed_at(suspicions: Sequence[NodeSuspicion]) -> float:
+    """Return the Unix time at which a node with these suspicions is no longer avoided, or 0."""
+    if not suspicions:
+        return 0.0
+    latest = max(suspicion.at for suspicion in suspicions)
+    weight = sum(weight_of(suspicion, latest) for suspicion in suspicions)
+    return latest + HALF_LIFE_SECONDS * math.log2(weight / AVOIDED_ABOVE) if weight > AVOIDED_ABOVE else 0.0

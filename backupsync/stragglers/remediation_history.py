@@ -3,7 +3,6 @@
 One remediation runs at a time, and each counts against the budgets whether or not it helped.
 """
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -134,15 +133,6 @@ def surge_replica(job: JobView) -> MemberView | None:
 def weight_of(suspicion: NodeSuspicion, now: float) -> float:
     """Return a node's decayed suspicion at `now`, where one straggler weighs 1."""
     return float(suspicion.weight * 0.5 ** (max(0.0, now - suspicion.at) / HALF_LIFE_SECONDS))
-
-
-def decayed_at(suspicions: Sequence[NodeSuspicion]) -> float:
-    """Return the Unix time at which a node with these suspicions is no longer avoided, or 0."""
-    if not suspicions:
-        return 0.0
-    latest = max(suspicion.at for suspicion in suspicions)
-    weight = sum(weight_of(suspicion, latest) for suspicion in suspicions)
-    return latest + HALF_LIFE_SECONDS * math.log2(weight / AVOIDED_ABOVE) if weight > AVOIDED_ABOVE else 0.0
 
 
 def with_suspicion(

@@ -3,15 +3,13 @@
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Literal, NamedTuple, Unpack
+from typing import Literal, Unpack
 
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.types import JobStatus, RankHistory, Role
 from backupsync.lifecycle.types.changes import RankHistoryChanges
 from backupsync.moves import RESTART_BACKOFF
 
-BACKOFF_SECONDS = RESTART_BACKOFF.first_seconds
-BACKOFF_CAP_SECONDS = RESTART_BACKOFF.longest_seconds
 POD_SECONDS = 10.0
 POD_CAP_SECONDS = 300.0
 """Pods back off like those of a Job, since each start costs the scheduler, kubelet and registry work."""
@@ -24,22 +22,9 @@ FailureKind = Literal["crash", "loss", "eviction"]
 _RANK = attrgetter("rank")
 
 
-class CrashCount(NamedTuple):
-    """The crash count of a replica."""
-
-    crashes: int
-    trained_since: float | None
-    """When training was first observed after the last crash."""
-
-
-def backoff(failures: int) -> float:
-    """Return the delay in seconds after `failures` consecutive failures: 0, 0.5, 1, 2, ... 60."""
-    return RESTART_BACKOFF.after_tries(failures)
-
-
 def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
     """Return the restart delay in seconds. For pods, crashes alone give 0, 10, 20, 40, ... 300."""
-    delay = backoff(crashes + losses)
+    delay = RESTART_BACKOFF.after_tries(crashes + losses)
     pod_backoff = RESTART_BACKOFF._replace(first_seconds=POD_SECONDS, longest_seconds=POD_CAP_SECONDS)
     return max(delay, pod_backoff.after_tries(crashes)) if pods else delay
 
@@ -49,19 +34,12 @@ def delay_after(history: RankHistory, *, pods: bool) -> float:
     return restart_delay(max(history.crashes, history.start_failures), history.losses, pods=pods)
 
 
-def after_training(count: CrashCount, now: float, gradients: int) -> CrashCount:
-    """Return the crash count of a replica that is training at `now`, `gradients` after its last crash."""
-    if not count.crashes:
-        return CrashCount(0, None)
-    since = now if count.trained_since is None else count.trained_since
-    stable = now >= since + RESET_SECONDS and gradients >= RESET_GRADIENTS
-    return CrashCount(0, None) if stable else CrashCount(count.crashes, since)
-
-
 def count_progress(history: RankHistory, now: float, gradients: int) -> RankHistory:
     """Forget the disruptions of a replica that is training, and its crashes once it has trained enough."""
-    count = after_training(CrashCount(history.crashes, history.trained_since), now, gradients)
-    return structs.replace(history, losses=0, crashes=count.crashes, trained_since=count.trained_since)
+    since = now if history.trained_since is None else history.trained_since
+    if history.crashes and (now < since + RESET_SECONDS or gradients < RESET_GRADIENTS):
+        return structs.replace(history, losses=0, trained_since=since)
+    return structs.replace(history, losses=0, crashes=0, trained_since=None)
 
 
 def history_of(status: JobStatus, rank: int, role: Role = "worker") -> RankHistory:
@@ -106,11 +84,6 @@ def _with_entry(histories: tuple[RankHistory, ...], changed: RankHistory) -> tup
     return (*before, changed, *after)
 
 
-def map_aggregator(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
-    """Apply `change` to the aggregator's history."""
-    return with_rank(status, change(status.aggregator.history), "aggregator")
-
-
 def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory]) -> JobStatus:
     """Apply `change` to the histories of all ranks, all shards, the chief and the aggregator."""
     ranks = tuple(map(change, status.ranks))
@@ -118,7 +91,8 @@ def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory
     chief = status.chief
     if chief is not None:
         chief = structs.replace(chief, history=change(chief.history))
-    return map_aggregator(structs.replace(status, ranks=ranks, shard_histories=shards, chief=chief), change)
+    status = structs.replace(status, ranks=ranks, shard_histories=shards, chief=chief)
+    return with_rank(status, change(status.aggregator.history), "aggregator")
 
 
 def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: bool) -> RankHistory:

@@ -10,7 +10,7 @@ from backupsync.lifecycle.moves.straggler_rule import time_pod_start
 from backupsync.lifecycle.roles.aggregator import overdue_seconds
 from backupsync.lifecycle.roles.ddp.hangs import has_lasted
 from backupsync.lifecycle.roles.recovery.worker_failures import join_timeout, response_timeout
-from backupsync.lifecycle.state.backoff import backoff, with_history
+from backupsync.lifecycle.state.backoff import restart_delay, with_history
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import StartTimer, Stop
 from backupsync.spec import WireSpec
@@ -27,7 +27,7 @@ def test_polls_may_go_unanswered_for_at_least_half_of_the_timeout(timeout, overd
 
 
 def test_the_backoff_after_very_many_failures_does_not_overflow():
-    assert backoff(5000) == 60
+    assert restart_delay(5000, 0, pods=False) == 60
 
 
 def test_the_join_timeout_after_very_many_losses_does_not_overflow(world):

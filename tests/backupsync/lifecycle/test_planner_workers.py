@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import plan, with_restart
-from backupsync.lifecycle.state.backoff import backoff
+from backupsync.lifecycle.state.backoff import restart_delay
 from backupsync.lifecycle.types import ReplicaId, Start, Stop
 from backupsync.runtime.exit_codes import ExitKind
 
@@ -14,7 +14,7 @@ from backupsync.runtime.exit_codes import ExitKind
     ("failures", "seconds"), [(0, 0), (1, 0), (2, 0.5), (3, 1), (4, 2), (5, 4), (8, 32), (9, 60), (5000, 60)]
 )
 def test_the_first_retry_is_immediate_and_the_backoff_doubles_up_to_a_minute(failures, seconds):
-    assert backoff(failures) == seconds
+    assert restart_delay(failures, 0, pods=False) == seconds
 
 
 @pytest.mark.parametrize("code", [1, 134, 137, 139, 143])

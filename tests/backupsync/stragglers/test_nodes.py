@@ -5,12 +5,12 @@ import math
 import pytest
 from msgspec import structs
 
+from backupsync._deprecated import decayed_at
 from backupsync.stragglers import JobView, MemberView, StragglerHistory
 from backupsync.stragglers.remediation_history import (
     HALF_LIFE_SECONDS,
     MAX_NODES,
     avoided_nodes,
-    decayed_at,
     weight_of,
     with_suspicion,
     with_suspicions,
