@@ -17,6 +17,7 @@ than its peers for several metrics windows in a row (`detection`).
 """
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final
 
 from msgspec import structs
@@ -229,21 +230,18 @@ def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[Straggler
 
 def _present_condition(history: StragglerHistory, verdicts: Mapping[int, WorkerHealth]) -> Condition:
     """Return StragglersPresent, which is true from detection until recovery, even across a restart."""
-    ranks = [record.rank for record in history.ranks if record.straggler and record.rank in verdicts]
-    if ranks:
+    condition = partial(Condition, type="StragglersPresent")
+    if ranks := [record.rank for record in history.ranks if record.straggler and record.rank in verdicts]:
         message = f"stragglers that have not recovered: {name_workers(ranks)}"
         if waits_for := history.break_even.room_wait.waits_for:
             message += f"; a replacement waits for {waits_for}"
-        return Condition(
-            type="StragglersPresent", status="True", reason=reasons.STRAGGLERS_NAMED, message=message
-        )
+        return condition(status="True", reason=reasons.STRAGGLERS_NAMED, message=message)
     if any(verdict.ratio is not None or verdict.state == "Healthy" for verdict in verdicts.values()):
-        message = "no worker is persistently slow"
-        return Condition(
-            type="StragglersPresent", status="False", reason=reasons.NO_STRAGGLERS, message=message
+        return condition(
+            status="False", reason=reasons.NO_STRAGGLERS, message="no worker is persistently slow"
         )
     message = "no worker can be checked for slowness at the moment"
-    return Condition(type="StragglersPresent", status="Unknown", reason=reasons.NOT_JUDGED, message=message)
+    return condition(status="Unknown", reason=reasons.NOT_JUDGED, message=message)
 
 
 def _metrics_condition(samples: Samples, rule: StragglerRule) -> Condition:

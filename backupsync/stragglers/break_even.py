@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from backupsync.spec.stragglers import StragglerSpec
-from backupsync.stragglers.types import JobView, RankRecord, StragglerHistory
+from backupsync.stragglers.types import JobView, RankRecord
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 
 PRICE_MULTIPLE: Final = 2.0
@@ -32,11 +32,6 @@ _PROCESS_CAUSES: Final = frozenset({"throttling"})
 """All workers have the same CPU limit, so one that alone reaches it runs something else in its container."""
 
 
-def price_of(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> float:
-    """Return the seconds that the next replacement is taken to cost."""
-    return move_price(spec.replacement_seconds, job.pause_seconds, len(recent_failures(spec, history, now)))
-
-
 def move_price(configured_seconds: float | None, start_seconds: float, useless_moves: int) -> float:
     """Return the seconds that a new pod for a worker or the aggregator is taken to cost."""
     base = configured_seconds or max(MIN_PRICE_SECONDS, start_seconds)
@@ -47,11 +42,6 @@ def retry_threshold(spec: StragglerSpec, job: JobView, record: RankRecord) -> fl
     """Return what a rank must cost before it is replaced again, after a replacement has changed nothing."""
     price = move_price(spec.replacement_seconds, job.pause_seconds, useless_moves=0)
     return RETRY_MULTIPLE * price * RETRY_GROWTH ** max(0, record.useless_moves - 1)
-
-
-def recent_failures(spec: StragglerSpec, history: StragglerHistory, now: float) -> tuple[float, ...]:
-    """Return the times of the replacements that did not help, as far as they still raise the price."""
-    return tuple(at for at in history.break_even.failures if now - at < spec.budget.period_seconds)
 
 
 def is_lasting(worker: SlowWorker) -> bool:

@@ -52,10 +52,7 @@ def describe_not_slow(
     if is_alone:
         return "Uncertain", "there is no other worker to compare it with"
     if not is_compared:
-        return (
-            "WarmingUp",
-            f"the workers are first compared after at most {BLOCK} iterations",
-        )
+        return "WarmingUp", f"the workers are first compared after at most {BLOCK} iterations"
     if not member.ready:
         return "Uncertain", member.why_not_ready
     if follow_up is not None and is_new_process(follow_up, member):

@@ -185,13 +185,11 @@ class BreakEvenRecords:
         return max(by_thresholds, self.slow_workers.get(rank, SlowWorker()).slowdown)
 
     def _update_price(self) -> None:
-        ctx = self._ctx
-        history = structs.replace(self._history, break_even=self._state)
-        self._state = structs.replace(
-            self._state,
-            failures=break_even.recent_failures(ctx.spec, history, ctx.now),
-            price=break_even.price_of(ctx.spec, ctx.job, history, ctx.now),
-        )
+        """Replacements that did not help raise the price for one budget period."""
+        spec = self._ctx.spec
+        failures = tuple(at for at in self._state.failures if self._ctx.now - at < spec.budget.period_seconds)
+        price = break_even.move_price(spec.replacement_seconds, self._ctx.job.pause_seconds, len(failures))
+        self._state = structs.replace(self._state, failures=failures, price=price)
 
     def _check(self, follow_up: FollowUp) -> None:
         """Find out whether a remediation has helped, and draw the consequences."""

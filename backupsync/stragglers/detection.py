@@ -1,6 +1,7 @@
 """The detection rule: which workers are slow within one window, and which stay slow across windows."""
 
 import math
+import statistics
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -194,10 +195,10 @@ def limits_of(spec: StragglerSpec, busy: Iterable[float]) -> dict[float, BusyTim
     distances: dict[float, list[float]] = {}
     limits = {}
     for seconds in ordered:
-        median = _median(_without(ordered, seconds))
+        median = statistics.median(_without(ordered, seconds))
         if median not in distances:
             distances[median] = sorted(abs(other - median) for other in ordered)
-        mad = _median(_without(distances[median], abs(seconds - median)))
+        mad = statistics.median(_without(distances[median], abs(seconds - median)))
         limits[seconds] = _limits(spec, median, mad)
     return limits
 
@@ -253,11 +254,6 @@ def _busy(reading: Reading) -> float:
 def _without(ordered: Sequence[float], value: float) -> list[float]:
     index = bisect_left(ordered, value)
     return [*ordered[:index], *ordered[index + 1 :]]
-
-
-def _median(ordered: Sequence[float]) -> float:
-    half = len(ordered) // 2
-    return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
 
 def is_fresh(samples: Samples, history: StragglerHistory) -> bool:

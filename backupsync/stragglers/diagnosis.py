@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from backupsync.formatting import format_count
 from backupsync.spec.stragglers import StragglerSpec
 from backupsync.stragglers.detection import (
     Measurement,
@@ -150,13 +151,13 @@ def _diagnose_straggler(
         )
         return structs.replace(base, state="Straggler", reason=text)
     if record.calm:
-        calm = f"{record.calm} of the {_windows(ctx.spec.recovery.windows)}"
+        calm = f"{record.calm} of the {format_count(ctx.spec.recovery.windows, 'metrics window')}"
         text = (
             f"{base.reason}; it has been as fast as its peers again for {calm} needed to count as recovered"
         )
         return structs.replace(base, state="Recovering", reason=text)
     if ctx.is_straggler(record.rank):
-        text = f"{_over_threshold(measure)}, for {_windows(record.streak)} in a row"
+        text = f"{_over_threshold(measure)}, for {format_count(record.streak, 'metrics window')} in a row"
     elif measure.slow:
         text = _describe_slow(ctx, measure, record)
     else:
@@ -202,10 +203,6 @@ def _describe_busy_time(measure: Measurement) -> str:
         f"it takes {measure.busy:.3g} s per mini-batch, {measure.ratio:.2f} times the median of its peers "
         f"({measure.limits.median:.3g} s)"
     )
-
-
-def _windows(count: int) -> str:
-    return f"{count} metrics window" if count == 1 else f"{count} metrics windows"
 
 
 def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:

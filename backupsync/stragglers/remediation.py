@@ -24,7 +24,7 @@ from backupsync.stragglers.remediation_history import (
     with_record,
 )
 from backupsync.stragglers.samples import Samples
-from backupsync.stragglers.surges import describe_retry
+from backupsync.stragglers.surges import Outcome, describe_retry
 from backupsync.stragglers.types import (
     Event,
     JobView,
@@ -83,12 +83,6 @@ class Candidate(Struct, frozen=True, kw_only=True):
 def rank_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
     """Return the first guard that depends on a rank's earlier remediations, or None."""
     return next(_rank_guards(ctx, history, rank), None)
-
-
-def enforce_would_act(ctx: Context, history: StragglerHistory, rank: int) -> bool:
-    """Whether no guard would block the remediation of a rank in mode Enforce."""
-    enforcing = structs.replace(ctx, spec=ctx.spec.model_copy(update={"mode": StragglerMode.ENFORCE}))
-    return first_guard(enforcing, history, rank) is None
 
 
 def first_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
@@ -287,14 +281,11 @@ def _is_time(seconds: float) -> bool:
     return math.isfinite(seconds) and seconds > 0
 
 
-class Decision(Struct, frozen=True, kw_only=True):
+class Decision(Outcome, frozen=True, kw_only=True):
     """The remediation decision for one window."""
 
-    history: StragglerHistory
     refusals: Mapping[int, GuardRefusal]
     """By rank, why a straggler is not remediated."""
-    remedy: Remediation | None = None
-    notices: tuple[Event, ...] = ()
 
 
 class RuleResult(Struct, frozen=True, kw_only=True):
@@ -353,9 +344,8 @@ def _refusal_event(
         return Event(kind="Warning", reason=_BUDGET, message=f"worker {rank}: {refusal.reason}")
     if refusal.guard != "Observe" or not candidate.facts or _was_reported(history, rank, _OBSERVED):
         return None
-    if candidate.guard is None and enforce_would_act(ctx, history, rank):
-        return _observed_event(candidate)
-    return None
+    enforcing = structs.replace(ctx, spec=ctx.spec.model_copy(update={"mode": StragglerMode.ENFORCE}))
+    return None if _blocking_guard(enforcing, history, candidate) else _observed_event(candidate)
 
 
 def blocked_ranks(
