@@ -1,6 +1,6 @@
 """Formats fractions, durations, counts and ranks for messages."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 
 def percent(ratio: float) -> str:
@@ -54,3 +54,9 @@ def was_or_were(count: int) -> str:
 def join_clauses(*clauses: str) -> str:
     """Join the parts of a message that are not empty."""
     return "; ".join(filter(None, clauses))
+
+
+def list_names(noun: str, names: Sequence[str], limit: int = 3) -> str:
+    """Name the first few objects of a kind: `pod a`, `pods a, b, c and 2 more`."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:limit])}{more}"

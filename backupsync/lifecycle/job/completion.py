@@ -1,7 +1,7 @@
 """Job completion: detecting success, failure and deadlines, stopping replicas, and deletion after the TTL."""
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED
+from backupsync.control_api import SHARD_LOST, TERMINATED, AggregatorStatus
 from backupsync.formatting import join_clauses
 from backupsync.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
@@ -19,9 +19,13 @@ def check_completion(draft: PlanBuilder) -> None:
     """Finish the job when the aggregator reports that training succeeded or failed."""
     agg = draft.last_aggregator_status
     if agg is not None and agg.phase == "Succeeded" and not draft.finished:
-        message = agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
-        draft.succeed(agg.reason or reasons.COMPLETED, message)
+        draft.succeed(agg.reason or reasons.COMPLETED, describe_training(agg))
     check_training_failed(draft)
+
+
+def describe_training(agg: AggregatorStatus) -> str:
+    """Say how far a job that has succeeded has trained."""
+    return agg.message or f"trained for {agg.iteration} iterations on {agg.examples} examples"
 
 
 def check_training_failed(draft: PlanBuilder) -> None:

@@ -7,9 +7,9 @@ The job waits for every worker that has left its loop, and fails if the script f
 from typing import Final
 
 from backupsync import reasons
-from backupsync.formatting import name_workers
+from backupsync.formatting import join_clauses, name_workers
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.job.completion import check_deadline
+from backupsync.lifecycle.job.completion import check_deadline, describe_training
 from backupsync.lifecycle.job.suspension import requested_suspension
 from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation, send_desired
@@ -26,6 +26,8 @@ _EVENT_DELAY_SECONDS: Final = 3.0
 """A shorter wait emits no event."""
 _LATE_ITERATIONS: Final = 2.0
 """Extra grace period in iterations, so that a backup worker can finish a normal step."""
+_FAILED_AFTER_LOOP: Final = "the script failed after its training loop on"
+_NOT_AWAITED: Final = "the job does not wait for this worker's code after the training loop"
 _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint are kept"
 
 
@@ -89,24 +91,19 @@ def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica |
             how = replica.message
         else:
             how = replica.disruption
-        failure = (
-            reasons.SCRIPT_INTERRUPTED,
-            f"{who} was stopped while running the code after its training loop ({how})",
-        )
+        reason = reasons.SCRIPT_INTERRUPTED
+        cause = f"{who} was stopped while running the code after its training loop ({how})"
     elif replica.exit_code == Exit.BROKEN:
         if not state.empty_loop:
             idle_worker = f"{who}, whose loop ran no step because other workers did all the training"
             draft.update(scripts=structs.replace(state, empty_loop=f"{idle_worker}: {_cause(replica)}"))
         return
     else:
-        failure = (
-            reasons.SCRIPT_FAILED,
-            f"the script failed after its training loop on {who}: {_cause(replica)}",
-        )
+        reason = reasons.SCRIPT_FAILED
+        cause = f"{_FAILED_AFTER_LOOP} {who}: {_cause(replica)}"
     if state.failure is None:
-        draft.update(scripts=structs.replace(state, failure=failure))
+        draft.update(scripts=structs.replace(state, failure=(reason, cause)))
         if any(_is_awaited(draft, other) for other in draft.status.members):
-            reason, cause = failure
             message = f"the job will fail once the script has exited on the other workers, because {cause}"
             draft.emit_event("Warning", reason, message)
 
@@ -153,10 +150,7 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
     check_deadline(draft)
     if draft.finished:
         for member in awaited:
-            draft.stop(
-                draft.replicas[member.id],
-                "the job no longer waits for this worker's code after the training loop",
-            )
+            draft.stop(draft.replicas[member.id], _NOT_AWAITED)
 
 
 def _suspend(draft: PlanBuilder, workers: str) -> None:
@@ -209,27 +203,17 @@ def _finish(draft: PlanBuilder) -> None:
     failure = state.failure
     if state.empty_loop and state.one_succeeded:
         # A worker that joined too late for a step has no `loss` to print. That must not fail the job.
-        fact = f"the script failed after its training loop on {state.empty_loop.strip()}"
-        remarks.append(
-            Remark(
-                reasons.SCRIPT_FAILED_ON_IDLE_WORKER,
-                fact,
-                "make the script work even if its training loop runs no step",
-            )
-        )
+        fact = f"{_FAILED_AFTER_LOOP} {state.empty_loop.strip()}"
+        remedy = "make the script work even if its training loop runs no step"
+        remarks.append(Remark(reasons.SCRIPT_FAILED_ON_IDLE_WORKER, fact, remedy))
     elif state.empty_loop:
-        failure = failure or (
-            reasons.SCRIPT_FAILED,
-            f"the script failed after its training loop on {state.empty_loop}",
-        )
+        failure = failure or (reasons.SCRIPT_FAILED, f"{_FAILED_AFTER_LOOP} {state.empty_loop}")
     draft.update(remarks=(*draft.status.remarks, *remarks))
     if failure is not None:
         _fail(draft, *failure)
     else:
-        summary = (
-            progress.message or f"trained for {progress.iteration} iterations on {progress.examples} examples"
-        )
-        draft.succeed(progress.reason or reasons.COMPLETED, "; ".join([summary, *(r.fact for r in remarks)]))
+        summary = join_clauses(describe_training(progress), *(remark.fact for remark in remarks))
+        draft.succeed(progress.reason or reasons.COMPLETED, summary)
     _kill_remaining(draft)
 
 
@@ -241,11 +225,7 @@ def _kill_remaining(draft: PlanBuilder) -> None:
     deletes = draft.spec.run_policy.clean_pod_policy != "None"
     for replica in draft.running_replicas("worker"):
         if not draft.observed.pods or (deletes and draft.state_of(replica.id) == "Lost"):
-            draft.stop(
-                replica,
-                "the job does not wait for this worker's code after the training loop",
-                grace_seconds=0.0,
-            )
+            draft.stop(replica, _NOT_AWAITED, grace_seconds=0.0)
 
 
 def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list[Remark]:

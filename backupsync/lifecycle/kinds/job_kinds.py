@@ -148,14 +148,10 @@ def _report_scaling(draft: PlanBuilder) -> None:
     wanted = draft.spec.aggregation
     if current is None:
         return
-    if current.workers == wanted.workers and current.backup_workers == wanted.backup_workers:
-        return
-    draft.emit_event(
-        "Normal",
-        reasons.SCALED,
-        f"scaled from {describe_size(current.workers, current.backup_workers)} to "
-        f"{describe_size(wanted.workers, wanted.backup_workers)}",
-    )
+    before = describe_size(current.workers, current.backup_workers)
+    after = describe_size(wanted.workers, wanted.backup_workers)
+    if before != after:
+        draft.emit_event("Normal", reasons.SCALED, f"scaled from {before} to {after}")
 
 
 _STEPS: Final = (

@@ -63,7 +63,8 @@ def handle_slow_aggregator(draft: PlanBuilder) -> str:
     if timing is not None and move is not None and move.successor:
         _judge_move(draft, replica, move, timing)
     elif draft.status.slow_aggregator.reported is not None and draft.status.handover is None:
-        _report_recovery(draft, timing)
+        outdated = "the aggregator's work has changed, so its earlier times no longer apply"
+        _end_slowdown(draft, outdated if timing is None else "the aggregator is no longer slow")
     return ""
 
 
@@ -94,8 +95,9 @@ def _follow_replacement(draft: PlanBuilder) -> None:
         _update(draft, attempt=0, reported=None, told=(), move=None)
     else:
         moved = structs.replace(move, successor=attempt)
-        _update(draft, attempt=attempt, reported=None, told=(), move=moved)
-        _update(draft, moved_at=(*state.moved_at, draft.now))
+        _update(
+            draft, attempt=attempt, reported=None, told=(), move=moved, moved_at=(*state.moved_at, draft.now)
+        )
         evidence = f"the aggregator was slow: {_describe_delay(move.timing)}"
         history = with_suspicion(draft.status.stragglers, move.node, draft.now, _SUSPICION_WEIGHT, evidence)
         draft.update(stragglers=history)
@@ -217,13 +219,6 @@ def _limit_remedy(draft: PlanBuilder, replica: Replica) -> str:
         f"its pod's limit is {replica.cpu_limit}, although {field} is {in_template or 'not set'}; raise it "
         f"with `kubectl edit pod {replica.pod} --subresource resize`"
     )
-
-
-def _report_recovery(draft: PlanBuilder, timing: AggregatorTiming | None) -> None:
-    message = "the aggregator is no longer slow"
-    if timing is None:
-        message = "the aggregator's work has changed, so its earlier times no longer apply"
-    _end_slowdown(draft, message)
 
 
 def _end_slowdown(draft: PlanBuilder, message: str) -> None:

@@ -28,6 +28,7 @@ _MIN_OVERDUE_SHARE = 0.5
 """Polls may go unanswered for at least this share of `timeoutSeconds`, however short that is."""
 HANDOVER_SECONDS = 5.0
 """How long a replaced aggregator that writes no checkpoint has to exit."""
+_NO_DURABLE_CHECKPOINT = "there is no durable checkpoint to resume from"
 
 
 def allocate_epoch(draft: PlanBuilder) -> None:
@@ -252,34 +253,27 @@ def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
     if _can_replace(draft) or replica.stopping:
         _replace(draft, *failure)
     else:
-        draft.note(
-            f"{name_of(replica.id)} is not replaced although its {failure.detail}, because there is no "
-            "durable checkpoint to resume from"
-        )
+        name = name_of(replica.id)
+        draft.note(f"{name} is not replaced although its {failure.detail}, because {_NO_DURABLE_CHECKPOINT}")
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
     """Replace a running aggregator that has stopped responding, if that is safe."""
+    name = name_of(replica.id)
     since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
         if stopped_responding(draft):
-            draft.note(f"{name_of(replica.id)} is not responding, so its last status may be out of date")
+            draft.note(f"{name} is not responding, so its last status may be out of date")
         return
     timeout = max(SILENCE_SECONDS, failures.LOST_TIMEOUTS * draft.spec.aggregation.wire.timeout_seconds)
     if draft.waits_until(since + timeout):
-        draft.note(f"{name_of(replica.id)} is not responding; it is replaced unless it recovers")
+        draft.note(f"{name} is not responding; it is replaced unless it recovers")
     elif not replica.node_ready:
-        draft.note(
-            f"{name_of(replica.id)} is not replaced yet, because its unreachable node {replica.node} may "
-            "recover"
-        )
+        draft.note(f"{name} is not replaced yet, because its unreachable node {replica.node} may recover")
     elif replica.ready:
-        draft.note(f"{name_of(replica.id)} passes its readiness probe, but the operator cannot reach it")
+        draft.note(f"{name} passes its readiness probe, but the operator cannot reach it")
     elif not _can_replace(draft):
-        draft.note(
-            f"{name_of(replica.id)} is not responding, but is not replaced, because there is no durable "
-            "checkpoint to resume from"
-        )
+        draft.note(f"{name} is not responding, but is not replaced, because {_NO_DURABLE_CHECKPOINT}")
     else:
         _replace(draft, "hung", f"it gave no response for more than {timeout:g} s", "crash")
 

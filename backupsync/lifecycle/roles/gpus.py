@@ -86,16 +86,9 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
     gpus = gpus_in(draft.spec.worker.template)
     if draft.spec.worker.processes is not None or gpus < 2:
         draft.remove_remark(reasons.GPUS_IDLE)  # the job may have been edited while it was suspended
-        return
-    pod = next((replica.pod for replica in draft.running_replicas("worker") if replica.pod), None)
-    if pod is not None and draft.find_remark(reasons.GPUS_IDLE) is None:
-        remark = Remark(
-            reasons.GPUS_IDLE,
-            f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker",
-            suggestions.idle_gpus_remedy(draft.spec),
-        )
-        draft.set_remark(remark)
-        draft.emit_event("Warning", reasons.GPUS_IDLE, remark.message)
+    elif pod := next((replica.pod for replica in draft.running_replicas("worker") if replica.pod), ""):
+        fact = f"pod {pod} has {gpus} GPUs but only one process, and so does every other worker"
+        draft.warn_once(Remark(reasons.GPUS_IDLE, fact, suggestions.idle_gpus_remedy(draft.spec)))
 
 
 def warn_of_shared_nodes(draft: PlanBuilder) -> None:
@@ -107,7 +100,7 @@ def warn_of_shared_nodes(draft: PlanBuilder) -> None:
     [(node, count)] = nodes.most_common(1)
     if count == 1 or not gpus_in(draft.spec.worker.template):
         draft.remove_remark(reasons.GPU_WORKERS_SHARE_NODE)
-    elif draft.find_remark(reasons.GPU_WORKERS_SHARE_NODE) is None:
+    else:
         remark = Remark(
             reasons.GPU_WORKERS_SHARE_NODE,
             f"{count} workers with GPUs share node {node}, and NCCL connects separate pods through the "
@@ -115,5 +108,4 @@ def warn_of_shared_nodes(draft: PlanBuilder) -> None:
             "run one worker per machine: give it all of the machine's GPUs, and set spec.worker.processes "
             "to Auto",
         )
-        draft.set_remark(remark)
-        draft.emit_event("Warning", remark.reason, remark.message)
+        draft.warn_once(remark)

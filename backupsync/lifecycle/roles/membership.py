@@ -13,7 +13,7 @@ from backupsync.lifecycle.state.backoff import delay_after, history_of, with_his
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
-from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, Start
+from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, RestartIntent, ShardIntent, Start
 from backupsync.lifecycle.types.actions import STOP_GRACE_SECONDS
 from backupsync.runtime.exit_codes import Exit
 from backupsync.stragglers.remediation_history import suspect_nodes
@@ -67,6 +67,17 @@ def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
         draft.update_history(member.rank, commits_seen=0, lost_since=None, left_since=None)
     draft.replace_member(member, successor)
     return successor
+
+
+def give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
+    """Stop a worker that training can do without, so that a pod of another role gets its room or quota."""
+    if spare.candidate:
+        draft.replace_member(spare)
+    else:
+        replace_worker(draft, spare)
+    draft.update_history(spare.rank, retry_at=draft.now)
+    message = f"{name_of(spare.id)} is stopped because {why}; it starts again when there is room for both"
+    draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)
 
 
 def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
@@ -154,7 +165,7 @@ def start_missing(draft: PlanBuilder) -> None:
             if not restarts_in_place:
                 continue
         if member.candidate or not waits_for_backoff(draft, member.id):
-            draft.add_action(Start(member.id, _start_reason(member)))
+            start(draft, member)
 
 
 def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
@@ -234,11 +245,13 @@ def prune_exited_pods(draft: PlanBuilder) -> None:
         kept.add(role_and_rank)
 
 
-def _start_reason(member: MemberIntent) -> str:
-    if member.starts:
-        return "it was asked to restart in place"
-    if member.candidate:
-        return "it will take over from the current worker of this rank"
-    if member.attempt == 1:
-        return "the rank has no worker yet"
-    return "it replaces the previous worker of this rank"
+def start(draft: PlanBuilder, intent: MemberIntent | ShardIntent) -> None:
+    """Start a worker or a shard."""
+    reason = f"it replaces the previous {intent.id.role}"
+    if isinstance(intent, MemberIntent) and intent.starts:
+        reason = "it was asked to restart in place"
+    elif intent.candidate:
+        reason = f"it will take over from the current {intent.id.role}"
+    elif intent.attempt == 1:
+        reason = "the job does not have it yet"
+    draft.add_action(Start(intent.id, reason))

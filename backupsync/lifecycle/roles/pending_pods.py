@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.formatting import join_clauses
+from backupsync.formatting import join_clauses, list_names
 from backupsync.lifecycle.roles.gpus import describe_missing_gpus
-from backupsync.lifecycle.roles.membership import replace_worker
+from backupsync.lifecycle.roles.membership import give_way
 from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.state.rejections import EXCEEDED_QUOTA
@@ -193,11 +193,7 @@ def _describe_starting(starting: list[PendingPod]) -> str:
 
 def _pod_names(pending: list[PendingPod]) -> str:
     names = [pod.pod for pod in pending if pod.pod]
-    if not names:
-        return ""
-    noun = "pods" if len(names) > 1 else "pod"
-    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    return f" ({noun} {', '.join(names[:_MAX_LISTED])}{more})"
+    return f" ({list_names('pod', names)})" if names else ""
 
 
 def describe_sidecars(draft: PlanBuilder) -> str:
@@ -331,14 +327,5 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
         return
     # Prefer a surge replica, then a worker that has not started, then the highest rank.
     spare = max(holding, key=lambda m: (m.candidate, replicas[m.id].phase == "Pending", m.rank))
-    if spare.candidate:
-        draft.replace_member(spare)
-    else:
-        replace_worker(draft, spare)
-    draft.update_history(spare.rank, retry_at=draft.now)
     whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else f"the {needed[0].role}"
-    message = (
-        f"{name_of(spare.id)} is stopped so that {whom} fits into the resource quota; the worker starts "
-        "again when more quota is available"
-    )
-    draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)
+    give_way(draft, spare, f"{whom} exceeds the resource quota")

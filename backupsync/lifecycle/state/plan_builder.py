@@ -369,9 +369,11 @@ class PlanBuilder:
         """Remove a condition, if it is set."""
         self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
 
-    def find_remark(self, reason: reasons.Reason) -> reasons.Remark | None:
-        """Return the planner's warning with this reason, if the status has one."""
-        return next((remark for remark in self.status.remarks if remark.reason == reason), None)
+    def warn_once(self, remark: reasons.Remark) -> None:
+        """Keep a warning in the status and emit it as an event, unless the status has one with its reason."""
+        if all(earlier.reason != remark.reason for earlier in self.status.remarks):
+            self.set_remark(remark)
+            self.emit_event("Warning", remark.reason, remark.message)
 
     def set_remark(self, remark: reasons.Remark) -> None:
         """Keep a warning in the status, in place of an earlier one with its reason."""

@@ -8,6 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from backupsync.formatting import list_names
+
 RAISE_QUOTA: Final = "raise the quota or request less"
 """The remedy if waiting for other jobs cannot help. `explain` looks for it."""
 RETRY_SECONDS: Final = (15.0, 30.0, 60.0, 120.0)
@@ -20,8 +22,6 @@ HEAD_START_SECONDS: Final = 10.0
 RESTART_SECONDS: Final = 600.0
 """How long no job tries while one that has trained is replacing pods. That covers a long save and the longest
 restart backoff, and keeps a job that is stuck from blocking the namespace."""
-_MAX_NAMED: Final = 3
-"""Maximum number of jobs that a message names."""
 
 
 class QuotaWait(Struct, frozen=True, kw_only=True):
@@ -135,15 +135,9 @@ def describe_wait(name: str, wait: QuotaWait, namespace: NamespaceJobs) -> str:
     older = [job.name for job in others if job.wait and job.seniority < (namespace.created, name)]
     parts = [wait.refusal.rpartition(" is forbidden: ")[2]]  # which pod was refused differs with each try
     if running:
-        parts.append(f"it waits for the pods of {_name_jobs(running)}")
+        parts.append(f"it waits for the pods of {list_names('job', running)}")
     if older:
-        parts.append(f"freed quota is first offered to {_name_jobs(older)}")
+        parts.append(f"freed quota is first offered to {list_names('job', older)}")
     if not running and not older:
         parts.append(f"{RAISE_QUOTA}, as no other job is running")
     return "; ".join(parts)
-
-
-def _name_jobs(names: list[str]) -> str:
-    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-    noun = "jobs" if len(names) > 1 else "job"
-    return f"{noun} {', '.join(names[:_MAX_NAMED])}{more}"

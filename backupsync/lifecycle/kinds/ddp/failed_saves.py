@@ -20,10 +20,6 @@ _KILLED: Final = Exit.OUT_OF_MEMORY
 _UNKNOWN_EXIT: Final = "ContainerStatusUnknown"
 """With this reason, the kubelet also reports SIGKILL for a container that has never run."""
 _CORRECT_THE_ERROR: Final = "correct that error before the job is stopped again"
-_MORE_TIME: Final = (
-    "if the save needs longer than spec.runPolicy.suspendGraceSeconds ({:g}), raise that field, or make the "
-    "save faster"
-)
 
 
 class _FailedSave(NamedTuple):
@@ -91,7 +87,8 @@ def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
 
 
 def _more_time(draft: PlanBuilder) -> str:
-    return _MORE_TIME.format(draft.spec.run_policy.suspend_grace_seconds)
+    field = f"spec.runPolicy.suspendGraceSeconds ({draft.spec.run_policy.suspend_grace_seconds:g})"
+    return f"if the save needs longer than {field}, raise that field, or make the save faster"
 
 
 def _report(draft: PlanBuilder, failed: _FailedSave) -> None:

@@ -13,9 +13,10 @@ from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.ddp.pods import assign_pods
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.supervisors import grace_seconds, last_attempt_of, started_attempt
+from backupsync.lifecycle.roles.membership import start
 from backupsync.lifecycle.state.backoff import RESET_SECONDS, restart_delay
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import Downtime, Replica, Start, WorkerGroup
+from backupsync.lifecycle.types import Downtime, Replica, WorkerGroup
 from backupsync.lifecycle.types.changes import takes_fields_of
 from backupsync.spec import StragglerRule
 
@@ -227,7 +228,7 @@ def start_workers(draft: PlanBuilder) -> None:
             )
     for worker in draft.status.workers:
         if worker.candidate and not worker.seen:
-            draft.add_action(Start(worker.id, "it will take over from the current worker of this rank"))
+            start(draft, worker)
     # A pod that waits for its start only needs the room of its predecessor. Any other trains at once.
     busy_ranks = {pod.id.rank for pod in earlier_pods(draft)}
     if (busy_ranks and not group.in_place) or group.exited_at is not None:
@@ -237,5 +238,4 @@ def start_workers(draft: PlanBuilder) -> None:
         return
     for member in draft.status.members:
         if not member.seen and member.rank not in busy_ranks:
-            reason = "the rank has no worker yet" if member.attempt == 1 else "all workers start again"
-            draft.add_action(Start(member.id, reason))
+            start(draft, member)

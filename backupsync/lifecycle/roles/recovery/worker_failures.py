@@ -225,19 +225,13 @@ def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -
 
 
 def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Handle an in-place restart by the backend or kubelet, which is a crash unless it was requested."""
+    """Handle an in-place restart by the backend or kubelet."""
     started = structs.replace(member, starts=replica.starts)
     draft.replace_member(member, started)
     draft.update_history(member.rank, lost_since=None)  # the unresponsive process is gone
-    _count_restart(draft, member.rank)
-    if _follows_chief(draft, member):
-        draft.note(f"{name_of(replica.id)} restarted because it was ahead of the new chief")
-    elif _restart_requested(draft, member):
-        draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarted as requested")
-    elif failures.record(draft, member.id, "restarted in place", describe_exit(replica), "crash"):
-        who = name_of(replica.id) + on_node(replica.node)
-        message = f"{who} was restarted in place after a crash (restart number {replica.starts})"
-        draft.emit_event("Warning", reasons.WORKER_CRASHED, message)
+    _count_restart(
+        draft, member, replica, f"was restarted in place after a crash (restart number {replica.starts})"
+    )
     if not draft.finished:
         _handle_unresponsive(draft, started, replica)
 
@@ -252,8 +246,17 @@ def _follows_chief(draft: PlanBuilder, member: MemberIntent) -> bool:
     return draft.status.chief is not None and start in draft.status.chief.followers
 
 
-def _count_restart(draft: PlanBuilder, rank: int) -> None:
-    draft.update_history(rank, restarts_total=draft.history(rank).restarts_total + 1)
+def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, as_crash: str) -> None:
+    """Count an in-place restart. Unless it was expected, it is a crash, which `as_crash` describes."""
+    draft.update_history(member.rank, restarts_total=draft.history(member.rank).restarts_total + 1)
+    if _follows_chief(draft, member):
+        draft.note(f"{name_of(replica.id)} restarts to follow the new chief")
+    elif _restart_requested(draft, member):
+        draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarts as requested")
+    elif failures.record(draft, member.id, as_crash, describe_exit(replica), "crash"):
+        draft.emit_event(
+            "Warning", reasons.WORKER_CRASHED, failures.describe(draft, member.id, as_crash, "crash")
+        )
 
 
 def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
@@ -267,22 +270,7 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
         _replace(draft, member, "exited in order to restart", message, "loss" if requested else "crash")
         return
     draft.replace_member(member, structs.replace(member, starts=replica.starts + 1))
-    _count_restart(draft, member.rank)
-    if _follows_chief(draft, member):
-        draft.note(f"{name_of(replica.id)} restarts to follow the new chief")
-    elif _restart_requested(draft, member):
-        draft.emit_event(
-            "Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} is restarting as requested"
-        )
-    elif failures.record(
-        draft,
-        member.id,
-        "exited in order to restart, although no restart was requested",
-        describe_exit(replica),
-        "crash",
-    ):
-        message = f"{name_of(replica.id)} exited with code 75 without a restart request (counted as a crash)"
-        draft.emit_event("Warning", reasons.WORKER_CRASHED, message)
+    _count_restart(draft, member, replica, "exited with code 75 without a restart request")
 
 
 def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:

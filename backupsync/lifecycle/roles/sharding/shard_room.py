@@ -6,10 +6,8 @@
 from collections import Counter
 from typing import Final
 
-from backupsync import reasons
-from backupsync.lifecycle.roles.membership import replace_worker, shards_without_room
+from backupsync.lifecycle.roles.membership import give_way, shards_without_room
 from backupsync.lifecycle.roles.sharding.shard_nodes import workers_per_node
-from backupsync.lifecycle.state.descriptions import name_of
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 
@@ -20,9 +18,7 @@ NO_ROOM_SECONDS: Final = 10.0
 def make_room_for_shards(draft: PlanBuilder) -> None:
     """Stop spare workers while a shard that training needs exceeds a quota or fits on no node."""
     shards = shards_without_room(draft)
-    if not shards:
-        return
-    if _has_stopping_worker(draft):
+    if not shards or _has_stopping_worker(draft):
         return
     pod = draft.replicas.get(shards[0])
     if pod is None:
@@ -51,7 +47,7 @@ def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
         kept = max(draft.required_workers, min(kept, len(workers) - missing))
     for spare in workers[kept:]:
         if not spare.joined:
-            _give_way(draft, spare, f"shard {shard.rank} exceeds the resource quota")
+            give_way(draft, spare, f"shard {shard.rank} exceeds the resource quota")
 
 
 def _free_node(draft: PlanBuilder, shard: Replica) -> None:
@@ -66,7 +62,7 @@ def _free_node(draft: PlanBuilder, shard: Replica) -> None:
     if len(scheduled) > draft.required_workers:
         leaving.append(_worker_leaving_most_room(draft, scheduled))
     for worker in leaving:
-        _give_way(draft, worker, f"shard {shard.id.rank} cannot be scheduled")
+        give_way(draft, worker, f"shard {shard.id.rank} cannot be scheduled")
 
 
 def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -> MemberIntent:
@@ -96,13 +92,3 @@ def _workers_by_progress(draft: PlanBuilder) -> list[MemberIntent]:
     members = [member for member in draft.status.members if member.id in pods and not member.candidate]
     members.sort(key=lambda m: (not pods[m.id].node, pods[m.id].phase == "Pending", not m.joined, m.rank))
     return members
-
-
-def _give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
-    replace_worker(draft, spare)
-    draft.update_history(spare.rank, retry_at=draft.now)
-    message = (
-        f"{name_of(spare.id)} is stopped because {why}, and training needs only "
-        f"{draft.required_workers} of the workers; it starts again when there is room for both"
-    )
-    draft.emit_event("Warning", reasons.WORKER_GAVE_WAY, message)

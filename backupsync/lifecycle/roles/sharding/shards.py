@@ -4,10 +4,10 @@ As for workers, an attempt is recorded in the status before its replica starts, 
 """
 
 from backupsync.lifecycle import structs
-from backupsync.lifecycle.roles.membership import aggregator_comes_first, waits_for_backoff
+from backupsync.lifecycle.roles.membership import aggregator_comes_first, start, waits_for_backoff
 from backupsync.lifecycle.roles.sharding.shard_nodes import describe_shard_wait, node_for, workers_per_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import ShardIntent, Start
+from backupsync.lifecycle.types import ShardIntent
 from backupsync.stragglers.remediation_history import suspect_nodes
 
 
@@ -73,7 +73,7 @@ def start_shards(draft: PlanBuilder) -> None:
             continue
         if shard.candidate or not waits_for_backoff(draft, shard.id):
             _choose_node(draft, shard)
-            draft.add_action(Start(shard.id, _start_reason(shard)))
+            start(draft, shard)
 
 
 def _choose_node(draft: PlanBuilder, shard: ShardIntent) -> None:
@@ -88,11 +88,3 @@ def stop_unwanted_shards(draft: PlanBuilder) -> None:
     for replica in draft.running_replicas("shard"):
         if replica.id not in wanted:
             draft.stop(replica, "a newer replica of this shard has replaced it", grace_seconds=0.0)
-
-
-def _start_reason(shard: ShardIntent) -> str:
-    if shard.candidate:
-        return "it will take over from the current replica of this shard"
-    if shard.attempt == 1:
-        return "the shard has no replica yet"
-    return "it replaces the previous replica of this shard"
