@@ -19,6 +19,7 @@ from backupsync.runtime.logs import as_text, printable
 from backupsync.spec import suggestions
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.status_fields import Chief, Member, Progress, Shard
+from backupsync_client import straggler_text
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.errors import ClusterError, Forbidden
@@ -231,7 +232,7 @@ def _current_events(job: Job, events: Sequence[Event]) -> list[Event]:
         is_earlier = ready_at is not None and event.time is not None and event.time < ready_at
         is_resolved = is_earlier and (event.object.startswith("Pod/") or event.reason in _START_PROBLEMS)
         repeats_ready = ready is not None and event.reason == ready.reason
-        if not is_resolved and not repeats_ready and event.reason not in descriptions.STRAGGLER_EVENTS:
+        if not is_resolved and not repeats_ready and event.reason not in straggler_text.STRAGGLER_EVENTS:
             current.append(event)
     return current
 
@@ -302,7 +303,7 @@ def explain_stragglers(job: Job) -> Iterator[str]:
     backups = job.aggregation.backup_workers
     if rule is not None and applied is not None and applied.name == StragglerRule.BREAK_EVEN:
         price = applied.price_seconds or 0.0
-        yield from descriptions.describe_break_even(
+        yield from straggler_text.describe_break_even(
             rule, workers + backups, price, paused=job.stragglers_paused
         )
         if not descriptions.can_detect(rule, workers + backups, StragglerRule.BREAK_EVEN):
@@ -310,12 +311,14 @@ def explain_stragglers(job: Job) -> Iterator[str]:
     elif rule is not None:
         rate = job.progress.iterations_per_second if job.progress is not None else 0.0
         rule, notes = _with_window_in_use(rule, job.progress)
-        yield from descriptions.describe_detection(rule, workers, backups, rate, paused=job.stragglers_paused)
+        yield from straggler_text.describe_detection(
+            rule, workers, backups, rate, paused=job.stragglers_paused
+        )
         yield from notes
         if not descriptions.can_detect(rule, workers + backups):
             return
-    yield from descriptions.describe_health(
-        descriptions.RankHealth(m.rank, m.attempt, m.verdict, m.reason) for m in assessed
+    yield from straggler_text.describe_health(
+        straggler_text.RankHealth(m.rank, m.attempt, m.verdict, m.reason) for m in assessed
     )
 
 
@@ -360,8 +363,8 @@ def _init_log(connection: Connection, pods: Sequence[tuple[ReplicaId, Pod]]) -> 
 
 def explain_events(events: Sequence[Event]) -> Iterator[str]:
     """Yield the straggler events, then the latest warnings, grouping identical ones."""
-    about_stragglers = [e for e in events if e.reason in descriptions.STRAGGLER_EVENTS]
-    for event in about_stragglers[-descriptions.EVENTS_SHOWN :]:
+    about_stragglers = [e for e in events if e.reason in straggler_text.STRAGGLER_EVENTS]
+    for event in about_stragglers[-straggler_text.EVENTS_SHOWN :]:
         at = f"{event.time:%H:%M:%S} " if event.time else ""
         yield f"{at}{event.reason}: {event.message}"
     others = (e for e in events if e not in about_stragglers)

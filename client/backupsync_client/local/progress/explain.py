@@ -16,6 +16,7 @@ from backupsync.spec import BackupSyncJob, StragglerRule, suggestions
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.status_fields import AppliedRule
 from backupsync.stragglers import WorkerHealth
+from backupsync_client import straggler_text
 from backupsync_client.formatting import chief_wait, explain_hang, job_time_lines, rule_text
 from backupsync_client.local.events import Event
 from backupsync_client.local.progress.status import members_of
@@ -93,9 +94,9 @@ def explain_job(directory: JobDirectory, events: Iterable[Event], *, dated: bool
     job = directory.read_job()
     yield from explain_status(status, applied_rule(status, job.spec.stragglers.mode))
     yield from explain_stragglers(job, status, directory.read_verdicts())
-    about_stragglers = [event for event in events if event.reason in descriptions.STRAGGLER_EVENTS]
+    about_stragglers = [event for event in events if event.reason in straggler_text.STRAGGLER_EVENTS]
     lines = []
-    for event in about_stragglers[-descriptions.EVENTS_SHOWN :]:
+    for event in about_stragglers[-straggler_text.EVENTS_SHOWN :]:
         line = f"{event.reason}: {event.message}"
         lines.append(_dated(line, event.at) if dated else line)
     yield from lines
@@ -123,16 +124,16 @@ def explain_stragglers(
         yield rule_text(applied)
     if status.straggler_rule.rule is StragglerRule.BREAK_EVEN:
         price = status.stragglers.break_even.price
-        yield from descriptions.describe_break_even(rule, aggregation.total, price, paused=paused)
+        yield from straggler_text.describe_break_even(rule, aggregation.total, price, paused=paused)
     else:
-        yield from descriptions.describe_detection(
+        yield from straggler_text.describe_detection(
             rule, aggregation.workers, aggregation.backup_workers, rate, paused=paused
         )
     if status.phase not in FINISHED and descriptions.can_detect(
         rule, aggregation.total, status.straggler_rule.rule
     ):
-        yield from descriptions.describe_health(
-            descriptions.RankHealth(v.rank, v.attempt, v.state, v.reason) for v in verdicts
+        yield from straggler_text.describe_health(
+            straggler_text.RankHealth(v.rank, v.attempt, v.state, v.reason) for v in verdicts
         )
 
 
