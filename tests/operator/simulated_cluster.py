@@ -8,9 +8,9 @@ from pod_rendering import resource
 
 from backupsync.control_api import Desired
 from backupsync.kube import names
+from backupsync.kube.job_status import time_of
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.termination_message import encode_final_status
-from backupsync_operator.status.builder import time_of
 
 UNKNOWN_SECONDS = 40.0
 """After this long, the node controller marks an unreachable node as Unknown."""

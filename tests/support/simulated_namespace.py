@@ -7,11 +7,11 @@ from simulated_backend import World
 from simulated_chief import ChiefWorld
 
 from backupsync import reasons
+from backupsync.kube.job_status import time_of
 from backupsync.lifecycle.types import Action, Observed, Rejection, Start
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.k8s.kinds import Key
-from backupsync_operator.status.builder import time_of
 from backupsync_operator.status.planner_state import dump_state
 
 KINDS = ("plain", "shards", "chief", "ddp")

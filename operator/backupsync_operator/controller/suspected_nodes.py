@@ -14,13 +14,13 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.kube import names
+from backupsync.kube.job_status import time_of
 from backupsync.kube.suspicions import StoredSuspicion
 from backupsync.stragglers.remediation_history import MAX_NODES
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import NODES
 from backupsync_operator.k8s.nodes import Nodes, has_karpenter
-from backupsync_operator.status.builder import time_of
 
 ANNOTATION: Final = f"{names.GROUP}/suspected"
 ANNOTATE_SECONDS: Final = 15.0

@@ -9,9 +9,9 @@ from typing import Any, Final, Literal, NamedTuple
 
 from backupsync.control_api import Desired
 from backupsync.kube import pod_status
+from backupsync.kube.job_status import time_of
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.kueue.workload import KEPT_ANNOTATION
-from backupsync_operator.status.builder import time_of
 
 WorkloadUpdate = Literal[
     "", "request", "deletion", "release", "reclaim", "ready", "unready", "priority", "finish"

@@ -3,83 +3,31 @@
 For Helm, Flux and kpt, Stalled=True means failed, Ready=False in progress, and anything else rolled out.
 """
 
-import math
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
-
-from msgspec import Struct, structs, to_builtins
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, ShardStatus
 from backupsync.kube import names
+from backupsync.kube.job_status import (
+    ConditionJson,
+    JobObservation,
+    condition_json,
+    observed_status,
+    time_of,
+    with_stalled,
+)
 from backupsync.kube.template_validation import TEMPLATE_REASONS, template_warnings
-from backupsync.lifecycle.job.job_time import job_time
 from backupsync.lifecycle.state.descriptions import truncate_middle
-from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
-from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
+from backupsync.lifecycle.types import JobCondition, JobStatus, Replica
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
-from backupsync.status_fields import (
-    Aggregator,
-    Chief,
-    ChiefMetrics,
-    Member,
-    Progress,
-    Shard,
-    ShardMetrics,
-    TrainingMetrics,
-    WorkerMetrics,
-    Workers,
-    values_of,
-)
 from backupsync.stragglers import WorkerHealth
-from backupsync.waiting.parameter_server import with_nodes
 from backupsync_operator.render import Images
-from backupsync_operator.status.planner_state import dump_state, finite, load_state
+from backupsync_operator.status.planner_state import dump_state, load_state
 
-STALLED: Final = "Stalled"
-"""True while the job cannot progress without intervention; omitted otherwise, as kstatus requires."""
-_MAX_MESSAGE_LENGTH: Final = 32768
-"""The API server's limit on the length of a condition's message."""
-ConditionJson = dict[str, Any]
 MAX_DECISIONS = 20
 MAX_REMARKS = 16
 MAX_TEXT_LENGTH = 1024
-MAX_REASON_LENGTH = 500
-"""Maximum length of `ranks[].reason`, of which a job may have a thousand."""
-
-
-def time_of(seconds: float | None) -> str | None:
-    """Format Unix seconds as RFC 3339 with whole seconds, as the API server does."""
-    if seconds is None:
-        return None
-    return datetime.fromtimestamp(int(seconds), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def conditions_of(memory: JobStatus, generation: int) -> list[ConditionJson]:
-    """Return a job's conditions.
-
-    A suspended job has no `Ready` condition, so it is rolled out for kstatus but not ready for `kubectl
-    wait`.
-    """
-    kept = [c for c in memory.conditions if c.type != "Ready" or _suspended_by(memory) != "Suspended"]
-    return _with_stalled([_condition_json(condition, generation) for condition in kept])
-
-
-def state_of(memory: JobStatus, before: str) -> str:
-    """Return `status.state`; it stays `before` until a suspended job has released all its resources."""
-    if memory.phase != "Suspended":
-        return memory.phase
-    return _suspended_by(memory) or before
-
-
-def _suspended_by(memory: JobStatus) -> str:
-    """Return "Queued" if the queue holds the job, "Suspended" if the user does, and "" while a pod runs."""
-    suspension_reasons = [c.reason for c in memory.conditions if c.type == "Suspended" and c.status == "True"]
-    if not suspension_reasons:
-        return ""
-    return "Queued" if reasons.QUEUED in suspension_reasons else "Suspended"
 
 
 def rejected_conditions(
@@ -89,28 +37,10 @@ def rejected_conditions(
     result = {c["type"]: c for c in old}
     before = result.get("Accepted")
     condition = JobCondition(type="Accepted", status="False", reason=reason, message=message)
-    result["Accepted"] = _condition_json(condition, generation) | {"lastTransitionTime": time_of(now)}
+    result["Accepted"] = condition_json(condition, generation) | {"lastTransitionTime": time_of(now)}
     if before is not None and before["status"] == "False":
         result["Accepted"]["lastTransitionTime"] = before["lastTransitionTime"]
-    return _with_stalled(result.values())
-
-
-def _with_stalled(conditions: Iterable[ConditionJson]) -> list[ConditionJson]:
-    result = [c for c in conditions if c["type"] != STALLED]
-    by_type_and_status = {(c["type"], c["status"]): c for c in result}
-    cause = by_type_and_status.get(("Failed", "True")) or by_type_and_status.get(("Accepted", "False"))
-    return result if cause is None else [*result, cause | {"type": STALLED, "status": "True"}]
-
-
-def _condition_json(condition: JobCondition, generation: int) -> ConditionJson:
-    return {
-        "type": condition.type,
-        "status": condition.status,
-        "observedGeneration": generation,
-        "lastTransitionTime": time_of(condition.last_transition_time),
-        "reason": condition.reason,
-        "message": condition.message[:_MAX_MESSAGE_LENGTH],
-    }
+    return with_stalled(result.values())
 
 
 class StatusInputs(NamedTuple):
@@ -137,27 +67,15 @@ def status_of(
     memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None, now: float
 ) -> dict[str, Any]:
     """Return the complete status that replaces `old`, without unset fields."""
-    rule = applied_rule(memory, view.job.spec.stragglers.mode)
-    fields: dict[str, Any] = {
-        "observedGeneration": view.generation,
-        "state": state_of(memory, (old or {}).get("state") or "Running"),
-        "conditions": conditions_of(memory, view.generation),
-        "startTime": time_of(memory.start_time),
-        "completionTime": time_of(memory.completion_time),
+    observation = JobObservation(
+        view.job, view.generation, view.replicas, view.aggregator_ready, view.verdicts
+    )
+    fields = observed_status(memory, observation, (old or {}).get("state") or "Running", now) | {
         "replicas": _effective_workers(memory, view.job),
         "selector": names.role_selector(view.job.metadata.name, "worker"),
-        "workers": _workers(memory, view),
-        "aggregator": _aggregator(memory, view),
-        "chief": _chief(memory, view),
-        "ranks": _ranks(memory, view),
-        "shards": _shards(memory, view) or None,
-        "progress": _progress(memory.progress, view, now),
-        "jobTime": to_builtins(job_time(memory, now)),
         "remarks": _with_planner_remarks(_remarks(view, old), memory),
         "images": {role: image for role, image in vars(view.images).items() if image},
         "operatorVersion": view.operator_version,
-        "slow": len(straggler_ranks(memory)),
-        "stragglerRule": None if rule is None else _stored(rule),
         "decisions": decisions_of(old, view.explanation, now),
         "message": _message(memory),
         "memory": dump_state(memory),
@@ -242,192 +160,3 @@ def _effective_workers(memory: JobStatus, job: BackupSyncJob) -> int:
     if status is not None and status.required and memory.phase == "Running":
         return job.spec.aggregation.in_force(status.required, status.backups)[0]
     return memory.desired.workers if memory.active and memory.desired is not None else 0
-
-
-def _is_current(memory: JobStatus) -> bool:
-    """Whether the stored progress comes from the aggregator that is running now."""
-    progress = memory.progress
-    return memory.active and progress is not None and progress.epoch == memory.aggregator.attempt
-
-
-def _live(memory: JobStatus) -> int:
-    if memory.progress is None or not _is_current(memory):
-        return 0
-    return memory.progress.live_workers
-
-
-def _workers(memory: JobStatus, view: StatusInputs) -> dict[str, Any]:
-    pods = [r for r in view.replicas if r.id.role == "worker"]
-    succeeded = sum(r.phase == "Exited" and r.exit_code == 0 for r in pods)
-    workers = Workers(
-        desired=sum(not m.candidate for m in memory.members),
-        live=_live(memory),
-        running=sum(r.phase == "Running" for r in pods),
-        pending=sum(r.phase == "Pending" for r in pods),
-        failed=sum(r.phase == "Exited" for r in pods) - succeeded,
-        succeeded=succeeded,
-    )
-    return _stored(workers, ready=f"{workers.live}/{workers.desired}")
-
-
-def _aggregator(memory: JobStatus, view: StatusInputs) -> dict[str, Any]:
-    _, pod, node = _pod(view, ReplicaId("aggregator", 0, memory.aggregator.attempt))
-    aggregator = Aggregator(
-        epoch=memory.aggregator.attempt,
-        pod=pod,
-        node=node,
-        ready=view.aggregator_ready,
-        crashes=memory.aggregator.history.crashes_total,
-        losses=memory.aggregator.history.losses_total + memory.aggregator.history.evictions,
-    )
-    return _stored(aggregator)
-
-
-def _chief(memory: JobStatus, view: StatusInputs) -> dict[str, Any] | None:
-    if (intent := memory.chief) is None:
-        return None
-    reported = memory.progress.chief if memory.progress is not None else None
-    current = reported if reported and reported.attempt == intent.attempt and _is_current(memory) else None
-    last_known = ChiefMetrics(step_seconds=reported.step_seconds if reported else None)
-    chief = Chief(
-        **values_of(ChiefMetrics, current or last_known),
-        **_replica_fields(view, intent.id, intent.history),
-        state=current.state if current is not None else "",
-    )
-    return _stored(chief)
-
-
-def _ranks(memory: JobStatus, view: StatusInputs) -> list[dict[str, Any]]:
-    total = view.job.spec.aggregation.total
-    verdicts = {v.rank: v for v in view.verdicts}
-    histories = (history for history in memory.ranks if history.rank < total)
-    return [
-        _with_verdict(memory, _rank(memory, view, history), verdicts.get(history.rank))
-        for history in histories
-    ]
-
-
-def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
-    """Return the loss that the rule has judged, or under the rule Threshold the aggregator's."""
-    if verdict.lost_seconds is not None:
-        return round(verdict.lost_seconds, 1)
-    breakdown = memory.progress.time_breakdown if memory.progress is not None else None
-    if breakdown is None:
-        return None
-    for worker in breakdown.slow_workers:
-        if (worker.rank, worker.attempt) == (verdict.rank, verdict.attempt):
-            return worker.lost_seconds
-    return None
-
-
-def _with_verdict(memory: JobStatus, member: Member, verdict: WorkerHealth | None) -> dict[str, Any]:
-    if verdict is None:
-        return _stored(member, slow=None)
-    assessed = structs.replace(
-        member,
-        slow=verdict.rank in straggler_ranks(memory),
-        verdict=verdict.state,
-        busy_ratio=None if verdict.ratio is None else round(verdict.ratio, 2),
-        cause=verdict.cause,
-        lost_seconds=_lost_seconds(memory, verdict),
-        reason="" if verdict.state == "Healthy" else verdict.reason[:MAX_REASON_LENGTH],
-    )
-    return _stored(assessed)
-
-
-def _rank(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Member:
-    rank = history.rank
-    attempt = next(
-        (m.attempt for m in memory.members if m.rank == rank and not m.candidate), history.attempts
-    )
-    reported = memory.progress.members if memory.progress is not None else ()
-    metrics = next((m for m in reported if m.rank == rank and m.attempt == attempt), WorkerMetrics(rank=rank))
-    pod = ReplicaId("worker", rank, history.pod_attempt or attempt)
-    return Member(
-        **values_of(WorkerMetrics, metrics),
-        **_replica_fields(view, pod, history) | {"attempt": attempt},
-        crashes=history.crashes,
-        restarts=history.restarts_total,
-    )
-
-
-def _shards(memory: JobStatus, view: StatusInputs) -> list[dict[str, Any]]:
-    total = len({shard.index for shard in memory.shards}) or view.job.spec.aggregation.shard_replicas
-    return [
-        _stored(_shard(memory, view, history)) for history in memory.shard_histories if history.rank < total
-    ]
-
-
-def _shard(memory: JobStatus, view: StatusInputs, history: RankHistory) -> Shard:
-    index = history.rank
-    attempt = history.attempts
-    for shard in memory.shards:
-        if shard.index == index and not shard.candidate:
-            attempt = shard.attempt
-    reported = memory.progress.shards if memory.progress is not None else ()
-    metrics = next((s for s in reported if (s.index, s.attempt) == (index, attempt)), None)
-    part = next((part for part in memory.parts if part.index == index), None)
-    return Shard(
-        **values_of(ShardMetrics, metrics or ShardMetrics(index=index)),
-        **_replica_fields(view, ReplicaId("shard", index, attempt), history),
-        served_by=part.primary if part else None,
-        mirrored_by=part.mirror if part else None,
-        state=metrics.state if metrics is not None and _is_current(memory) else "",
-    )
-
-
-def live_shards(memory: JobStatus) -> list[ShardStatus]:
-    """Return the shards that hold their part of the parameters for the current aggregator."""
-    reported = memory.progress.shards if memory.progress is not None and _is_current(memory) else ()
-    return [shard for shard in reported if shard.state in ("Live", "Leaving")]
-
-
-def _replica_fields(view: StatusInputs, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
-    """Return the fields that a worker, a shard and the chief have in common."""
-    phase, pod, node = _pod(view, id_)
-    return {
-        "attempt": id_.attempt,
-        "pod": pod,
-        "node": node,
-        "phase": phase,
-        "crashes_total": history.crashes_total,
-        "losses": history.losses_total,
-        "evictions": history.evictions,
-    }
-
-
-def _pod(view: StatusInputs, id_: ReplicaId) -> tuple[str, str, str]:
-    """Return the phase, name and node of a replica's pod."""
-    replica = next((r for r in view.replicas if r.id == id_), None)
-    if replica is None:
-        return "Absent", "", ""
-    return replica.phase, names.pod_name(view.job.metadata.name, id_), replica.node
-
-
-def _progress(status: AggregatorStatus | None, view: StatusInputs, now: float) -> dict[str, Any] | None:
-    if status is None:
-        return None
-    if status.time_breakdown and not view.job.spec.program.ddp:
-        # The node of a later attempt may not be the one that was slow.
-        nodes = {r.id.rank: r.node for r in view.replicas if (r.id.role, r.id.attempt) == ("worker", 1)}
-        status = structs.replace(status, time_breakdown=with_nodes(status.time_breakdown, nodes))
-    total = status.iterations_total
-    progress = Progress(
-        **values_of(TrainingMetrics, status),
-        iterations=total,
-        percent=min(100, 100 * status.iteration // total) if total else None,
-        iterations_per_second=status.rate,
-        window_iterations=status.settings.window_iterations if status.settings else None,
-        window_seconds=status.settings.window_seconds if status.settings else None,
-        last_update_time=datetime.fromtimestamp(int(now), UTC),
-    )
-    return _stored(progress, rate=f"{status.rate:.3g}/s" if math.isfinite(status.rate) else None)
-
-
-def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
-    """Serialize part of the status, without values that are unset, empty or not finite."""
-    data = to_builtins(fields) | overrides
-    stored: dict[str, Any] = finite(
-        {key: value for key, value in data.items() if value not in (None, "", {})}
-    )
-    return stored

@@ -3,7 +3,6 @@
 Default values are omitted to keep large jobs small, and so are NaN and infinity, which JSON cannot represent.
 """
 
-import math
 from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, Final
@@ -14,6 +13,7 @@ from msgspec import NODEFAULT, Struct, structs
 from backupsync import reasons
 from backupsync.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.kube import names
+from backupsync.kube.job_status import finite
 from backupsync.lifecycle import strip_metrics
 from backupsync.lifecycle.types import JobKey, JobStatus, Role
 from backupsync.lifecycle.types.stored_status import flatten_aggregator, nest_aggregator
@@ -86,19 +86,6 @@ def _with_repeated_nodes(members: list[Any]) -> list[Any]:
             previous = previous if member.get(_SAME_NODES) else member.get("avoid", ())
         restored.append({**member, "avoid": previous} if isinstance(member, Mapping) else member)
     return restored
-
-
-def finite(value: Any) -> Any:
-    """Remove NaN and infinity: they become None in a list and are dropped from a mapping."""
-    if isinstance(value, dict):
-        return {key: finite(item) for key, item in value.items() if not _is_non_finite(item)}
-    if isinstance(value, list | tuple):  # a tuple would never equal the list that the API server returns
-        return [finite(item) for item in value]
-    return None if _is_non_finite(value) else value
-
-
-def _is_non_finite(value: Any) -> bool:
-    return isinstance(value, float) and not math.isfinite(value)
 
 
 def _known_fields(given: Mapping[str, Any], kind: type[Struct]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from backupsync import reasons
+from backupsync.kube.job_status import live_shards
 from backupsync.lifecycle.job.job_time import job_time
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
@@ -20,7 +21,6 @@ from backupsync.stragglers import remaining_budget
 from backupsync.waiting.time_shares import PARTS
 from backupsync.waiting.totals import TimeBreakdown
 from backupsync_operator.k8s.kinds import Key
-from backupsync_operator.status.builder import live_shards
 
 STATUSES: Final = ("True", "False", "Unknown")
 WaitsFor = Literal["room", "other"]

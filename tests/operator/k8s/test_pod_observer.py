@@ -19,7 +19,7 @@ WORKER, AGGREGATOR = ReplicaId("worker", 1, 2), ReplicaId("aggregator", 0, 3)
 
 
 def at(seconds: float) -> str:
-    from backupsync_operator.status.builder import time_of
+    from backupsync.kube.job_status import time_of
 
     return str(time_of(NOW + seconds))
 

@@ -13,6 +13,7 @@ from msgspec import structs
 from pod_rendering import context_of
 
 from backupsync.control_api import AggregatorStatus, AggregatorTiming, Desired, DesiredMember, MemberStatus
+from backupsync.kube.job_status import time_of
 from backupsync.lifecycle import must_persist, plan, strip_metrics
 from backupsync.lifecycle.state.plan_builder import with_condition
 from backupsync.lifecycle.types import (
@@ -60,7 +61,6 @@ from backupsync_operator.status.builder import (
     memory_of,
     merge_patch,
     status_of,
-    time_of,
 )
 
 NOW = 1_800_000_000.0
