@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import percent
@@ -177,3 +178,14 @@ def wrap_lines(text: str, width: int) -> Iterator[str]:
             else:
                 row += word
         yield row
+
+
+def age(since: datetime | None, now: datetime) -> str:
+    """Format an age like kubectl: 12s, 5m, 3h, 4d."""
+    if since is None:
+        return "–"
+    seconds = max(0, int((now - since).total_seconds()))
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
+        if seconds >= 2 * size:
+            return f"{seconds // size}{unit}"
+    return f"{seconds}s"

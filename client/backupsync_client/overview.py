@@ -1,14 +1,11 @@
-"""The first three lines of `explain`: how a job is doing, why, and what happens next or what to do.
-
-Local and cluster jobs are both reduced to `JobFacts`, so the same situation gets the same answer.
-"""
+"""The first three lines of `explain`: how a job is doing, why, and what happens next or what to do."""
 
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import to_builtins
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import NOT_WRITTEN
@@ -18,16 +15,17 @@ from backupsync.lifecycle.state.rejections import exceeded_quota
 from backupsync.lifecycle.types.quota_order import RAISE_QUOTA
 from backupsync.reasons import groups
 from backupsync.runtime.logs import printable
-from backupsync.spec.features import Changes
-from backupsync.spec.suggestions import instruction
-from backupsync.status_fields import Member, TrainingMetrics
+from backupsync.spec import StragglerMode, suggestions
+from backupsync.status_fields import Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 from backupsync.waiting.totals import Finding
 from backupsync_client.formatting import count
-from backupsync_client.relevance import Condition, current_breakdown, is_about_a_machine
+from backupsync_client.job_details import JobDetails
+from backupsync_client.job_types import Condition, Job
+from backupsync_client.relevance import current_breakdown, is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
 """With its label, a cause fills at most three rows of 80 columns. `--all` has the whole message."""
@@ -62,38 +60,6 @@ _REMEDIES: Final[Mapping[str, str]] = {
 }
 
 
-class JobFacts(Struct, frozen=True, kw_only=True):
-    """What is known about a job, on either backend."""
-
-    name: str
-    flags: str
-    """The options with which other commands find the job."""
-    state: str
-    conditions: Sequence[Condition] = ()
-    progress: TrainingMetrics | None = None
-    iterations: int | None = None
-    workers: Sequence[Member] = ()
-    warnings: Sequence[tuple[str, str]] = ()
-    """The reason and the message of each warning that does not stop training."""
-    last_crash: str = ""
-    """The message of the latest event about a crashed worker."""
-    script_saves: bool = False
-    """Whether the script writes its own files, so that `get-model` has nothing to fetch."""
-    is_enforced: bool = False
-    """Whether `stragglers.mode` is Enforce."""
-    is_paused: bool = False
-    price_seconds: float | None = None
-    """The replacement cost, under the break-even rule."""
-    quorum_advice: Changes = {}
-    """The settings with which it would train on without its missing workers, if it allows them."""
-    unattended: tuple[str, str] | None = None
-    """The cause and the remedy, if no backend keeps the status up to date."""
-
-    def condition(self, kind: str, status: str = "") -> Condition | None:
-        """Return the condition of this type, unless it has another status than the given one."""
-        return next((c for c in self.conditions if c.type == kind and status in ("", c.status)), None)
-
-
 class _Answer(NamedTuple):
     how: str
     """Continues a sentence that begins with the job's name."""
@@ -101,11 +67,19 @@ class _Answer(NamedTuple):
     next_step: str
 
 
-def overview(job: JobFacts) -> list[str]:
+def overview(details: JobDetails) -> list[str]:
     """Return three lines about the job's most urgent matter."""
-    answer = _ended(job) or _inactive(job) or _blocked(job) or _at_risk(job) or _slow(job) or _healthy(job)
+    job = details.job
+    answer = (
+        _ended(job)
+        or _inactive(details)
+        or _blocked(details)
+        or _at_risk(details)
+        or _slow(job)
+        or _healthy(job)
+    )
     next_step = _JOB_NAME.sub(
-        lambda match: f"{match[1]}{job.name} {job.flags}" if match[1] else job.name, answer.next_step
+        lambda match: f"{match[1]}{job.name} {details.flags}" if match[1] else job.name, answer.next_step
     )
     lines = (
         f"{job.name} {answer.how}{_position(job)}",
@@ -115,10 +89,20 @@ def overview(job: JobFacts) -> list[str]:
     return [printable(line) for line in lines]
 
 
-def _position(job: JobFacts) -> str:
+def _condition(job: Job, kind: str, status: str) -> Condition | None:
+    condition = job.condition(kind)
+    return condition if condition is not None and condition.status == status else None
+
+
+def _script_saves(job: Job) -> bool:
+    """Whether the script writes its own files, so that `get-model` has nothing to fetch."""
+    return job.ddp or job.has_chief
+
+
+def _position(job: Job) -> str:
     if job.progress is None or not job.progress.iteration:
         return ""
-    total = f" of {count(job.iterations)}" if job.iterations else ""
+    total = f" of {count(job.progress.iterations)}" if job.progress.iterations else ""
     return f" (iteration {count(job.progress.iteration)}{total})"
 
 
@@ -139,17 +123,17 @@ def _from_condition(how: str, condition: Condition) -> _Answer:
     return _Answer(how, condition.message or condition.reason, _remedy(condition.reason))
 
 
-def _from_warnings(how: str, job: JobFacts) -> _Answer:
+def _from_warnings(how: str, job: Job) -> _Answer:
     """Describe the first warning. Its message begins with the fact, and is repeated in full further down."""
-    reason, message = job.warnings[0]
-    why = textwrap.shorten(message, _LONGEST_CAUSE, placeholder=" …")
-    return _Answer(f"{how}, with {format_count(len(job.warnings), 'warning')}", why, _remedy(reason))
+    warning = job.remarks[0]
+    why = textwrap.shorten(warning.message, _LONGEST_CAUSE, placeholder=" …")
+    return _Answer(f"{how}, with {format_count(len(job.remarks), 'warning')}", why, _remedy(warning.reason))
 
 
-def _ended(job: JobFacts) -> _Answer | None:
-    if succeeded := job.condition("Succeeded", "True"):
+def _ended(job: Job) -> _Answer | None:
+    if succeeded := _condition(job, "Succeeded", "True"):
         return _succeeded(job, succeeded)
-    failed = job.condition("Failed", "True")
+    failed = _condition(job, "Failed", "True")
     if failed is None:
         return None
     answer = _from_condition("has failed", failed)
@@ -158,56 +142,62 @@ def _ended(job: JobFacts) -> _Answer | None:
     return _with_quorum_advice(answer, job, failed)
 
 
-def _with_quorum_advice(answer: _Answer, job: JobFacts, condition: Condition) -> _Answer:
+def _with_quorum_advice(answer: _Answer, job: Job, condition: Condition) -> _Answer:
     """Recommend the policy Redistribute if missing workers have interrupted the training."""
     has_trained = job.progress is not None and job.progress.iteration > 0
-    lacks_pods = any(worker.phase != "Running" for worker in job.workers)
+    lacks_pods = any(worker.phase != "Running" for worker in job.ranks)
     lacks_room = condition.reason in (reasons.UNSCHEDULABLE, reasons.PENDING_DEADLINE_EXCEEDED)
     lacks_workers = condition.reason == reasons.BELOW_QUORUM or (lacks_room and lacks_pods)
-    if not (has_trained and lacks_workers and job.quorum_advice):
+    kind_of_job = {
+        "program": {"ddp": job.ddp, "chief": job.has_chief},
+        "aggregation": to_builtins(job.aggregation),
+    }
+    changes = suggestions.redistribution(kind_of_job)
+    if not (has_trained and lacks_workers and changes):
         return answer
-    advice = f"for the next job to keep training with fewer workers, {instruction(job.quorum_advice)}"
+    advice = f"for the next job to keep training with fewer workers, {suggestions.instruction(changes)}"
     return answer._replace(next_step=f"{answer.next_step}; {advice}")
 
 
-def _succeeded(job: JobFacts, succeeded: Condition) -> _Answer:
+def _succeeded(job: Job, succeeded: Condition) -> _Answer:
     results = "fetch the model with `backupsync get-model NAME`"
-    if job.script_saves:
+    if _script_saves(job):
         results = "the results are the files that its script has saved"
-    if job.warnings:
+    if job.remarks:
         next_step = f"{results}; check below whether a warning affects the model"
         return _from_warnings("has succeeded", job)._replace(next_step=next_step)
     if finding := _costliest_finding(job):
         advice = f"; for the next run, {finding.remedy}" if finding.remedy else ""
         return _Answer("has succeeded, but more slowly than it could", finding.message, results + advice)
-    next_step = f"nothing to do; {results}" if job.script_saves else results
+    next_step = f"nothing to do; {results}" if _script_saves(job) else results
     return _Answer("has succeeded", succeeded.message or "training is complete", next_step)
 
 
-def _costliest_finding(job: JobFacts) -> Finding | None:
+def _costliest_finding(job: Job) -> Finding | None:
     """Return the largest cause of lost time in a job that has ended, if it deserves the first lines."""
     measured = job.progress.time_breakdown if job.progress else None
-    breakdown = current_breakdown(measured, job.workers, has_ended=True)
+    breakdown = current_breakdown(measured, job.ranks, has_ended=True)
     findings = breakdown.findings if breakdown else ()
     return next((f for f in findings if f.ratio + f.hidden_ratio >= _NOTABLE_SHARE), None)
 
 
-def _fix_crash(job: JobFacts) -> str:
-    worst = max(job.workers, key=lambda worker: (worker.crashes, worker.crashes_total), default=None)
+def _fix_crash(job: Job) -> str:
+    worst = max(job.ranks, key=lambda worker: (worker.crashes, worker.crashes_total), default=None)
     logs = f"--rank {worst.rank}" if worst is not None and worst.crashes_total else "--all"
     if job.state != "Failed" and logs != "--all":
         logs += " -p"
     hint = f"see `backupsync logs NAME {logs}`"
-    crashed = sum(worker.crashes > 0 for worker in job.workers)
+    crashed = sum(worker.crashes > 0 for worker in job.ranks)
     if crashed > 1:  # the latest crash may be another worker's
         hint = f"{crashed} workers have crashed; for one of them, {hint}"
     return f"fix the error ({hint})"
 
 
-def _inactive(job: JobFacts) -> _Answer | None:
-    if job.unattended is not None:
-        return _Answer("is unattended, so its status may be out of date", *job.unattended)
-    if refused := job.condition("Accepted", "False"):
+def _inactive(details: JobDetails) -> _Answer | None:
+    job = details.job
+    if details.unattended is not None:
+        return _Answer("is unattended, so its status may be out of date", *details.unattended)
+    if refused := _condition(job, "Accepted", "False"):
         return _from_condition("cannot start its pods", refused)
     suspended = job.condition("Suspended")
     if suspended is not None and suspended.status == "True":
@@ -215,12 +205,13 @@ def _inactive(job: JobFacts) -> _Answer | None:
         return _from_condition("is waiting in its queue" if is_queued else "is suspended", suspended)
     if suspended is not None and suspended.reason == reasons.SUSPENDING:
         return _Answer("is being suspended", suspended.message, "wait until its workers have stopped")
-    if mismatch := job.condition("KeyMismatch", "True"):
+    if mismatch := _condition(job, "KeyMismatch", "True"):
         return _from_condition("has another key than its operator", mismatch)
     return None
 
 
-def _blocked(job: JobFacts) -> _Answer | None:
+def _blocked(details: JobDetails) -> _Answer | None:
+    job = details.job
     ready = job.condition("Ready")
     if ready is None:
         return _Answer(f"is {job.state.lower()}", "it has not reported any details yet", "wait")
@@ -245,21 +236,26 @@ def _blocked(job: JobFacts) -> _Answer | None:
     if ready.status == "Unknown":
         return _from_condition("cannot be reached", ready)
     how = "has not begun to train" if job.state == "Pending" else "is not training"
-    return _crashing(job) or _with_quorum_advice(_from_condition(how, ready), job, ready)
+    return _crashing(details) or _with_quorum_advice(_from_condition(how, ready), job, ready)
 
 
-def _crashing(job: JobFacts) -> _Answer | None:
-    looping = job.condition("CrashLooping", "True")
+def _crashing(details: JobDetails) -> _Answer | None:
+    job = details.job
+    looping = _condition(job, "CrashLooping", "True")
     if looping is None:
         return None
     how = "has crashed repeatedly"
     if looping.reason != reasons.WORKERS_CRASH:
         return _from_condition(how, looping)
     next_step = f"{_fix_crash(job)}; workers are restarted until backoffLimit is reached"
-    return _Answer(how, job.last_crash or looping.message, next_step)
+    crashes = [
+        e.message for e in details.events if (e.kind, e.reason) == ("Warning", reasons.WORKER_REPLACED)
+    ]
+    return _Answer(how, crashes[-1] if crashes else looping.message, next_step)
 
 
-def _at_risk(job: JobFacts) -> _Answer | None:
+def _at_risk(details: JobDetails) -> _Answer | None:
+    job = details.job
     for condition in job.conditions:
         if condition.reason == reasons.CHECKPOINT_FAILED:
             error = condition.message.partition(NOT_WRITTEN)[2] or condition.message
@@ -271,14 +267,14 @@ def _at_risk(job: JobFacts) -> _Answer | None:
             return _from_condition("is training, and cannot be suspended", condition)
         if condition.reason == reasons.SHRUNK:
             return _from_condition("is training with too few workers", condition)
-    crashing = _crashing(job)
+    crashing = _crashing(details)
     redistributing = _redistributing(job)
     if crashing and redistributing:
         return crashing._replace(why=f"{redistributing.why}; {crashing.why}")
     return crashing or _catching_up(job) or redistributing
 
 
-def _catching_up(job: JobFacts) -> _Answer | None:
+def _catching_up(job: Job) -> _Answer | None:
     if job.progress is None or not job.progress.catching_up:
         return None
     next_step = (
@@ -288,29 +284,29 @@ def _catching_up(job: JobFacts) -> _Answer | None:
     return _Answer("has workers that cannot train yet", job.progress.catching_up, next_step)
 
 
-def _redistributing(job: JobFacts) -> _Answer | None:
+def _redistributing(job: Job) -> _Answer | None:
     ready = job.condition("Ready")
     if ready is None or ready.reason != reasons.REDISTRIBUTED:
         return None
     return _from_condition("is training more slowly, because workers are missing", ready)
 
 
-def _slow(job: JobFacts) -> _Answer | None:
+def _slow(job: Job) -> _Answer | None:
     ready = job.condition("Ready")
     if ready is not None and ready.reason in (reasons.EVALUATING, reasons.SCRIPT_RUNNING):
         why = "the final evaluation is running" if ready.reason == reasons.EVALUATING else ready.message
         return _Answer("has finished training", why, "wait for the job to end")
     how = "is training more slowly than it could"
-    if server := job.condition("SlowAggregator", "True") or job.condition("SlowShards", "True"):
+    if server := _condition(job, "SlowAggregator", "True") or _condition(job, "SlowShards", "True"):
         return _from_condition(how, server)
-    breakdown = current_breakdown(job.progress.time_breakdown if job.progress else None, job.workers)
-    workers = {worker.rank: worker for worker in job.workers}
-    attempts = {(worker.rank, worker.attempt) for worker in job.workers}
+    breakdown = current_breakdown(job.progress.time_breakdown if job.progress else None, job.ranks)
+    workers = {worker.rank: worker for worker in job.ranks}
+    attempts = {(worker.rank, worker.attempt) for worker in job.ranks}
     measured = breakdown.slow_workers if breakdown else ()
     if slow := [worker for worker in measured if (worker.rank, worker.attempt) in attempts]:
         member = workers[slow[0].rank]
         return _Answer(how, _describe_slow(slow, member.node), _replacement(job, member, slow[0]))
-    for member in job.workers:  # only the thresholds have found it
+    for member in job.ranks:  # only the thresholds have found it
         if member.verdict == "Straggler" and member.lost_seconds is None:
             why = f"worker {member.rank}{on_node(member.node)}: {member.reason}"
             return _Answer(how, why, _replacement(job, member, None))
@@ -332,23 +328,24 @@ def _describe_slow(slow: Sequence[SlowWorker], node: str) -> str:
     return text
 
 
-def _replacement(job: JobFacts, member: Member, slow: SlowWorker | None) -> str:
+def _replacement(job: Job, member: Member, slow: SlowWorker | None) -> str:
     """Say when a slow worker is replaced, or why it is not."""
     remedy = CAUSES.get(slow.cause if slow else member.cause, CAUSES["unknown"]).remedy
     remedy = remedy or "check its machine"
-    if not job.is_enforced:
+    if job.stragglers.get("mode") != StragglerMode.ENFORCE:
         return f"set stragglers.mode to Enforce to have it replaced, or {remedy}"
     if refusal := member.reason.partition(DECISION)[2]:
         return refusal
-    if job.is_paused:
+    if job.stragglers_paused:
         return f"remove the annotation that pauses replacements, or {remedy}"
-    if metrics := job.condition("MetricsAvailable", "Unknown"):
+    if metrics := _condition(job, "MetricsAvailable", "Unknown"):
         return f"it is not replaced without metrics ({metrics.reason}); {remedy}"
     if any(condition.reason == reasons.SETTING_HAS_NO_EFFECT for condition in job.conditions):
         return f"it may not be replaced (see {reasons.SETTING_HAS_NO_EFFECT} below); {remedy}"
     missing = []
-    if slow is not None and job.price_seconds is not None:
-        due_seconds = PRICE_MULTIPLE * job.price_seconds
+    price_seconds = job.straggler_rule.price_seconds if job.straggler_rule else None
+    if slow is not None and price_seconds is not None:
+        due_seconds = PRICE_MULTIPLE * price_seconds
         if slow.lost_seconds < due_seconds:
             missing.append(f"cost {due_seconds:,.0f} s ({slow.lost_seconds:,.0f} s so far)")
         if slow.seconds < LASTING_SECONDS:
@@ -357,20 +354,20 @@ def _replacement(job: JobFacts, member: Member, slow: SlowWorker | None) -> str:
     return f"nothing to do; it is replaced automatically {when}"
 
 
-def _unconfirmed_slowdown(job: JobFacts) -> Finding | None:
+def _unconfirmed_slowdown(job: Job) -> Finding | None:
     """Return a finding about a current worker whose slowdown has either just begun or ended by itself."""
-    breakdown = current_breakdown(job.progress.time_breakdown if job.progress else None, job.workers)
+    breakdown = current_breakdown(job.progress.time_breakdown if job.progress else None, job.ranks)
     if breakdown is None or breakdown.slow_workers:
         return None
     return next((f for f in breakdown.findings if f.remedy and is_about_a_machine(f)), None)
 
 
-def _healthy(job: JobFacts) -> _Answer:
+def _healthy(job: Job) -> _Answer:
     ready = job.condition("Ready")
     why = ready.message if ready is not None else ""
-    if job.warnings:
+    if job.remarks:
         return _from_warnings("is training", job)
-    if absent := [worker.rank for worker in job.workers if worker.phase not in ("", "Running")]:
+    if absent := [worker.rank for worker in job.ranks if worker.phase not in ("", "Running")]:
         next_step = "missing workers start by themselves; if they do not, read `backupsync events NAME`"
         return _Answer(f"is training without {name_workers(absent)}", why, next_step)
     if job.progress is None or not job.progress.iteration:
@@ -380,7 +377,7 @@ def _healthy(job: JobFacts) -> _Answer:
             "nothing to do yet; if the slowdown lasts, this command says what a replacement would gain"
         )
         return _Answer("is training, but has lost time to a slow worker", finding.message, next_step)
-    if job.condition("StragglersPresent", "False"):
+    if _condition(job, "StragglersPresent", "False"):
         why += "; no slow worker was found"
     next_step = "nothing to do"
     if job.progress.eta_seconds is not None:

@@ -1,7 +1,7 @@
 """Decides which of a job's conditions and findings need the user's attention now."""
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec import structs
 
@@ -9,6 +9,7 @@ from backupsync import reasons
 from backupsync.status_fields import Member
 from backupsync.waiting.causes import CAUSES, CURABLE, SLOW_MACHINE
 from backupsync.waiting.totals import Finding, TimeBreakdown
+from backupsync_client.job_types import Condition
 
 SLOW_VERDICTS: Final = ("Slow", "Straggler", "Recovering")
 """The rule for stragglers matters only while a worker has one of these."""
@@ -32,26 +33,6 @@ _NORMAL_REASONS: Final = (
     reasons.NOT_ASKED_YET,
     reasons.AGGREGATOR_SILENT,  # Ready says so too
 )
-
-
-class Condition(Protocol):
-    """A condition of a local job or of one on a cluster."""
-
-    @property
-    def type(self) -> str:
-        """Such as Ready."""
-
-    @property
-    def status(self) -> str:
-        """True, False or Unknown."""
-
-    @property
-    def reason(self) -> str:
-        """In CamelCase."""
-
-    @property
-    def message(self) -> str:
-        """The details."""
 
 
 def is_normal(condition: Condition, *, is_local: bool = False) -> bool:

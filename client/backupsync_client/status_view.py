@@ -33,7 +33,8 @@ from backupsync_client.formatting import (
     size,
     skipping_fields,
 )
-from backupsync_client.relevance import Condition, is_normal
+from backupsync_client.job_types import Condition
+from backupsync_client.relevance import is_normal
 
 _STATES: Final = {"Live": "green", "Candidate": "cyan", "Lost": "red", "Fenced": "dim"}
 _SHARD_STATES: Final = {"Live": "green", "Waiting": "cyan", "Leaving": "yellow", "Lost": "red"}

@@ -5,7 +5,8 @@ from message_facts import mentions
 
 from backupsync.trace import Iteration
 from backupsync_client.cli.commands.init import Template, init
-from backupsync_client.local.progress.explain import explain_with_overview
+from backupsync_client.explain import explain
+from backupsync_client.local.progress.details import read_details
 from tests.docs.test_spot_recipe import MANIFEST
 
 from .test_redistribute import ITERATIONS, kills, write
@@ -29,7 +30,7 @@ def test_explain_says_what_the_missing_workers_cost(jobs):
     write(job).start(kills(job, {3: 2}))
     job.wait((job.directory / "waiting").exists)
     job.wait(lambda: any(condition.reason == "Redistributed" for condition in job.status.conditions))
-    how, why, *_ = explain_with_overview(job.home, [], "--local", everything=False)
+    how, why, *_ = explain(read_details(job.home, [], "--local"), everything=False)
     assert mentions(how, "is training", "workers are missing")
     assert mentions(why, "1 of 4", "1.33")
     (job.directory / "continue").touch()

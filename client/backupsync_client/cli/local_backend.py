@@ -32,11 +32,13 @@ from backupsync_client.cli.backend import (
 from backupsync_client.cli.options import Output
 from backupsync_client.cli.output import event_to_json
 from backupsync_client.cluster.download import fetch_stored
+from backupsync_client.explain import detail_lines, explain
+from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
 from backupsync_client.local.events import read_events
 from backupsync_client.local.job_kinds import kind_of
-from backupsync_client.local.progress.explain import explain_job, explain_with_overview
+from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options, status_document
@@ -217,14 +219,15 @@ class LocalBackend(Struct, frozen=True):
 
     def explain(self, job: str) -> CommandResult:
         """Explain the job's state."""
-        directory = self.job(job)
-        return explain_result(job, [*explain_job(directory, read_events(directory.events_file))])
+        return explain_result(job, detail_lines(self._details(job)))
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
         """Return the text of `explain`. `everything` adds what is normal or past."""
+        return explain(self._details(job), everything=everything)
+
+    def _details(self, job: str) -> JobDetails:
         directory = self.job(job)
-        events = [*read_events(directory.events_file)]
-        return explain_with_overview(directory, events, self.flags, everything=everything)
+        return read_details(directory, read_events(directory.events_file), self.flags)
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print the log files."""

@@ -13,19 +13,9 @@ from backupsync_client.cluster.errors import (
     TimedOut,
     Unreachable,
 )
-from backupsync_client.cluster.types import (
-    Aggregation,
-    Condition,
-    Decision,
-    Event,
-    File,
-    Job,
-    JobState,
-    LogLine,
-    Run,
-    Suspicion,
-)
+from backupsync_client.cluster.types import File, LogLine, Run, Suspicion
 from backupsync_client.cluster.watch import Until
+from backupsync_client.job_types import Aggregation, Condition, Decision, Event, Job, JobState
 
 __all__ = [
     "Aggregation",

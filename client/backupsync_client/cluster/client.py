@@ -21,10 +21,9 @@ from backupsync_client.cluster.download import fetch_model, fetch_retained, fetc
 from backupsync_client.cluster.errors import Invalid
 from backupsync_client.cluster.events import list_events
 from backupsync_client.cluster.explain import (
-    explain_job,
-    explain_with_overview,
     list_leases,
     operator_warning,
+    read_details,
 )
 from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
@@ -41,8 +40,10 @@ from backupsync_client.cluster.submission import (
     with_fallback,
 )
 from backupsync_client.cluster.suspected_nodes import clear_node, list_suspicions
-from backupsync_client.cluster.types import Event, File, Job, LogLine, Run, Suspicion, job_of
+from backupsync_client.cluster.types import File, LogLine, Run, Suspicion, job_of
 from backupsync_client.cluster.watch import Until, describe_job, find_job, get_job, wait_for_job, watch_job
+from backupsync_client.explain import detail_lines, explain
+from backupsync_client.job_types import Event, Job
 
 
 class Client:
@@ -312,7 +313,7 @@ class Client:
         Returns:
             Lines of text, the most informative first.
         """
-        return explain_job(self._connection, self.get(name))
+        return detail_lines(read_details(self._connection, self.get(name)))
 
     def describe(self, name: str, *, everything: bool = False, flags: str = "--cluster") -> Sequence[str]:
         """Say how a job is doing, why, and what comes next, as `backupsync explain` does.
@@ -325,7 +326,7 @@ class Client:
         Returns:
             Three lines with the answer, followed by the details.
         """
-        return explain_with_overview(self._connection, self.get(name), flags, everything=everything)
+        return explain(read_details(self._connection, self.get(name), flags), everything=everything)
 
     def unattended(self, job: Job) -> str:
         """Check whether an operator is managing a job.

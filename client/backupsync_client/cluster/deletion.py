@@ -7,8 +7,9 @@ from backupsync.kube import names
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, NotFound, TimedOut
-from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import describe_job, find_job
+from backupsync_client.job_types import Job
 
 
 def delete_job(

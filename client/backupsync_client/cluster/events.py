@@ -7,7 +7,8 @@ from backupsync.kube import names
 from backupsync.spec.job import KIND
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
-from backupsync_client.cluster.types import Event, Job, event_of
+from backupsync_client.cluster.types import event_of
+from backupsync_client.job_types import Event, Job
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _TERMINATION_TIME: Final = timedelta(minutes=5)

@@ -21,8 +21,9 @@ from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, RetryPolicy
 from backupsync_client.cluster.errors import ClusterError, Invalid, NotFound, Unreachable
 from backupsync_client.cluster.pods import Pod, list_pods, state_of
-from backupsync_client.cluster.types import Job, LogLine, job_of
+from backupsync_client.cluster.types import LogLine, job_of
 from backupsync_client.cluster.watch import find_job
+from backupsync_client.job_types import Job
 
 MAX_FOLLOWED: Final = 64
 """Maximum number of pods followed at once. Each needs a connection."""

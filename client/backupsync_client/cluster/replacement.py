@@ -22,8 +22,9 @@ from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.resume import resuming, with_checkpoint_fields
 from backupsync_client.cluster.submission import Submission, check_on_server, send
-from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import find_job
+from backupsync_client.job_types import Job
 
 _REPLACED_RUN: Final = f"{names.GROUP}/replaced-run"
 """Names the working directory on the claim between the two jobs, in case the command is interrupted."""

@@ -12,8 +12,9 @@ from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.logs import Selection, latest_attempt, read_logs
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import Pod, list_pods
-from backupsync_client.cluster.types import Job, LogLine
+from backupsync_client.cluster.types import LogLine
 from backupsync_client.cluster.watch import find_job
+from backupsync_client.job_types import Job
 
 _PRINT_FILES: Final = """
 import os, sys

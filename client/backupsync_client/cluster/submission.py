@@ -47,7 +47,8 @@ from backupsync_client.cluster.project_upload.upload import (
     check_permissions,
     upload,
 )
-from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.types import job_of
+from backupsync_client.job_types import Job
 
 _SHOWN = 5
 """Number of packed files to list by name."""

@@ -9,7 +9,8 @@ from backupsync import reasons
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy
 from backupsync_client.cluster.errors import ClusterError, Ended, NotFound, NotInstalled, TimedOut
-from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.types import job_of
+from backupsync_client.job_types import Job
 
 Until = Literal["accepted", "running", "suspended", "succeeded", "failed", "finished", "deleted"]
 UNTIL: Final[tuple[Until, ...]] = get_args(Until)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from ddp_traces import ddp_iteration, ddp_job, ddp_trace
+from explanations import local_lines
 from msgspec import structs
 from rich.console import Console
 
@@ -22,7 +23,6 @@ from backupsync.report.trace_accumulator import Accumulator
 from backupsync.status_fields import Hang
 from backupsync.trace import Delay, Excess, Iteration, Resized, Resumed, Waiting
 from backupsync_client.local.events import Snapshot
-from backupsync_client.local.progress.explain import explain_status
 from backupsync_client.local.progress.reporters import progress_line
 from backupsync_client.local.progress.status import render, render_status
 from backupsync_client.local.progress.summary import RunSummary, render_summary
@@ -173,7 +173,7 @@ def test_a_job_that_cannot_skip_shows_its_waiting_everywhere_and_no_skipping(tmp
     ending = RunSummary(
         job=job, status=status, report=report, checkpoints="", trace="", report_path=Path(), logs="", go_on=""
     )
-    live = shown(render_status(job, status, 1)), " ".join(explain_status(status))
+    live = shown(render_status(job, status, 1)), " ".join(local_lines(job, status))
     plotted = " ".join(text.get_text() for text in draw([report]).axes[-1].texts)
     for text in (*live, shown(render_summary(ending)), plotted):
         assert all(

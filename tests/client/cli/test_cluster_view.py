@@ -3,12 +3,14 @@
 from datetime import UTC, datetime
 
 import pytest
+from explanations import cluster_status_lines
 from message_facts import mentions
 from rich.console import Console
 
 from backupsync_client.cli.cluster_status import age, event_line, job_line, render_job, render_jobs
-from backupsync_client.cluster.explain import explain_status, explain_stragglers
-from backupsync_client.cluster.types import Event, job_of
+from backupsync_client.cluster.types import job_of
+from backupsync_client.explain import explain_stragglers
+from backupsync_client.job_types import Event
 
 NOW = datetime(2026, 1, 2, 3, 7, 15, tzinfo=UTC)
 OBJECT = {
@@ -226,7 +228,7 @@ def test_the_view_shows_who_serves_and_mirrors_each_part():
 def test_a_finding_without_a_remedy_is_shown_without_one():
     finding = {"ranks": [3], "ratio": 0.25, "message": "waiting for rank 3: unknown cause"}
     slow = job(state="Running", progress={"timeBreakdown": {"findings": [finding]}})
-    for text in (drawn(render_job(slow, now=NOW)), "\n".join(explain_status(slow, NOW))):
+    for text in (drawn(render_job(slow, now=NOW)), "\n".join(cluster_status_lines(slow, NOW))):
         assert "25% waiting for rank 3" in text
         assert "remedy" not in text
 
@@ -236,7 +238,7 @@ def test_the_findings_are_always_shown_and_a_hang_only_while_the_job_runs(state)
     finding = {"ratio": 0.25, "message": "rank 3 on node [/a]", "remedy": "replace it"}
     hang = {"seconds": 75, "message": "rank 1 is at \x1b[2J.py:7", "remedy": "read its stack"}
     hung = job(state=state, progress={"timeBreakdown": {"findings": [finding]}, "hang": hang})
-    for text in (drawn(render_job(hung, now=NOW)), "\n".join(explain_status(hung, NOW))):
+    for text in (drawn(render_job(hung, now=NOW)), "\n".join(cluster_status_lines(hung, NOW))):
         assert all(part in text for part in ("25% rank 3 on node [/a]", "replace it"))
         assert ("still: rank 1" in text) == ("read its stack" in text) == (state == "Running")
         assert "\x1b" not in text
@@ -254,7 +256,7 @@ def test_the_findings_are_always_shown_and_a_hang_only_while_the_job_runs(state)
 )
 def test_ranks_that_stand_still_are_shown_without_an_empty_remedy(progress):
     running = job(state="Running", progress=progress)
-    for text in (drawn(render_job(running, now=NOW)), "\n".join(explain_status(running, NOW))):
+    for text in (drawn(render_job(running, now=NOW)), "\n".join(cluster_status_lines(running, NOW))):
         assert "rank 1 is at a.py, line 7" in text
         assert "remedy" not in text
 
@@ -263,7 +265,7 @@ def test_status_and_explain_divide_the_jobs_time():
     timed = job(
         jobTime={"trainingSeconds": 420, "slowWorkerSeconds": 120, "restartSeconds": 60, "hiddenSeconds": 75}
     )
-    for text in (drawn(render_job(timed, now=NOW), 200), "\n".join(explain_status(timed, NOW))):
+    for text in (drawn(render_job(timed, now=NOW), 200), "\n".join(cluster_status_lines(timed, NOW))):
         assert "70% computing, 20% waiting for slow workers, 10% restarting" in text
     assert "restarting" not in drawn(render_job(job(), now=NOW))
 
@@ -287,7 +289,7 @@ def test_status_and_explain_show_the_rule_its_price_and_what_a_slow_worker_has_c
             },
         }
     )
-    explanation = "\n".join([*explain_status(observed, NOW), *explain_stragglers(observed)])
+    explanation = "\n".join([*cluster_status_lines(observed, NOW), *explain_stragglers(observed)])
     for text in (drawn(render_job(observed, now=NOW), 200), explanation):
         assert mentions(text, "BreakEven", "it is the default", "40 s")
         assert mentions(text, "1", "130 s")
@@ -303,7 +305,7 @@ def test_the_loss_fits_beside_a_workers_failures():
 def test_status_and_explain_show_the_capacity_that_a_backup_worker_hides():
     finding = {"ratio": 0.0, "hiddenRatio": 0.12, "ranks": [2], "message": "waiting for rank 2"}
     hidden = job(progress={"timeBreakdown": {"findings": [finding]}})
-    for text in (drawn(render_job(hidden, now=NOW), 200), "\n".join(explain_status(hidden, NOW))):
+    for text in (drawn(render_job(hidden, now=NOW), 200), "\n".join(cluster_status_lines(hidden, NOW))):
         assert mentions(text, "12%", "capacity", "backup worker")
 
 

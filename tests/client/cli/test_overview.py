@@ -1,6 +1,7 @@
 """`explain` begins with the answer, and `status` shows only what needs attention."""
 
 import shlex
+from datetime import UTC, datetime
 
 import pytest
 from message_facts import mentions
@@ -18,8 +19,8 @@ from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import job_line, render_job
 from backupsync_client.cli.local_backend import LocalBackend
-from backupsync_client.cluster.explain import facts_of
 from backupsync_client.cluster.types import job_of
+from backupsync_client.job_details import JobDetails
 from backupsync_client.overview import overview
 
 NORMAL = [
@@ -67,6 +68,10 @@ def job(*conditions, state="Running", mode="Enforce", last_worker=None, remarks=
     aggregation = {"workers": 2, "backupWorkers": 1, "shards": "Auto"}
     spec = {"stragglers": {"mode": mode}, "aggregation": aggregation, **dict(spec)}
     return job_of({"metadata": {"name": "first-job", "namespace": "default"}, "spec": spec, "status": status})
+
+
+def facts_of(job, flags, events=()):
+    return JobDetails(job=job, now=datetime.now(UTC), flags=flags, events=events)
 
 
 def answer(*conditions, **changes):
@@ -220,9 +225,9 @@ def test_a_crash_loop_says_if_the_suggested_log_is_one_of_several(crashes, says_
     facts = facts_of(job(("CrashLooping", "True", reasons.WORKERS_CRASH, "worker 0 crashed")), "-n team")
     workers = [
         structs.replace(worker, crashes=count, crashes_total=count)
-        for worker, count in zip(facts.workers, crashes, strict=True)
+        for worker, count in zip(facts.job.ranks, crashes, strict=True)
     ]
-    next_step = overview(structs.replace(facts, workers=workers))[2]
+    next_step = overview(structs.replace(facts, job=structs.replace(facts.job, ranks=workers)))[2]
     assert "--rank 2 -p" in next_step
     assert ("2 workers have crashed" in next_step) == says_so
 

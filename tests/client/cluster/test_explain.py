@@ -5,13 +5,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from api_errors import status
 from documents import terminated
+from explanations import cluster_status_lines
 from message_facts import mentions
 
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
 from backupsync_client.cluster import Client
 from backupsync_client.cluster.events import belongs_to_job
-from backupsync_client.cluster.explain import explain_pods, explain_status
+from backupsync_client.cluster.explain import explain_pods
 from backupsync_client.cluster.pods import state_of
 from backupsync_client.cluster.types import event_of, job_of
 
@@ -38,13 +39,13 @@ def event(kind, name, reason="Created", moment="2026-01-02T03:04:06Z", **fields)
 
 def test_an_unreconciled_job_is_reported():
     job = job_of(job_object())
-    lines = list(explain_status(job, NOW))
+    lines = list(cluster_status_lines(job, NOW))
     assert mentions(lines[1], "no operator", "55 s", "namespace team")
-    assert len(list(explain_status(job, job.created + timedelta(seconds=2)))) == 1, "give it a moment"
+    assert len(list(cluster_status_lines(job, job.created + timedelta(seconds=2)))) == 1, "give it a moment"
 
 
 def test_an_unreconciled_change_is_reported():
-    lines = list(explain_status(job_of(job_object("Running", observedGeneration=1)), NOW))
+    lines = list(cluster_status_lines(job_of(job_object("Running", observedGeneration=1)), NOW))
     assert mentions(lines, "not reconciled", "generation 2")
 
 

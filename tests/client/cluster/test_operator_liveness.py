@@ -3,9 +3,10 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from explanations import cluster_status_lines
 from message_facts import mentions
 
-from backupsync_client.cluster.explain import Lease, explain_status, operator_warning
+from backupsync_client.cluster.explain import Lease, operator_warning
 from backupsync_client.cluster.types import job_of
 
 from .cluster_objects import JOB, job_object
@@ -58,7 +59,7 @@ def test_a_lease_expires_after_its_own_duration():
 
 
 def test_a_stale_status_is_not_presented_as_current():
-    state, warning, condition = explain_status(training(20), NOW, [lease(16)])
+    state, warning, condition = cluster_status_lines(training(20), NOW, [lease(16)])
     assert mentions(state, "last recorded", "Running")
     assert mentions(warning, "no operator", "stale")
     assert mentions(condition, "last recorded", "Ready=True")
@@ -70,8 +71,8 @@ def test_the_lease_of_an_uninstalled_operator_does_not_count_once_another_has_up
 
 @pytest.mark.parametrize("leases", [None, [lease(3), lease(40)]], ids=["unreadable", "one of two expired"])
 def test_explain_gives_the_age_of_a_status_whose_operator_is_unknown(leases):
-    assert mentions(" ".join(explain_status(training(45), NOW, leases)), "45 s old", "last recorded")
-    assert "last recorded" not in " ".join(explain_status(training(25), NOW, leases))
+    assert mentions(" ".join(cluster_status_lines(training(45), NOW, leases)), "45 s old", "last recorded")
+    assert "last recorded" not in " ".join(cluster_status_lines(training(25), NOW, leases))
 
 
 def put_lease(fake, path: str, age: float) -> None:

@@ -12,9 +12,10 @@ from backupsync.lifecycle.moves import straggler_remediation
 from backupsync.report.trace_history import History
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Gradient, Header
+from backupsync_client.explain import detail_lines
 from backupsync_client.local.aggregator_client import parse_series
 from backupsync_client.local.events import read_events
-from backupsync_client.local.progress.explain import explain_job
+from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.replay import _replay_job
 
 RULE = {
@@ -66,7 +67,7 @@ def test_a_straggler_is_detected_replaced_and_explained(job: ThreadedJob) -> Non
     assert [(s.kind, s.rank, s.attempt) for s in job.status.stragglers.steps] == [("Surge", 1, 1)]
     assert event_reasons(job).count("StragglerReplaced") == 1
     job.wait(lambda: (1, 1) not in job.live())
-    lines = list(explain_job(job.home, read_events(job.home.events_file)))
+    lines = list(detail_lines(read_details(job.home, read_events(job.home.events_file))))
     assert mentions(lines, "stragglers", "Enforce", "windows")
     assert any("is detected within" in line for line in lines)
     assert mentions(lines, "StragglerReplaced", "worker 1", "attempt 2")

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import yaml
 from documents import manifest_text
+from explanations import local_lines
 from message_facts import mentions
 from msgspec import structs
 from rich.console import Console, Group
@@ -23,9 +24,10 @@ from backupsync.stragglers import RankRecord, StragglerHistory
 from backupsync.waiting.slow_workers import SlowWorker
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import display
+from backupsync_client.explain import detail_lines
 from backupsync_client.formatting import clock, seconds, slowness
 from backupsync_client.local.events import Event, Snapshot
-from backupsync_client.local.progress.explain import explain_job, explain_status
+from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import PlainProgress, progress_line
 from backupsync_client.local.progress.status import render, render_live, render_status
 from backupsync_client.local.progress.summary import RunSummary, render_summary
@@ -268,7 +270,9 @@ def test_the_summary_shows_warnings():
         console = Console(file=io.StringIO(), width=80, record=True)
         console.print(view)
         assert "100 of 400 gradients held NaN. Look for 0/0" in console.export_text()
-    assert "GradientsNotFinite: 100 of 400 gradients held NaN. Look for 0/0" in explain_status(ending.status)
+    assert "GradientsNotFinite: 100 of 400 gradients held NaN. Look for 0/0" in local_lines(
+        shot.job, ending.status
+    )
 
 
 def test_explain_shows_the_latest_twelve_events_about_stragglers(tmp_path):
@@ -276,7 +280,9 @@ def test_explain_shows_the_latest_twelve_events_about_stragglers(tmp_path):
     directory.create()
     directory.write_job(snapshot().job)
     events = [Event(at=number, reason="StragglerDetected", message=str(number)) for number in range(20)]
-    shown = [line for line in explain_job(directory, events) if line.startswith("StragglerDetected")]
+    shown = [
+        line for line in detail_lines(read_details(directory, events)) if line.startswith("StragglerDetected")
+    ]
     assert shown == [f"StragglerDetected: {number}" for number in range(8, 20)]
 
 
@@ -294,7 +300,7 @@ def test_the_summary_the_status_and_explain_divide_the_jobs_time_alike():
     for view in (
         render_summary(ending),
         render_status(shot.job, status, None),
-        Group(*explain_status(status)),
+        Group(*local_lines(shot.job, status)),
     ):
         console = Console(file=io.StringIO(), width=120, record=True)
         console.print(view)

@@ -13,8 +13,9 @@ from backupsync_client.cluster.deletion import request_deletion
 from backupsync_client.cluster.errors import ClusterError, Ended, Forbidden, NotFound, TimedOut
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.references import find_object
-from backupsync_client.cluster.types import Job, job_of
+from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import find_job
+from backupsync_client.job_types import Job
 
 UploadProgress = Callable[[int, str], None]
 """Receives the number of bytes sent, and what the upload is waiting for, if anything."""

@@ -26,8 +26,9 @@ from backupsync_client.formatting import (
 )
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.job_kinds import kind_of
+from backupsync_client.local.progress.details import phase_of
 from backupsync_client.local.progress.output_printer import QUIET_SECONDS, OutputPrinter
-from backupsync_client.local.progress.status import phase_of, render_live
+from backupsync_client.local.progress.status import render_live
 from backupsync_client.local.state_directory import JobDirectory
 
 _ANNOUNCED = frozenset({"Stopping", "Suspended"})

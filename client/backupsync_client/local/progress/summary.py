@@ -13,8 +13,6 @@ from backupsync import reasons
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL, NOT_WRITTEN
 from backupsync.ddp.totals import describe_saving
 from backupsync.formatting import format_count, name_workers, percent
-from backupsync.lifecycle.job.job_time import job_time
-from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import JobStatus
 from backupsync.memory_needs import ContainerMemory
 from backupsync.reasons import Remark
@@ -24,7 +22,7 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
 from backupsync_client.local.job_kinds import kind_of
-from backupsync_client.local.progress.status import members_of
+from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
 from backupsync_client.relevance import current_breakdown
 from backupsync_client.status_view import WrappedFields, device_line, heading, render_job_time
@@ -56,13 +54,14 @@ class RunSummary(Struct, frozen=True, kw_only=True):
 def render_summary(summary: RunSummary) -> RenderableType:
     """Render the summary."""
     parts: list[RenderableType] = [_headline(summary)]
-    rule = applied_rule(summary.status, summary.job.spec.stragglers.mode)
-    time = job_time(summary.status)
+    job = stored_details(summary.job, summary.status, pid=None, manifest="").job
+    rule = job.straggler_rule
+    time = job.job_time
     if summary.report is not None and summary.report.iterations:
         parts += [_metrics(summary.report), _workers(summary.report)]
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
-        breakdown = current_breakdown(summary.report.time_breakdown or None, members_of(summary.status))
+        breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks)
         parts += render_job_time(time, breakdown, rule)
         backups = summary.report.final_backups
         balanced = any(worker.batch_size for worker in summary.report.workers)  # such a job skips no passes
@@ -71,7 +70,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
             parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
-        parts += render_job_time(time, current_breakdown(measured, members_of(summary.status)), rule)
+        parts += render_job_time(time, current_breakdown(measured, job.ranks), rule)
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
     spec = summary.job.spec

@@ -1,0 +1,166 @@
+"""A job and its events, as the client shows them for both backends and returns them for a cluster.
+
+Parsing is lenient: unknown fields from a newer operator are ignored, and missing fields get defaults.
+"""
+
+from datetime import datetime
+from typing import Any, Literal
+
+import msgspec
+from msgspec import Struct, field
+
+from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.status_fields import Aggregator, AppliedRule, Chief, JobTime, Member, Progress, Shard, Workers
+
+JobState = Literal["Pending", "Queued", "Running", "Suspended", "Succeeded", "Failed"]
+
+
+class CamelCase(Struct, frozen=True, kw_only=True, rename="camel"):
+    """Base class for structs that are serialized in camelCase, like the manifest."""
+
+
+class Condition(CamelCase, frozen=True, kw_only=True):
+    """A status condition, following the Kubernetes API conventions."""
+
+    type: str
+    """Accepted, Ready, Suspended, Succeeded or Failed."""
+    status: Literal["True", "False", "Unknown"]
+    reason: str = ""
+    """Machine-readable reason in CamelCase. The reference of reasons explains each one."""
+    message: str = ""
+    last_transition_time: datetime | None = None
+
+
+class Aggregation(CamelCase, frozen=True, kw_only=True):
+    """The requested aggregation settings (`spec.aggregation`)."""
+
+    mode: str = "BackupSync"
+    """BackupSync, Sync or Async."""
+    workers: int = 0
+    """N, the number of gradients averaged in each iteration."""
+    backup_workers: int = 0
+    """b, the number of workers in addition to N."""
+    local_steps: int | None = None
+    """H, the number of local steps between two exchanges. None means 1."""
+    shards: int | Literal["Auto"] | None = None
+    """S, the number of parameter server shards. None means 1. With Auto, `Job.shards` lists them."""
+    below_quorum: dict[str, Any] = field(default_factory=dict)
+    """What the job does with fewer than N workers (`belowQuorum`)."""
+
+
+class Remark(CamelCase, frozen=True, kw_only=True):
+    """A warning about a job that does not stop its training."""
+
+    reason: str = ""
+    message: str = ""
+
+
+class Decision(CamelCase, frozen=True, kw_only=True):
+    """An action that the operator took, with its reason."""
+
+    time: datetime | None = None
+    text: str = ""
+
+
+class Job(CamelCase, frozen=True, kw_only=True):
+    """A BackupSyncJob: the main fields of its spec, and its status."""
+
+    name: str
+    namespace: str
+    uid: str
+    created: datetime | None
+    deleting: bool
+    generation: int
+    """Incremented on every change to the spec."""
+    observed_generation: int = 0
+    """The generation that the operator last reconciled, or 0 if it has not seen the job yet."""
+    state: JobState = "Pending"
+    aggregation: Aggregation
+    suspend: bool
+    """Whether suspension is requested (`spec.runPolicy.suspend`)."""
+    stragglers: dict[str, Any]
+    """The straggler detection settings (`spec.stragglers`)."""
+    stragglers_paused: bool
+    """Whether straggler remediation is paused by an annotation."""
+    conditions: tuple[Condition, ...] = ()
+    workers: Workers = Workers()
+    aggregator: Aggregator = Aggregator()
+    ranks: tuple[Member, ...] = ()
+    progress: Progress | None = None
+    start_time: datetime | None = None
+    completion_time: datetime | None = None
+    images: dict[str, str] = field(default_factory=dict)
+    """The images that the job runs, pinned when it was accepted."""
+    operator_version: str = ""
+    decisions: tuple[Decision, ...] = ()
+    """The operator's most recent decisions, oldest first."""
+    remarks: tuple[Remark, ...] = ()
+    """Warnings that do not stop training."""
+    shards: tuple[Shard, ...] = ()
+    """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
+    chief: Chief | None = None
+    """The chief. None unless `program.chief` is true and the job has started."""
+    ddp: bool = False
+    """Whether it is a DDP job (`program.ddp`)."""
+    checkpoint_path: str = ""
+    """The directory or URL of the checkpoints, if the manifest names one (`checkpoint.path`)."""
+    job_time: JobTime | None = None
+    """The time spent training, waiting for slow workers and in restarts. None before the job has trained."""
+    straggler_rule: AppliedRule | None = None
+    """The rule for slow workers, with its reason and the replacement cost. None from an older operator."""
+
+    @property
+    def finished(self) -> bool:
+        """Whether the job has succeeded or failed."""
+        return self.state in ("Succeeded", "Failed")
+
+    @property
+    def has_chief(self) -> bool:
+        """Whether the job has started a chief."""
+        return self.chief is not None
+
+    def condition(self, kind: str) -> Condition | None:
+        """Look up a condition.
+
+        Args:
+            kind: The condition type, such as `Ready`.
+
+        Returns:
+            The condition, or None if the job has none of this type.
+        """
+        return next((condition for condition in self.conditions if condition.type == kind), None)
+
+
+class Event(CamelCase, frozen=True, kw_only=True):
+    """A Kubernetes Event about the job or one of its pods."""
+
+    time: datetime | None
+    kind: Literal["Normal", "Warning"]
+    reason: str
+    message: str
+    object: str
+    """The involved object, as KIND/NAME."""
+    count: int = 1
+    source: str = ""
+    """The component that reported the event."""
+
+
+def parse_job(document: dict[str, Any]) -> Job:
+    """Parse a BackupSyncJob with its status. Raises msgspec.ValidationError if it is malformed."""
+    meta = document.get("metadata") or {}
+    spec = document.get("spec") or {}
+    fields = {
+        "name": str(meta.get("name", "")),
+        "namespace": str(meta.get("namespace", "")),
+        "uid": str(meta.get("uid", "")),
+        "created": meta.get("creationTimestamp"),
+        "deleting": meta.get("deletionTimestamp") is not None,
+        "generation": meta.get("generation", 0),
+        "aggregation": spec.get("aggregation") or {},
+        "ddp": bool((spec.get("program") or {}).get("ddp")),
+        "checkpointPath": (spec.get("checkpoint") or {}).get("path") or "",
+        "suspend": bool((spec.get("runPolicy") or {}).get("suspend", False)),
+        "stragglers": spec.get("stragglers") or {},
+        "stragglersPaused": (meta.get("annotations") or {}).get(PAUSE_ANNOTATION) == "true",
+    }
+    return msgspec.convert((document.get("status") or {}) | fields, Job, strict=False)

@@ -1,0 +1,129 @@
+"""Collects a local job in the form in which `status` and `explain` show a job on a cluster."""
+
+import time
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.formatting import format_count
+from backupsync.kube.job_status import JobObservation, observed_status
+from backupsync.lifecycle.state.straggler_status import straggler_ranks
+from backupsync.lifecycle.types import JobStatus
+from backupsync.spec import BackupSyncJob
+from backupsync.spec.job import KIND
+from backupsync.stragglers import WorkerHealth
+from backupsync_client import job_types
+from backupsync_client.formatting import chief_wait
+from backupsync_client.job_details import JobDetails, LocalRun, Unattended
+from backupsync_client.local.events import Event, Snapshot
+from backupsync_client.local.job_kinds import kind_of
+from backupsync_client.local.state_directory import JobDirectory
+
+
+def details_of(snapshot: Snapshot, verdicts: tuple[WorkerHealth, ...] = ()) -> JobDetails:
+    """Return the details of a job after one reconcile."""
+    local = LocalRun(phase=phase_of(snapshot), aggregator=snapshot.aggregator, waiting_for=snapshot.starting)
+    return JobDetails(
+        job=_as_job(snapshot.job, snapshot.status, verdicts),
+        now=datetime.now(UTC),
+        notes=[*_notes(snapshot.status)],
+        local=local,
+    )
+
+
+def stored_details(
+    job: BackupSyncJob,
+    status: JobStatus,
+    pid: int | None,
+    manifest: str,
+    verdicts: tuple[WorkerHealth, ...] = (),
+) -> JobDetails:
+    """Return the details of a stored job. `pid` is that of its `backupsync run`, if that is running."""
+    aggregator = status.progress.for_display() if status.progress else None
+    details = details_of(Snapshot(job=job, status=status, replicas=(), aggregator=aggregator), verdicts)
+    if pid is not None or not status.active:
+        return details
+    stopped = aggregator and structs.replace(aggregator, phase="Suspended")
+    return structs.replace(
+        details,
+        unattended=Unattended("`backupsync run` was killed", f"resume with `backupsync run {manifest}`"),
+        local=LocalRun(phase="Interrupted", aggregator=stopped),
+    )
+
+
+def read_details(directory: JobDirectory, events: Iterable[Event], flags: str = "") -> JobDetails:
+    """Return the details of the job in a state directory, with its events and the latest decisions."""
+    details = stored_details(
+        directory.read_job(),
+        directory.read_status(),
+        directory.lock.holder(),
+        directory.read_settings().manifest_source if directory.exists else "MANIFEST",
+        directory.read_verdicts(),
+    )
+    file = directory.explanation_file
+    decided_at = datetime.fromtimestamp(file.stat().st_mtime if file.exists() else time.time(), UTC)
+    decisions = tuple(job_types.Decision(time=decided_at, text=text) for text in directory.read_explanation())
+    return structs.replace(
+        details,
+        job=structs.replace(details.job, decisions=decisions),
+        flags=flags,
+        events=[_as_job_event(directory.name, event) for event in events],
+    )
+
+
+def phase_of(snapshot: Snapshot) -> str:
+    """Return the phase to display."""
+    if snapshot.stopping:
+        return "Stopping"
+    if snapshot.status.scripts is not None:
+        return "Finishing"
+    if snapshot.aggregator is not None and snapshot.status.phase == "Running":
+        phase = kind_of(snapshot.job.spec).phase(snapshot.aggregator)
+        return "Finishing" if phase == "Succeeded" else phase  # the scripts may still fail
+    return snapshot.status.phase
+
+
+def _as_job(manifest: BackupSyncJob, status: JobStatus, verdicts: tuple[WorkerHealth, ...]) -> job_types.Job:
+    observation = JobObservation(manifest, verdicts=verdicts)
+    fields = observed_status(status, observation, status.phase, status.observed_at or 0.0)
+    document = manifest.model_dump(mode="json", by_alias=True, exclude_none=True)
+    document["status"] = {name: value for name, value in fields.items() if value is not None}
+    job = job_types.parse_job(document)
+    remarks = (*(status.progress.remarks if status.progress else ()), *status.remarks)
+    stragglers = straggler_ranks(status)
+    return structs.replace(
+        job,
+        # A process has no pod. It is known to be slow before its verdict is stored.
+        ranks=tuple(
+            structs.replace(worker, phase="", slow=worker.rank in stragglers) for worker in job.ranks
+        ),
+        remarks=tuple(job_types.Remark(reason=remark.reason, message=remark.message) for remark in remarks),
+    )
+
+
+def _as_job_event(name: str, event: Event) -> job_types.Event:
+    at = datetime.fromtimestamp(event.at, UTC)
+    return job_types.Event(
+        time=at, kind=event.kind, reason=event.reason, message=event.message, object=f"{KIND}/{name}"
+    )
+
+
+def _notes(status: JobStatus) -> Iterator[str]:
+    if (progress := status.progress) is not None:
+        has_own_reason = progress.reason not in (reasons.NONE, *(c.reason for c in status.conditions))
+        if status.active and has_own_reason:
+            yield f"the aggregator is in phase {progress.phase}: {progress.reason}: {progress.message}"
+        if status.active and (waiting := chief_wait(progress.chief)):
+            yield waiting
+        for refusal in progress.refusals:
+            yield (
+                f"the aggregator refused messages from {refusal.peer} {refusal.count}× ({refusal.code}): "
+                f"{refusal.detail}"
+            )
+    if status.group.restarts:
+        yield (
+            f"{format_count(status.group.restarts, 'restart')} of all workers counted toward backoffLimit; "
+            "`backupsync events` gives the causes"
+        )

@@ -1,0 +1,204 @@
+"""Renders `backupsync status` and the live progress, for a local job and for one on a cluster."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import structs
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from backupsync.control_api import AggregatorStatus, ChiefStatus
+from backupsync.formatting import format_count
+from backupsync.spec import Mode
+from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_of
+from backupsync_client.formatting import age, chief_wait, clock, count, rule_text, seconds
+from backupsync_client.job_details import JobDetails
+from backupsync_client.job_types import Job
+from backupsync_client.status_view import (
+    ConditionLines,
+    ShardRow,
+    ShardTable,
+    Title,
+    WorkerRow,
+    WorkerTable,
+    chief_line,
+    device_line,
+    hang_lines,
+    metrics_line,
+    progress_bar,
+    render_job_time,
+)
+
+MAX_ROWS: Final = 40
+"""The lines for workers and shards, unless the height of the terminal limits them."""
+_SHARD_TABLE_LINES: Final = 2
+"""The heading of the shards, and the gap above it."""
+_COUNTERS: Final = ("crashes_total", "losses", "evictions", "restarts")
+
+
+def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
+    """Render a job's progress, where its time has gone, and whatever needs attention."""
+    job = details.job
+    local = details.local
+    workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
+    parts = [render_progress(details, rows), *device_line(workers), *_server_pods(details), Text()]
+    parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule)
+    if job.straggler_rule is not None and details.is_active and any(worker.slow for worker in job.ranks):
+        parts.append(Text(rule_text(job.straggler_rule), style="dim"))
+    parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]
+    if details.unattended is None or local is None:  # the conditions of a killed run are out of date
+        parts.append(ConditionLines(job.conditions, suspending=job.suspend, is_local=local is not None))
+    if details.unattended is not None:
+        parts.append(Text("; ".join(details.unattended), style="yellow"))
+    return Group(*parts)
+
+
+def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None = None) -> RenderableType:
+    """Render the title, the metrics, and `rows` lines of workers and shards, in `width` or the terminal's."""
+    parts: list[RenderableType] = [_title(details)]
+    local = details.local
+    status = details.metrics
+    if local is not None and (status is None or local.waiting_for):
+        waiting_for = local.waiting_for or ("starting …" if details.is_active else "")
+        return Group(*parts, Text(waiting_for, style="dim"))
+    if status is not None:
+        parts += [progress_bar(status), metrics_line(status), *hang_lines(status, active=details.is_active)]
+        if local is not None and (details.job.has_chief or status.chief):
+            parts += filter(None, [chief_line(status.chief, active=details.is_active)])
+    elif not details.job.conditions:
+        parts.append(Text("no operator has reconciled the job yet", style="dim"))
+    workers = _worker_rows(details, rows)
+    shards = _shard_rows(details)
+    # Shards get the lines that workers leave, and at least a third.
+    shard_rows = min(len(shards), max(1, rows - len(workers) - _SHARD_TABLE_LINES, rows // 3))
+    if workers:
+        worker_rows = max(1, rows - shard_rows - _SHARD_TABLE_LINES) if shards else rows
+        parts += [Text(), WorkerTable(workers, worker_rows, width, active=details.is_active)]
+    if shards:
+        parts += [Text(), ShardTable(shards, shard_rows, width, active=details.is_active)]
+    return Group(*parts)
+
+
+def _title(details: JobDetails) -> Text:
+    job = details.job
+    size = job.aggregation
+    state = "Suspending" if job.suspend and job.state == "Running" else job.state
+    shards = len(job.shards) if isinstance(size.shards, str) else size.shards
+    mode = "DDP" if job.ddp else size.mode
+    title = Title(job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, shards)
+    if details.local is not None:
+        return _local_title(title._replace(phase=details.local.phase), details)
+    text = title.render(None if job.finished else job.workers.live, job.workers.desired)
+    if job.deleting:
+        text.append("  being deleted", "bold yellow")
+    took = job.completion_time - job.start_time if job.completion_time and job.start_time else None
+    duration = f"took {clock(took.total_seconds())}" if took else f"age {age(job.created, details.now)}"
+    return text.append(f"  {duration}  in {job.namespace}", "dim")
+
+
+def _local_title(title: Title, details: JobDetails) -> Text:
+    status = details.metrics
+    if status is None:
+        return title.render(None, 0)
+    if details.job.aggregation.mode != Mode.ASYNC and status.required:
+        title = title._replace(workers=status.required, backups=status.backups)
+    text = title.render(status.live_workers if details.is_active else None, title.workers + title.backups)
+    return text.append(f"  aggregator attempt {status.epoch}", "dim") if status.epoch > 1 else text
+
+
+def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
+    """Return the workers. If not all pods fit, those that are not running come first."""
+    workers = list(details.job.ranks)
+    if details.local is not None and details.local.aggregator is not None:
+        return _process_rows(details.local.aggregator, {worker.rank for worker in workers if worker.slow})
+    if not any(map(_has_pod_or_history, workers)):
+        return []
+    if len(workers) > rows:
+        workers.sort(key=lambda member: (member.phase == "Running", member.rank))
+    return [WorkerRow.of(member) for member in workers]
+
+
+def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
+    """Return the workers by rank. Replaced workers are shown only if there are no others."""
+    slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
+    slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
+    rows = []
+    for member in sorted(status.members, key=lambda member: (member.rank, member.attempt)):
+        row = structs.replace(WorkerRow.of(member), restarts=member.start, slow=member.rank in stragglers)
+        if slow := slow_by_attempt.get((member.rank, member.attempt)):
+            row = structs.replace(row, slow=True, busy_ratio=slow.slowdown, lost_seconds=slow.lost_seconds)
+        rows.append(row)
+    if status.skipped_ratio is not None:  # a DDP worker is fenced when its script ends
+        return [structs.replace(row, state="Finished") if row.state == "Fenced" else row for row in rows]
+    return [row for row in rows if row.state != "Fenced"] or rows
+
+
+def _shard_rows(details: JobDetails) -> list[ShardRow]:
+    job = details.job
+    if details.local is None or details.local.aggregator is None:
+        return (
+            [ShardRow.of(shard) for shard in job.shards] if any(map(_has_pod_or_history, job.shards)) else []
+        )
+    places = {s.index: {"served_by": s.served_by, "mirrored_by": s.mirrored_by} for s in job.shards}
+    ordered = sorted(details.local.aggregator.shards, key=lambda shard: (shard.index, shard.attempt))
+    return [structs.replace(ShardRow.of(shard), **places.get(shard.index, {})) for shard in ordered]
+
+
+def _server_pods(details: JobDetails) -> Iterator[Text]:
+    job = details.job
+    if details.local is None and job.aggregator.epoch:
+        yield _aggregator(job)
+    if details.local is None and job.chief is not None:
+        yield _chief(job, job.chief)
+
+
+def _aggregator(job: Job) -> Text:
+    status = job.aggregator
+    text = Text.assemble(
+        ("aggregator  ", "dim"), status.pod or f"started {format_count(status.epoch, 'time')}"
+    )
+    if not job.finished:
+        if status.ready:
+            text.append("  ready", "green")
+        else:
+            text.append("  not ready", "yellow")
+    text += _node_and_failures(status.node, status.crashes, status.losses)
+    return text if job.chief is not None else text + _checkpoint(job)
+
+
+def _chief(job: Job, chief: Chief) -> Text:
+    text = Text.assemble(
+        ("chief       ", "dim"), chief.pod or f"started {format_count(chief.attempt, 'time')}"
+    )
+    if job.state in ("Pending", "Running"):
+        state = chief.state or ("Starting" if chief.phase == "Running" else chief.phase)
+        text.append(f"  {state.lower()}", "green" if state == "Live" else "yellow")
+    text += _node_and_failures(chief.node, chief.crashes_total, chief.losses + chief.evictions)
+    if chief.step_seconds is not None:
+        text.append(f"  step p50 {seconds(chief.step_seconds)}", "dim")
+    if chief.state == "Live":
+        live = ChiefStatus(**values_of(ChiefMetrics, chief), attempt=chief.attempt, state="Live")
+        if waiting := chief_wait(live):
+            text.append(f"  {waiting}", "yellow")
+    return text + _checkpoint(job)
+
+
+def _node_and_failures(node: str, crashes: int, disruptions: int) -> Text:
+    text = Text()
+    if node:
+        text.append(f"  on {node}", "dim")
+    for name, value in (("crash", crashes), ("disruption", disruptions)):
+        if value:
+            text.append(f"  {format_count(value, name)}", "yellow")
+    return text
+
+
+def _checkpoint(job: Job) -> Text:
+    iteration = job.progress.checkpoint_iteration if job.progress else None
+    return Text("" if iteration is None else f"  checkpoint at iteration {count(iteration)}", "dim")
+
+
+def _has_pod_or_history(member: Member | Shard) -> bool:
+    """Whether a rank or a shard has a pod or a failure history."""
+    has_failed = any(getattr(member, name, 0) for name in _COUNTERS)
+    return has_failed or member.slow or member.phase not in ("", "Absent")
