@@ -162,6 +162,9 @@ class JobTime(Struct, frozen=True, kw_only=True, rename="camel"):
     hidden_seconds: float = 0.0
     """The capacity that slow workers lost behind a backup worker, a skipped pass or a smaller batch, in
     seconds of the whole job. It is part of the training time."""
+    repeated_seconds: float = 0.0
+    """The time of the iterations that were lost by a return to a checkpoint, and had to be computed again.
+    It is part of the training time and of the waiting for slow workers."""
 
     @property
     def seconds(self) -> float:
@@ -173,13 +176,18 @@ class JobTime(Struct, frozen=True, kw_only=True, rename="camel"):
         """The fraction of the whole time that restarts took."""
         return self.restart_seconds / self.seconds if self.seconds else 0.0
 
+    @property
+    def repeated_ratio(self) -> float:
+        """The fraction of the whole time whose iterations were lost."""
+        return self.repeated_seconds / self.seconds if self.seconds else 0.0
+
     def shares(self, breakdown: TimeBreakdown | None) -> dict[str, float]:
         """Return the account of this time, divided further by the aggregator's analysis if there is one."""
         if breakdown is not None:
-            return breakdown.shares(self.restart_ratio)
+            return breakdown.shares(self.restart_ratio, self.repeated_ratio)
         running_seconds = self.training_seconds + self.slow_worker_seconds
         slow_ratio = self.slow_worker_seconds / running_seconds if running_seconds else 0.0
-        return time_shares({"slow_workers": slow_ratio}, self.restart_ratio)
+        return time_shares({"slow_workers": slow_ratio}, self.restart_ratio, self.repeated_ratio)
 
 
 class AppliedRule(Struct, frozen=True, kw_only=True, rename="camel"):

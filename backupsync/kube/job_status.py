@@ -13,7 +13,6 @@ from msgspec import Struct, structs, to_builtins
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ShardStatus
 from backupsync.kube import names
-from backupsync.lifecycle.job.job_time import job_time
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
 from backupsync.spec import BackupSyncJob
@@ -21,6 +20,7 @@ from backupsync.status_fields import (
     Aggregator,
     Chief,
     ChiefMetrics,
+    JobTime,
     Member,
     Progress,
     Shard,
@@ -71,6 +71,24 @@ def observed_status(memory: JobStatus, view: JobObservation, state_before: str, 
         "slow": len(straggler_ranks(memory)),
         "stragglerRule": None if rule is None else _stored(rule),
     }
+
+
+def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
+    """Return the job's time until `now`, or until the last plan. It is None before the job has trained."""
+    account = status.time.with_reported(status.progress)
+    if now is not None:
+        account = account.advanced(now)
+    is_virtual = status.progress is not None and status.progress.virtual is not None
+    if is_virtual or not (account.running_seconds or account.restart_seconds):
+        return None
+    waited_seconds = min(account.slow_worker_seconds, account.running_seconds)
+    return JobTime(
+        training_seconds=round(account.running_seconds - waited_seconds, 1),
+        slow_worker_seconds=round(waited_seconds, 1),
+        restart_seconds=round(account.restart_seconds, 1),
+        hidden_seconds=round(account.hidden_seconds, 1),
+        repeated_seconds=round(min(account.repeated_seconds, account.running_seconds), 1),
+    )
 
 
 def time_of(seconds: float | None) -> str | None:

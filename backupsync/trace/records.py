@@ -296,6 +296,10 @@ class Waiting(_Line, tag="waiting", frozen=True, kw_only=True):
     """The part of `seconds` in which even the faster ranks collected garbage; omitted if there is none."""
     checkpoint_seconds: float | UnsetType = UNSET
     """The part in which the workers waited for the aggregator's checkpoints; omitted if there is none."""
+    evaluation_seconds: float | UnsetType = UNSET
+    """The part in which training paused for an evaluation; omitted if there is none."""
+    missing_workers_seconds: float | UnsetType = UNSET
+    """The part in which the live workers computed the mini-batches of missing ones; omitted if none did."""
 
 
 class LeftOut(_Line, tag="left-out", frozen=True, kw_only=True):

@@ -1,7 +1,8 @@
 """Derives the `Waiting` lines of a parameter server job from its other trace lines.
 
 Only accepted gradients cause waiting. A worker whose gradients are dropped is judged by those of its
-mini-batches that are timed, which run to their end. In mode Async nobody waits, and nothing is analyzed.
+mini-batches that are timed, which run to their end. A worker that trains alone waits for nobody, but its time
+is divided too. In mode Async nobody waits, and nothing is analyzed.
 """
 
 from collections import Counter
@@ -24,6 +25,8 @@ from backupsync.trace import (
     Waiting,
 )
 from backupsync.waiting.attribution import WaitAnalyzer
+from backupsync.waiting.evaluation_pauses import EvaluationPauses
+from backupsync.waiting.losses import ends_block
 from backupsync.waiting.occupied_backups import Arrivals
 from backupsync.waiting.steps import Step
 from backupsync.waiting.totals import Finding, TimeBreakdown, waiting_for
@@ -71,6 +74,12 @@ class GradientWaits:
         """How long workers have waited for checkpoints since the last line."""
         self._paused_until = 0.0
         """The time before which no iteration is analyzed."""
+        self._evaluations = EvaluationPauses()
+        self._evaluation_seconds = 0.0
+        """The pauses for evaluations since the last line, also in iterations that were not analyzed."""
+        self._missing_workers_seconds = 0.0
+        self._alone: list[tuple[Step, float]] = []
+        """Each step since the last line that had no other to be compared with, and its iteration's seconds."""
 
     def evaluates(self, rank: int) -> None:
         """Note that a rank computes no gradient until it has evaluated the model."""
@@ -96,8 +105,8 @@ class GradientWaits:
                 self._occupied.setdefault(line.rank, Delay(cause="unknown", seconds=0))
             case Iteration():
                 return self._end_iteration(line)
-            case Evaluation() if line.seconds:  # a chief's evaluation has no duration
-                self._occupied[line.rank] = Delay(cause="extra", seconds=0, rank=line.rank, line="evaluation")
+            case Evaluation():
+                self._evaluations.take(line)
             case Membership():
                 self._take_membership(line)
             case Traffic():
@@ -130,20 +139,25 @@ class GradientWaits:
             and late.rank not in steps
             and late.attempt == self._attempts[late.rank]
         }
+        missing_workers_seconds = _extra_work_seconds(steps) if update.note == REDISTRIBUTED_NOTE else 0.0
         if update.note == REDISTRIBUTED_NOTE and not any(line.batch_size for line in self._accepted):
             steps = _with_equal_shares(steps)
+        has_evaluated = self._evaluations.has_ended
+        pause_seconds = self._evaluations.end_iteration(update, self._accepted)
+        update = _without_pause(update, pause_seconds)
         has_one_step_each = len(steps) == len(self._accepted)  # not if a lost worker's step was repeated
-        is_comparable = (
-            bool(steps)
-            and has_one_step_each
-            and len(steps) + len(dropped) > 1
-            and self._warm.issuperset(steps)
-        )
+        is_warm = self._warm.issuperset(steps)
+        is_comparable = len(steps) + len(dropped) > 1
+        is_alone = update.live == 1
+        is_analyzed = bool(steps) and has_one_step_each and is_warm and update.at >= self._paused_until
         is_line_due = False
-        if is_comparable and update.at >= self._paused_until:
-            is_line_due = self._add(update, steps, dropped)
-        elif update.live > 1 and self._warm.issuperset(steps):
+        if is_analyzed and (is_comparable or is_alone):
+            self._missing_workers_seconds += missing_workers_seconds
+            is_line_due = self._add(update, steps, dropped, has_evaluated=has_evaluated)
+        elif is_warm:
             self._skipped_seconds += update.seconds
+        if is_warm:
+            self._evaluation_seconds += pause_seconds
         self._warm.update(gradient.rank for gradient in gradients)
         self._accepted = []
         self._timed_late = []
@@ -151,16 +165,22 @@ class GradientWaits:
         self._writing_seconds = 0.0
         return self._flush(update.at, update.iteration + 1) if is_line_due else None
 
-    def _add(self, update: Iteration, steps: dict[int, Step], dropped: dict[int, Step]) -> bool:
-        late_start = self._late_start(steps)
+    def _add(
+        self, update: Iteration, steps: dict[int, Step], dropped: dict[int, Step], *, has_evaluated: bool
+    ) -> bool:
+        late_start = None if has_evaluated else self._late_start(steps)
+        arrivals = None if has_evaluated else self._arrivals(update)
         usual_push = median_low(step.push for step in steps.values())
         steps = {rank: self._with_own_push(rank, step, usual_push) for rank, step in steps.items()}
         dropped = {rank: self._with_own_push(rank, step, usual_push) for rank, step in dropped.items()}
         self._update_seconds += update.apply_seconds + (update.chief_seconds or 0.0)
         idle_seconds = max(0.0, update.seconds - max(step.busy for step in steps.values()))
         self._checkpoint_seconds += min(self._writing_seconds, idle_seconds)
+        if len(steps) + len(dropped) == 1:
+            self._alone += [(step, update.seconds) for step in steps.values()]
+            return ends_block(len(self._alone), sum(seconds for _, seconds in self._alone))
         return self._analyzer.add(
-            steps, update.seconds, dropped=dropped, arrivals=self._arrivals(update), late_start=late_start
+            steps, update.seconds, dropped=dropped, arrivals=arrivals, late_start=late_start
         )
 
     @property
@@ -177,8 +197,7 @@ class GradientWaits:
 
     def _arrivals(self, update: Iteration) -> Arrivals | None:
         """Return None unless the iteration had a backup worker that only a slow worker could occupy."""
-        has_evaluated = any(work.cause == "extra" for work in self._occupied.values())
-        if update.live <= update.required or self._absent or has_evaluated or self._is_aggregator_late:
+        if update.live <= update.required or self._absent or self._is_aggregator_late:
             return None
         return Arrivals(update.required, {line.rank: line.arrival_seconds or 0.0 for line in self._accepted})
 
@@ -192,17 +211,44 @@ class GradientWaits:
             return step._replace(push=0.0)
         return step._replace(push=step.push - usual_push)
 
-    def _flush(self, at: float, iteration: int) -> Waiting | None:
-        line = self._analyzer.flush(at, iteration)
+    def _with_lone_steps(self, line: Waiting | None, at: float, iteration: int) -> Waiting | None:
+        """Add the iterations of a worker that has trained alone."""
+        if not self._alone:
+            return line
         if line is None:
+            line = Waiting(
+                at=at, iteration=iteration, seconds=0.0, communication_seconds=0.0, loading_seconds=0.0
+            )
+        for step, seconds in self._alone:
+            line = structs.replace(
+                line,
+                seconds=line.seconds + max(seconds, step.busy),
+                communication_seconds=line.communication_seconds + max(0.0, seconds - step.busy),
+                loading_seconds=line.loading_seconds + step.part("data"),
+            )
+        self._alone = []
+        return line
+
+    def _flush(self, at: float, iteration: int) -> Waiting | None:
+        line = self._with_lone_steps(self._analyzer.flush(at, iteration), at, iteration)
+        if line is None or not line.seconds:
             return None
         communication = max(0.0, line.communication_seconds - self._update_seconds)
         checkpoint_seconds = min(self._checkpoint_seconds, communication)
         self._checkpoint_seconds = 0.0
         self._update_seconds = 0.0
         self._paused_until = at - line.seconds + _SECONDS_PER_WORKER * len(self._warm)
-        elapsed = line.seconds + self._skipped_seconds if self._skipped_seconds else UNSET
+        # The analyzed iterations stand for all of them, so they get their share of the pauses.
+        evaluation_seconds = self._evaluation_seconds * line.seconds / (line.seconds + self._skipped_seconds)
+        elapsed = (
+            line.seconds + self._skipped_seconds + self._evaluation_seconds
+            if self._skipped_seconds
+            else UNSET
+        )
+        missing_workers_seconds = self._missing_workers_seconds
         self._skipped_seconds = 0.0
+        self._evaluation_seconds = 0.0
+        self._missing_workers_seconds = 0.0
         absent = self._absent_since_line
         self._absent_since_line = set(self._absent)
         delays = [delay for delay in line.delays if delay.rank not in absent]
@@ -212,7 +258,10 @@ class GradientWaits:
         )
         return structs.replace(
             line,
+            seconds=line.seconds + evaluation_seconds,
             communication_seconds=communication - checkpoint_seconds,
+            evaluation_seconds=evaluation_seconds or UNSET,
+            missing_workers_seconds=missing_workers_seconds or UNSET,
             checkpoint_seconds=checkpoint_seconds or UNSET,
             delays=tuple(delays),
             losses=losses,
@@ -237,6 +286,20 @@ def _step(line: Gradient) -> Step:
         throttling=throttled,
         threads=line.threads or (),
     )
+
+
+def _without_pause(update: Iteration, seconds: float) -> Iteration:
+    if not seconds:
+        return update
+    chief_seconds = update.chief_seconds and max(0.0, update.chief_seconds - seconds)
+    return structs.replace(update, seconds=update.seconds - seconds, chief_seconds=chief_seconds)
+
+
+def _extra_work_seconds(steps: dict[int, Step]) -> float:
+    """Return how much sooner the workers would have finished computing with one mini-batch each."""
+    longest = max((step.compute for step in steps.values()), default=0.0)
+    longest_single = max((step.compute / max(1.0, step.batch_size) for step in steps.values()), default=0.0)
+    return longest - longest_single
 
 
 def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:

@@ -11,19 +11,25 @@ PARTS: Final = {
     "data_loading": "loading data",
     "garbage_collection": "collecting garbage",
     "checkpoints": "writing checkpoints",
+    "evaluation": "evaluating",
+    "missing_workers": "covering for missing workers",
     "restarts": "restarting",
+    "repeated_work": "repeating lost iterations",
 }
 """The words for each part, by its label in the metrics."""
 
 
-def time_shares(measured: Mapping[str, float], restart_ratio: float) -> dict[str, float]:
-    """Return the fraction of each part. `measured` has fractions of the time between restarts."""
-    running_ratio = 1 - restart_ratio
+def time_shares(
+    measured: Mapping[str, float], restart_ratio: float, repeated_ratio: float = 0.0
+) -> dict[str, float]:
+    """Return the fraction of each part. `measured` has fractions of the time whose iterations were kept."""
+    kept_ratio = 1 - restart_ratio - repeated_ratio
     measured_ratio = sum(measured.values())
-    scale = running_ratio / max(1.0, measured_ratio)  # parts that different ranks have measured may overlap
+    scale = kept_ratio / max(1.0, measured_ratio)  # parts that different ranks have measured may overlap
     shares = {part: scale * measured.get(part, 0.0) for part in PARTS}
-    shares["computing"] = running_ratio * max(0.0, 1 - measured_ratio)
+    shares["computing"] = kept_ratio * max(0.0, 1 - measured_ratio)
     shares["restarts"] = restart_ratio
+    shares["repeated_work"] = repeated_ratio
     return shares
 
 

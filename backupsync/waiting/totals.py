@@ -84,6 +84,10 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     """The fraction in which all ranks collected garbage together."""
     checkpoint_ratio: float = 0.0
     """The fraction for which the workers waited for the aggregator's checkpoints."""
+    evaluation_ratio: float = 0.0
+    """The fraction for which training paused for evaluations."""
+    missing_workers_ratio: float = 0.0
+    """The fraction in which the live workers computed the mini-batches of missing ones."""
     findings: tuple[Finding, ...] = ()
     """The causes of the waiting, and of delays that all ranks have, the largest first."""
     slow_workers: tuple[SlowWorker, ...] = ()
@@ -93,8 +97,8 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     hidden_seconds: float = 0.0
     """The capacity that they have cost besides, as seconds of the whole job."""
 
-    def shares(self, restart_ratio: float = 0.0) -> dict[str, float]:
-        """Return the account of a job that has spent `restart_ratio` of its time in restarts."""
+    def shares(self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0) -> dict[str, float]:
+        """Return the account of a job that has lost these fractions to restarts and repeated iterations."""
         slow_causes = SLOW_MACHINE | {worker.cause for worker in self.slow_workers}
         slow_ratio = sum(
             finding.ratio for finding in self.findings if finding.ranks and finding.cause in slow_causes
@@ -106,21 +110,23 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
             "data_loading": self.loading_ratio,
             "garbage_collection": self.gc_ratio,
             "checkpoints": self.checkpoint_ratio,
+            "evaluation": self.evaluation_ratio,
+            "missing_workers": self.missing_workers_ratio,
         }
-        return time_shares(measured, restart_ratio)
+        return time_shares(measured, restart_ratio, repeated_ratio)
 
-    def scaled_findings(self, restart_ratio: float) -> list[Finding]:
+    def scaled_findings(self, restart_ratio: float, repeated_ratio: float = 0.0) -> list[Finding]:
         """Return the findings as fractions of the same time as `shares`."""
-        scale = 1 - restart_ratio
+        scale = 1 - restart_ratio - repeated_ratio
         return [
             structs.replace(finding, ratio=scale * finding.ratio, hidden_ratio=scale * finding.hidden_ratio)
             for finding in self.findings
         ]
 
-    def lines(self, restart_ratio: float = 0.0) -> list[str]:
+    def lines(self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0) -> list[str]:
         """Return the account and the findings, for a terminal."""
-        lines = [describe_shares(self.shares(restart_ratio))]
-        for finding in self.scaled_findings(restart_ratio):
+        lines = [describe_shares(self.shares(restart_ratio, repeated_ratio))]
+        for finding in self.scaled_findings(restart_ratio, repeated_ratio):
             lines.append(f"{finding_percent(finding.ratio):>5} {finding.message}")
             if note := hidden_note(finding):
                 lines.append(f"      {note}")
@@ -146,6 +152,8 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
     worker_start_seconds: float = 0.0
     gc_seconds: float = 0.0
     checkpoint_seconds: float = 0.0
+    evaluation_seconds: float = 0.0
+    missing_workers_seconds: float = 0.0
     slow_workers: SlowWorkers = field(default_factory=SlowWorkers)
 
     def copy(self) -> "WaitingTotals":
@@ -163,6 +171,8 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
         self.worker_start_seconds += line.worker_start_seconds
         self.gc_seconds += line.gc_seconds or 0.0
         self.checkpoint_seconds += line.checkpoint_seconds or 0.0
+        self.evaluation_seconds += line.evaluation_seconds or 0.0
+        self.missing_workers_seconds += line.missing_workers_seconds or 0.0
         self.lines += 1
         scale = line.elapsed_seconds / line.seconds if line.elapsed_seconds and line.seconds > 0 else 1.0
         self.slow_workers.take(line.losses, line.seconds, scale)
@@ -191,6 +201,8 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             loading_ratio=round(self.loading_seconds / self.seconds, 3),
             gc_ratio=round(self.gc_seconds / self.seconds, 3),
             checkpoint_ratio=round(self.checkpoint_seconds / self.seconds, 3),
+            evaluation_ratio=round(self.evaluation_seconds / self.seconds, 3),
+            missing_workers_ratio=round(self.missing_workers_seconds / self.seconds, 3),
             findings=tuple(sorted(findings, key=lambda finding: -finding.ratio - finding.hidden_ratio)),
             slow_workers=tuple(map(_rounded, self.slow_workers.confirmed()[:_MAX_NAMED])),
             slow_worker_seconds=round(self.slow_workers.waiting_seconds, 1),

@@ -119,13 +119,21 @@ def rule_text(rule: AppliedRule) -> str:
     return f"stragglers: the rule {rule.name} applies, because {rule.reason}{price}"
 
 
+def lost_ratios(time: JobTime | None) -> tuple[float, float]:
+    """Return the fractions of a job's time that restarts and repeated iterations have taken."""
+    return (0.0, 0.0) if time is None else (time.restart_ratio, time.repeated_ratio)
+
+
 def job_time_lines(
     time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None
 ) -> Iterator[str]:
     """Yield the account of a job's time, its findings, and what Enforce would have saved."""
     if breakdown is not None:
-        yield from map(printable, breakdown.lines(time.restart_ratio if time else 0.0))
-    elif time is not None and time.slow_worker_seconds + time.restart_seconds >= _MIN_SHOWN_SECONDS:
+        yield from map(printable, breakdown.lines(*lost_ratios(time)))
+    elif (
+        time is not None
+        and time.slow_worker_seconds + time.restart_seconds + time.repeated_seconds >= _MIN_SHOWN_SECONDS
+    ):
         yield describe_shares(time.shares(None))
     yield from missed_saving_lines(rule)
 

@@ -27,6 +27,7 @@ from backupsync_client.formatting import (
     fraction_done,
     hang_text,
     job_time_lines,
+    lost_ratios,
     missed_saving_lines,
     number,
     seconds,
@@ -429,11 +430,10 @@ def render_job_time(
     """Render where the time has gone, with the remedies that are known."""
     if breakdown is None or not breakdown.findings:
         return [Text(line) for line in job_time_lines(time, breakdown, rule)]
-    restart_ratio = time.restart_ratio if time else 0.0
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(justify="right", width=5)
     table.add_column(overflow="fold", max_width=120)
-    for finding in breakdown.scaled_findings(restart_ratio):
+    for finding in breakdown.scaled_findings(*lost_ratios(time)):
         table.add_row(
             finding_percent(finding.ratio),
             Text(printable(finding.message)),
@@ -443,7 +443,7 @@ def render_job_time(
             table.add_row("", Text(note))
         if finding.remedy:
             table.add_row("", Text(f"remedy: {finding.remedy}", "dim"))
-    account = Text(describe_shares(breakdown.shares(restart_ratio)))
+    account = Text(describe_shares(breakdown.shares(*lost_ratios(time))))
     return [account, table, *map(Text, missed_saving_lines(rule))]
 
 

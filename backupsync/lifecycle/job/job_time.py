@@ -6,34 +6,17 @@ after either of them belong to none of the three parts.
 
 import math
 
+from backupsync import reasons
 from backupsync.control_api import TERMINATED
+from backupsync.formatting import format_count, format_duration
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.lifecycle.types import JobStatus
 from backupsync.lifecycle.types.time_account import Activity, TimeAccount
-from backupsync.status_fields import JobTime
-
-
-def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
-    """Return the job's time until `now`, or until the last plan. It is None before the job has trained."""
-    account = status.time.with_reported(status.progress)
-    if now is not None:
-        account = account.advanced(now)
-    is_virtual = status.progress is not None and status.progress.virtual is not None
-    if is_virtual or not (account.running_seconds or account.restart_seconds):
-        return None
-    waited_seconds = min(account.slow_worker_seconds, account.running_seconds)
-    return JobTime(
-        training_seconds=round(account.running_seconds - waited_seconds, 1),
-        slow_worker_seconds=round(waited_seconds, 1),
-        restart_seconds=round(account.restart_seconds, 1),
-        hidden_seconds=round(account.hidden_seconds, 1),
-    )
 
 
 def record_time(draft: PlanBuilder) -> None:
     """Count the time since the last plan, and note what the job does from now on."""
-    account = draft.status.time.with_reported(draft.status.progress)
+    account = _with_resume(draft, draft.status.time.with_reported(draft.status.progress))
     activity = _activity(draft)
     agg = draft.aggregator
     was_unwatched = draft.observed.term != account.term
@@ -56,6 +39,42 @@ def record_time(draft: PlanBuilder) -> None:
             iteration=draft.iteration,
             rate=rate if activity == "Training" and rate > 0 else account.rate,
         )
+    )
+
+
+def _with_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
+    """Report where a new aggregator continues, and count the iterations that it has to repeat.
+
+    A DDP job's aggregator cannot see from which step the script has resumed.
+    """
+    agg = draft.last_aggregator_status
+    if agg is None or not draft.kind.needs_aggregator:
+        return account
+    if agg.epoch == account.trained_epoch:
+        return structs.replace(account, reached_iteration=agg.iteration)
+    if not (agg.is_training or agg.phase == "Succeeded") or draft.awaits_chief:
+        return account
+    has_chief = draft.status.chief is not None
+    resumed_at = agg.iteration if has_chief else min(agg.iteration, agg.checkpoint_iteration or 0)
+    lost = max(0, account.reached_iteration - resumed_at)
+    computed = account.reached_iteration + account.computed_offset
+    lost_seconds = account.running_seconds * lost / max(1, computed, lost)
+    is_resumed = account.reached_iteration or (
+        draft.spec.checkpoint.resume_from and not account.running_seconds
+    )
+    if lost or (is_resumed and not has_chief):
+        origin = f"the checkpoint at iteration {resumed_at:,}" if resumed_at else "the beginning"
+        repeated = (
+            f"{format_count(lost, 'iteration')} of about {format_duration(lost_seconds)} must be repeated"
+        )
+        message = f"training continues from {origin}; {repeated if lost else 'no iteration is lost'}"
+        draft.emit_event("Normal", reasons.TRAINING_RESUMED, message)
+    return structs.replace(
+        account,
+        trained_epoch=agg.epoch,
+        reached_iteration=agg.iteration,
+        computed_offset=computed - resumed_at if is_resumed else 0,
+        repeated_seconds=account.repeated_seconds + lost_seconds,
     )
 
 

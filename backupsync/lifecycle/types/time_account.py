@@ -34,6 +34,13 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
     """The job's iteration at `since`."""
     rate: float = 0.0
     """Iterations per second when the job last trained."""
+    trained_epoch: int = 0
+    """The latest aggregator that has trained."""
+    reached_iteration: int = 0
+    """How far that one has got."""
+    computed_offset: int = 0
+    """Added to it, this gives the iterations of `running_seconds`, including those that were lost."""
+    repeated_seconds: float = 0.0
 
     def advanced(self, now: float) -> Self:
         """Add the time until `now` to the current activity."""

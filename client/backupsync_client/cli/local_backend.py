@@ -13,7 +13,7 @@ from rich.table import Table
 
 from backupsync.errors import BackupSyncError
 from backupsync.kube import names
-from backupsync.lifecycle.job.job_time import job_time
+from backupsync.kube.job_status import job_time
 from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats

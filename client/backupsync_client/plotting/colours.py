@@ -13,7 +13,10 @@ PART_COLOURS: Final = {
     "data_loading": "#009E73",
     "garbage_collection": "#CC79A7",
     "checkpoints": "#7B5FD0",
+    "evaluation": "#2F8F9D",
+    "missing_workers": "#E69F00",
     "restarts": "#B0245A",
+    "repeated_work": "#A0785A",
 }
 """By the keys of `backupsync.waiting.time_shares.PARTS`."""
 CAUSE_COLOURS: Final = {

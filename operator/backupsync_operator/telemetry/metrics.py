@@ -11,8 +11,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from backupsync import reasons
-from backupsync.kube.job_status import live_shards
-from backupsync.lifecycle.job.job_time import job_time
+from backupsync.kube.job_status import job_time, live_shards
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
 from backupsync.spec import BackupSyncJob

@@ -5,8 +5,8 @@ from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
 
+from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import must_persist, plan
-from backupsync.lifecycle.job.job_time import job_time
 from backupsync.status_fields import JobTime
 from backupsync.waiting.totals import TimeBreakdown
 

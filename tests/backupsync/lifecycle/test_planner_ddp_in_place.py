@@ -8,8 +8,8 @@ from msgspec import structs
 from simulated_supervisors import SupervisedWorld
 from slow_workers import message
 
+from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.job.job_time import job_time
 from backupsync.lifecycle.kinds.ddp.in_place import AGGREGATOR_WAIT_SECONDS
 from backupsync.lifecycle.types import Start, Stop
 from backupsync.moves import SCHEDULING_SECONDS

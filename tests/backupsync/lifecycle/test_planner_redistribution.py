@@ -9,7 +9,7 @@ from simulated_cluster import ProgramJob
 from simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
-from backupsync.lifecycle.job.job_time import job_time
+from backupsync.kube.job_status import job_time
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync_aggregator.store.shard_placement import choose_mirrors
 

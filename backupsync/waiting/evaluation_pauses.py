@@ -1,0 +1,52 @@
+"""Finds the part of a parameter server's iteration in which training paused for an evaluation."""
+
+from collections import deque
+from collections.abc import Sequence
+from statistics import median_low
+from typing import Final
+
+from backupsync.trace import Evaluation, Gradient, Iteration
+from backupsync.waiting.steps import NOISE_SECONDS
+
+_USUAL_CHIEF_STEPS: Final = 9
+"""The chief's usual step is the median of so many, which a few evaluations among them do not change."""
+
+
+class EvaluationPauses:
+    """Follows the evaluations that end between two updates."""
+
+    def __init__(self) -> None:
+        self._ended: Evaluation | None = None
+        self._chief_steps: deque[float] = deque(maxlen=_USUAL_CHIEF_STEPS)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether an evaluation has ended in the current iteration."""
+        return self._ended is not None
+
+    def take(self, line: Evaluation) -> None:
+        """Note the end of an evaluation."""
+        self._ended = line
+
+    def end_iteration(self, update: Iteration, accepted: Sequence[Gradient]) -> float:
+        """Return the seconds by which an evaluation has delayed this update."""
+        evaluation = self._ended
+        self._ended = None
+        if update.chief_seconds:
+            return self._chief_pause(update.chief_seconds, has_evaluated=evaluation is not None)
+        if evaluation is None or not accepted:
+            return 0.0
+        last = accepted[-1]
+        if last.at - (last.busy_seconds or 0.0) < evaluation.at - NOISE_SECONDS:
+            return 0.0  # the other workers have trained meanwhile
+        longest_step = max(gradient.busy_seconds or 0.0 for gradient in accepted)
+        idle_seconds = update.seconds - longest_step - update.apply_seconds
+        until_its_end = evaluation.at - (update.at - update.seconds)
+        return max(0.0, min(idle_seconds, until_its_end))
+
+    def _chief_pause(self, seconds: float, *, has_evaluated: bool) -> float:
+        """A chief does not time its evaluations, so they are what exceeds its usual step."""
+        if has_evaluated and self._chief_steps:
+            return max(0.0, seconds - median_low(self._chief_steps))
+        self._chief_steps.append(seconds)
+        return 0.0
