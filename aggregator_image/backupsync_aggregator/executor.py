@@ -234,7 +234,7 @@ class Executor:
         # Each write is tried even if an earlier one has failed.
         saved_checkpoint = self.store.save(iteration)
         saved_best = self._saver.save_best()
-        saved_model = not (succeeded or finish.trained) or self.store.save_model()
+        saved_model = not (succeeded or finish.trained) or self.store.save_model(iteration)
         if finish.trained and not succeeded and saved_model and self._saver.lacked_space:
             saved_checkpoint = self.store.save(iteration)  # it may now take the room of all older ones
         if saved_checkpoint and saved_best and saved_model:

@@ -15,6 +15,10 @@ BEST: Final = "model-best.safetensors"
 INITIAL: Final = "backupsync-initial.safetensors"
 EVALUATING: Final = "backupsync-evaluating.safetensors"
 """The parameters of an earlier iteration that were still being evaluated at the newest checkpoint."""
+ITERATION_KEY: Final = "backupsync.iteration"
+"""In the metadata of a model file, the number of updates behind its parameters."""
+BEST_KEY: Final = "backupsync.best"
+"""In the metadata of the best model, its score and iteration. Stored files have it, so it must not change."""
 MODELS: Final = (MODEL, AVERAGED, BEST)
 PARTS: Final = (STATE, DOCUMENT, SUMS)
 """The files of a checkpoint that the aggregator has written by itself."""

@@ -250,7 +250,7 @@ def test_a_suspension_takes_precedence_over_a_handover(start, join, tmp_path):
 
 
 def test_a_model_that_cannot_be_written_fails_the_job(start, join, tmp_path, monkeypatch):
-    def save_model(self, _):
+    def save_model(self, *_):
         raise CheckpointError("No space left on device")
 
     monkeypatch.setattr(CheckpointDirectory, "save_files", save_model)

@@ -15,7 +15,7 @@ import torch
 
 from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
-from backupsync.checkpoints.layout import AVERAGED, BEST, EVALUATING, MODEL
+from backupsync.checkpoints.layout import AVERAGED, BEST, BEST_KEY, EVALUATING, ITERATION_KEY, MODEL
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
@@ -27,8 +27,6 @@ from backupsync_aggregator.tensors.flat_storage import copy_in, slot_view
 from backupsync_aggregator.tensors.model_state import ModelState
 
 _METADATA: Final = {"format": "pt"}
-_KEY: Final = "backupsync.best"
-"""The metadata key of the score. It is stored in model files, so it must not change."""
 HEAD_BYTES: Final = 16384
 """The file's metadata ends within this many bytes."""
 
@@ -46,12 +44,13 @@ def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
     return {name: tensor for slot, tensor in pairs for name in (slot.entry.name, *slot.entry.aliases)}
 
 
-def write_models(state: State, folder: Path) -> list[str]:
+def write_models(state: State, folder: Path, iteration: int | None = None) -> list[str]:
     """Write the model files into an empty `folder` and return their names. Raises OSError."""
-    write_tensors(folder / MODEL, state_dict(state, averaged=False), _METADATA)
+    metadata = _METADATA if iteration is None else _METADATA | {ITERATION_KEY: str(iteration)}
+    write_tensors(folder / MODEL, state_dict(state, averaged=False), metadata)
     if not state.averaged:
         return [MODEL]
-    write_tensors(folder / AVERAGED, state_dict(state, averaged=True), _METADATA)
+    write_tensors(folder / AVERAGED, state_dict(state, averaged=True), metadata)
     return [MODEL, AVERAGED]
 
 
@@ -81,7 +80,7 @@ class BestModel(NamedTuple):
 
     def write(self, folder: Path) -> list[str]:
         """Write the model file into `folder` and return its name. Raises OSError."""
-        metadata = {"format": "pt", _KEY: msgspec.json.encode(self.best).decode()}
+        metadata = {"format": "pt", BEST_KEY: msgspec.json.encode(self.best).decode()}
         write_tensors(folder / BEST, self.state_dict(), metadata)
         return [BEST]
 
@@ -164,6 +163,6 @@ class BestModelTracker:
 def _parse_score(head: bytes) -> Best | None:
     text = head[8:].decode("ascii", "replace").removeprefix('{"__metadata__":')
     try:
-        return msgspec.json.decode(json.JSONDecoder().raw_decode(text)[0][_KEY], type=Best)
+        return msgspec.json.decode(json.JSONDecoder().raw_decode(text)[0][BEST_KEY], type=Best)
     except (ValueError, KeyError, TypeError, msgspec.MsgspecError):
         return None

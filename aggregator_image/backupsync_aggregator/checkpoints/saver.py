@@ -271,9 +271,9 @@ class Saver:
             with suppress(CheckpointError):
                 self._on_volume(self.volume.delete_checkpoints)
 
-    def save_model(self, model: State) -> bool:
+    def save_model(self, model: State, iteration: int | None = None) -> bool:
         """Write the model files. On failure, set `problem` and return False. Raises Fenced."""
-        return self._save_files(partial(write_models, model), Volume.write_model)
+        return self._save_files(partial(write_models, model, iteration=iteration), Volume.write_model)
 
     def save_best(self) -> bool:
         """Write the best model if it is new. After a failure, the next call tries again."""

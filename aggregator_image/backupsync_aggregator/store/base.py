@@ -119,6 +119,6 @@ class OptimizerStore(StoreBase):
         """Write a checkpoint if one is due."""
         self._saver.save_when_due(iteration, self.parameters)
 
-    def save_model(self) -> bool:
+    def save_model(self, iteration: int) -> bool:
         """Write the final model files; return whether that succeeded."""
-        return self._saver.save_model(self.parameters)
+        return self._saver.save_model(self.parameters, iteration)

@@ -249,7 +249,7 @@ class ChiefStore(StoreBase, ABC):
         if self._saver.is_due(iteration):
             self.save(iteration)
 
-    def save_model(self) -> bool:
+    def save_model(self, iteration: int) -> bool:  # noqa: ARG002
         """Write nothing: the chief's script saves the model."""
         return True
 

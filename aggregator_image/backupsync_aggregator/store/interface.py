@@ -133,7 +133,7 @@ class ParameterStore(Protocol):
     def save_when_due(self, iteration: int) -> None:
         """Write a checkpoint if the job's interval calls for one. Raises Fenced."""
 
-    def save_model(self) -> bool:
+    def save_model(self, iteration: int) -> bool:
         """Write the final model files; return whether that succeeded. Raises Fenced."""
 
 

@@ -143,10 +143,12 @@ def write_model_files(folder: Path, out: Path, averaged: bool) -> list[Path]:
         read_header(folder / BEST)
         return move_into_place({folder / BEST: out / BEST})
     if not (folder / MODEL).exists():
-        entries = _whole_checkpoint(folder)["schema"]
-        extract_model(folder / STATE, entries, folder / MODEL, averaged=False)
+        document = _whole_checkpoint(folder)
+        entries = document["schema"]
+        iteration = document.get("iteration")
+        extract_model(folder / STATE, entries, folder / MODEL, averaged=False, iteration=iteration)
         if averaged:
-            extract_model(folder / STATE, entries, folder / AVERAGED, averaged=True)
+            extract_model(folder / STATE, entries, folder / AVERAGED, averaged=True, iteration=iteration)
     elif averaged and not (folder / AVERAGED).exists():
         raise CheckpointError(
             "the job kept no moving average of its weights; set spec.training.emaDecay to keep one"

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Final
 
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import state_key_prefix
+from backupsync.checkpoints.layout import BEST_KEY, ITERATION_KEY, state_key_prefix
 from backupsync.checkpoints.shard_files import safetensors_header
 from backupsync.errors import CheckpointError
 from backupsync.wire.schema import ITEM_BYTES
@@ -67,7 +67,22 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
     return tensors, 8 + length
 
 
-def extract_model(state: Path, entries: list[dict[str, Any]], target: Path, *, averaged: bool) -> None:
+def model_iteration(path: Path) -> int | None:
+    """Return the iteration of a verified model file. The final model of an older image does not say it."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        metadata = json.loads(file.read(length)).get("__metadata__") or {}
+    try:
+        return int(
+            json.loads(metadata[BEST_KEY])["iteration"] if BEST_KEY in metadata else metadata[ITERATION_KEY]
+        )
+    except (KeyError, TypeError, ValueError):
+        return None
+
+
+def extract_model(
+    state: Path, entries: list[dict[str, Any]], target: Path, *, averaged: bool, iteration: int | None = None
+) -> None:
     """Write the model of a checkpoint's `state.safetensors` to `target`, under the names of its `state_dict`.
 
     `entries` are the checkpoint's schema; `averaged` takes the moving average of the trainable parameters.
@@ -93,7 +108,8 @@ def extract_model(state: Path, entries: list[dict[str, Any]], target: Path, *, a
             sizes[name] = dtype_name, stored.shape, size
             pieces.append((stored, dtype_name))
     with state.open("rb") as source, target.open("xb") as file:
-        file.write(safetensors_header(sizes, {"format": "pt"}))
+        metadata = {} if iteration is None else {ITERATION_KEY: str(iteration)}
+        file.write(safetensors_header(sizes, {"format": "pt"} | metadata))
         for tensor, dtype in pieces:
             source.seek(data_offset + tensor.begin)
             _copy(source, file, tensor, dtype)

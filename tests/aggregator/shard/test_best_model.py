@@ -128,7 +128,7 @@ def test_on_a_full_volume_the_parameters_of_a_running_evaluation_give_way_to_the
         shutil.rmtree(min(folder.glob("checkpoint-*")))
         SmallVolume(folder, bytes_on_disk(folder), monkeypatch)
         assert (folder / EVALUATING).exists()
-        assert job.store.save_model()
+        assert job.store.save_model(1)
         assert (checkpoints_in(folder), (folder / EVALUATING).exists()) == ([6], False)
 
 

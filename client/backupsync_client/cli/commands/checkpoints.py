@@ -17,6 +17,7 @@ from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage
 from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Run
+from backupsync_client.cluster.safetensors_file import model_iteration
 
 
 @with_cluster_default
@@ -68,19 +69,25 @@ def get_model(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     store = _store_at(str(out))
     sizes = {}
+    iteration = None
     existing = set(store.names()) if store else {file.name for file in Path(out).glob("*.safetensors")}
     with tempfile.TemporaryDirectory(prefix="backupsync-") as staging:
         for file in jobs.get_model(
             job, Path(staging if store else out), averaged=ema, best=best, image=image
         ):
+            iteration = model_iteration(file)
             if store:
                 store.upload(file, file.name)
             sizes[f"{store.address}/{file.name}" if store else str(file)] = file.stat().st_size
+    replaced = ", replaced an existing file"
+    origin = "" if iteration is None else f"iteration {iteration:,}, "
     text = [
-        f"{file}  ({size:,} bytes{', replaced an existing file' if Path(file).name in existing else ''})"
+        f"{file}  ({origin}{size:,} bytes{replaced if Path(file).name in existing else ''})"
         for file, size in sizes.items()
     ]
-    print_result(CommandResult(text=text, data={"job": job, "files": list(sizes)}), output)
+    print_result(
+        CommandResult(text=text, data={"job": job, "files": list(sizes), "iteration": iteration}), output
+    )
 
 
 def _store_at(out: str) -> ObjectStore | None:
