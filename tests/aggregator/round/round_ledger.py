@@ -30,6 +30,8 @@ class Ledger:
         self.examples = origin.examples
         self.required = {spec.aggregation.workers, desire.workers}
         """The allowed values of N; before training starts, the latest desired one."""
+        self._desired = [desire.workers]
+        """The values of N that were desired during the running iteration, the latest last."""
         self.open: dict[MemberId, AssignTicket] = {}
         """Assigned, and without an outcome so far."""
         self.assigned: Counter[int] = Counter()
@@ -50,6 +52,8 @@ class Ledger:
         if self.finished:
             assert all(isinstance(e, Dismiss) for e in effects), "only Dismiss may follow Finish"
             return
+        if isinstance(event, DesiredState):
+            self._desired.append(event.workers)
         if isinstance(event, DesiredState) and not self.began:
             self.required = {event.workers}
         outcomes: list[SendOutcome] = []
@@ -159,7 +163,8 @@ class Ledger:
             assert (line.required, line.accepted) == (1, 1)
         elif line.note == "Redistributed":
             assert self._redistributes
-            assert len(self._tickets) >= line.required, "an update has N mini-batches"
+            lowest = min(line.required, *self._desired)  # scaling down may apply to the running iteration
+            assert len(self._tickets) >= lowest, "an update has N mini-batches"
         else:
             assert line.required in self.required, "N must be the last announced value"
             assert line.accepted <= line.required or self._adaptive
@@ -168,3 +173,4 @@ class Ledger:
             )
         self.iteration += 1
         self.accepted.clear()
+        del self._desired[:-1]

@@ -602,3 +602,13 @@ def test_each_survivor_sends_one_gradient_in_batches_of_at_least_half_the_size(w
     assert max(map(sum, shares)) - min(map(sum, shares)) <= accumulate
     finish_iteration(job)
     assert Counter(part.member.rank for part in job.emitted.updates[0].contributions) == Counter(range(live))
+
+
+def test_a_job_that_is_scaled_down_and_loses_a_worker_computes_the_new_global_batch():
+    job = job_of(4)
+    job.start()
+    job.on(job.desire(range(3), 3, 0))
+    job.leave(1)
+    finish_iteration(job)
+    finish_iteration(job)
+    assert [len(set(update)) for update in trained(job)] == [3 * BATCH, 3 * BATCH]
