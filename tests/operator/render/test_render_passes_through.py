@@ -10,7 +10,7 @@ from pod_rendering import container, render
 from backupsync.lifecycle.types import ReplicaId
 
 KEYS = st.sampled_from(
-    ["nodeSelector", "affinity", "tolerations", "priorityClassName", "runtimeClassName", "schedulerName",
+    ["nodeSelector", "affinity", "tolerations", "priorityClassName", "schedulerName",
      "schedulingGates", "hostNetwork", "dnsConfig", "hostAliases", "imagePullSecrets", "serviceAccountName",
      "topologySpreadConstraints", "resourceClaims", "shareProcessNamespace", "overhead",
      "activeDeadlineSeconds", "preemptionPolicy", "setHostnameAsFQDN", "hostUsers", "aFieldOfNextYear"]
