@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
@@ -15,6 +15,8 @@ from backupsync_client.local.events import Event
 from backupsync_client.local.progress import details as local
 from backupsync_client.local.state_directory import JobDirectory
 
+GOAL: Final = 0.2
+"""The limit for false positives per 10,000 worker-iterations that the plot of the rules used to show."""
 _ANY_MANIFEST: dict[str, Any] = {
     "apiVersion": "backupsync.dev/v1alpha1",
     "kind": "BackupSyncJob",

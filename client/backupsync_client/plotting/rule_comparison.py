@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from textwrap import fill
 from typing import TYPE_CHECKING, Final
 
 from matplotlib.axes import Axes
@@ -14,8 +15,10 @@ if TYPE_CHECKING:
 
 BASELINES: Final = ("oracle", "none")
 """Baselines, which are drawn only as bounds."""
-GOAL: Final = 0.2
-"""BackupSync's target for false positives per 10,000 worker-iterations."""
+_LINEAR_UP_TO: Final = 0.1
+"""The axis of false positives is logarithmic only above this rate, so that it can show none."""
+_LABEL_COLUMNS: Final = 48
+"""The longest description of a scenario takes two lines of this length."""
 MIN_SAVING: Final = 0.005
 """Scenarios in which the oracle saves less than this fraction are not drawn."""
 
@@ -27,7 +30,7 @@ def plot(result: "Comparison", out: Path) -> None:
 
 def draw(result: "Comparison") -> Figure:
     """Return the figure for a comparison."""
-    figure = Figure(figsize=(16, 6), layout="constrained")
+    figure = Figure(figsize=(18, 7), layout="constrained")
     axes = figure.subplots(1, 3, width_ratios=[1.1, 1.1, 1.0])
     rules = [line for line in result.totals if line.rule not in BASELINES]
     colours = {line.rule: COLOURS[index % len(COLOURS)] for index, line in enumerate(rules)}
@@ -49,11 +52,8 @@ def _plot_tradeoff(axes: Axes, rules: Sequence["RuleResult"], colours: dict[str,
         axes.plot(x, y, "o", color=colours[line.rule], markersize=10)
         share = f"{line.found}/{line.stragglers}"
         axes.annotate(f"{line.rule} ({share})", (x, y), xytext=(8, 5), textcoords="offset points", fontsize=9)
-    axes.axhline(GOAL, color="0.4", linewidth=1, linestyle="--")
-    axes.annotate("goal (upper limit)", (1, GOAL), xycoords=("axes fraction", "data"), xytext=(-4, 3),
-                  textcoords="offset points", ha="right", color="0.4", fontsize=9)  # fmt: skip
-    axes.set_yscale("symlog", linthresh=0.1, linscale=0.5)
-    axes.set_ylim(-0.03, 2 * max(GOAL, *(line.false_per_10000 for line in rules)))
+    axes.set_yscale("symlog", linthresh=_LINEAR_UP_TO, linscale=0.5)
+    axes.set_ylim(-0.03, 2 * max(_LINEAR_UP_TO, *(line.false_per_10000 for line in rules)))
     delays = [line.delay_windows_median for line in rules if line.delay_windows_median is not None]
     axes.set_xlim(0, 1.4 * max(delays, default=1))
     axes.set(
@@ -63,6 +63,10 @@ def _plot_tradeoff(axes: Axes, rules: Sequence["RuleResult"], colours: dict[str,
     )
 
 
+def _label(result: "Comparison", scenario: str, suffix: str = "") -> str:
+    return fill(result.scenarios[scenario] + suffix, _LABEL_COLUMNS)
+
+
 def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, str]) -> None:
     names = list(result.scenarios)
     cells = {(line.scenario, line.rule): line.false_per_10000 for line in result.lines}
@@ -70,7 +74,7 @@ def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, s
     for position, (rule, colour) in enumerate(colours.items()):
         offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(names))]
         axes.barh(offsets, [cells[name, rule] for name in names], height, color=colour, label=rule)
-    axes.set_yticks(range(len(names)), names)
+    axes.set_yticks(range(len(names)), [_label(result, name) for name in names], fontsize=8)
     axes.invert_yaxis()
     axes.set(title="False positives by scenario", xlabel="false positives per 10,000 worker-iterations")
     axes.legend(frameon=False, fontsize=9)
@@ -85,10 +89,11 @@ def _plot_time_saved(axes: Axes, result: "Comparison", colours: dict[str, str]) 
         offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(names))]
         shares = [100 * cells[name, rule] / cells[name, "oracle"] for name in names]
         axes.barh(offsets, shares, height, color=colour)
+    labels = [_label(result, name, f" ({cells[name, 'oracle']:.1%})") for name in names]
     axes.axvline(100, color="0.15", linewidth=1.2)
-    axes.set_yticks(range(len(names)), [f"{n}\n({cells[n, 'oracle']:.1%})" for n in names])
+    axes.set_yticks(range(len(names)), labels, fontsize=8)
     axes.invert_yaxis()
     axes.set(
-        title="Time saved\n(in parentheses: what a perfect detector saves)",
-        xlabel="% of the time that a perfect detector (oracle) saves",
+        title="Time saved\n(in parentheses: the most possible)",
+        xlabel="% of what a perfect detector saves",
     )
