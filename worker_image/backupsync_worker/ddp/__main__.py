@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.termination_message import LOST_PEER
 from backupsync.spec import BackupSyncJob
 from backupsync_worker.ddp.launch.agent_link import offer_stack
 from backupsync_worker.ddp.launch.one_machine import explain_missing_gpu, present_one_node
@@ -36,7 +37,10 @@ def main(files: RankFiles) -> None:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
             if not succeeded and os.getpid() == pid:
                 explain_missing_gpu(error, launch, world)
-                files.record(rank, trim_traceback(error))
+                failure = files.record(rank, trim_traceback(error))
+                if failure.lost_a_peer and isinstance(error, Exception):
+                    # Its traceback would come before the cause. The job shows it if nothing else failed.
+                    sys.exit(f"rank {rank} {LOST_PEER}, which has failed first or was stopped")
             if not isinstance(error, Exception):
                 raise
             sys.excepthook(type(error), error, error.__traceback__)  # without our own frames

@@ -5,7 +5,7 @@ lowers the count of failures. An interruption, such as an eviction, counts only 
 """
 
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Any
 
 from backupsync import reasons
 from backupsync.formatting import format_duration, format_ranks
@@ -15,13 +15,11 @@ from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.supervisors import grace_seconds, last_attempt_of, started_attempt
 from backupsync.lifecycle.roles.membership import start
 from backupsync.lifecycle.state.backoff import RESET_SECONDS, restart_delay
+from backupsync.lifecycle.state.descriptions import summarize_cause
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Downtime, Replica, WorkerGroup
 from backupsync.lifecycle.types.changes import takes_fields_of
 from backupsync.spec import StragglerRule
-
-_CAUSE_LENGTH: Final = 300
-"""The characters of a restart's cause that the job's status keeps for the event at its end."""
 
 
 @takes_fields_of(WorkerGroup)
@@ -142,7 +140,7 @@ def restart_workers(
     `stopped_at` is when training has stopped, if not now. `assign_pods` explains the other arguments.
     """
     had_trained = has_trained(draft)
-    first_line = cause.partition("\n")[0][:_CAUSE_LENGTH]
+    first_line = summarize_cause(cause.partition("\n")[0])
     if (downtime := draft.status.group.downtime) is None:
         downtime = Downtime(since=stopped_at or draft.now, cause=first_line)
     else:

@@ -40,11 +40,12 @@ class RankFiles:
         """Return the file for `faulthandler`."""
         return self.directory / f"crash-{rank}"
 
-    def record(self, rank: int, error: BaseException) -> None:
+    def record(self, rank: int, error: BaseException) -> RankFailure:
         """Record the exception that ends a process."""
         failure = RankFailure(rank, time.time(), *_describe(error))
         with suppress(OSError):  # the exit code still tells of the failure
             (self.directory / f"failure-{rank}").write_text(format_rank_failure(failure), encoding="utf-8")
+        return failure
 
     def failure(self, rank: int, code: int | None) -> RankFailure | None:
         """Return the failure of a process, if any. Its exit `code` is None while it runs or shuts down."""
