@@ -60,3 +60,21 @@ def list_names(noun: str, names: Sequence[str], limit: int = 3) -> str:
     """Name the first few objects of a kind: `pod a`, `pods a, b, c and 2 more`."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:limit])}{more}"
+
+
+def shorten(text: str, longest: int) -> str:
+    """Cut `text` to `longest` characters, between two words unless the first one is too long."""
+    if len(text) <= longest:
+        return text
+    words, _, _ = text[: longest - len("…")].rpartition(" ")
+    return f"{words} …" if words else f"{text[: longest - len('…')]}…"
+
+
+def first_and_last_line(message: str) -> str:
+    """Keep the first line, which says who failed, and the last, which ends a traceback with the error."""
+    first, *rest = message.strip().splitlines() or [""]
+    if not rest:
+        return first
+    return (
+        f"{first.removesuffix('Traceback (most recent call last):').rstrip()} … {rest[-1].strip()}".lstrip()
+    )

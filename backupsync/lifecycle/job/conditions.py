@@ -1,5 +1,6 @@
 """The job's Kubernetes-style conditions, and the warning events that go with them."""
 
+from datetime import UTC, datetime
 from typing import Final
 
 from backupsync import reasons
@@ -148,7 +149,20 @@ def _ready(draft: PlanBuilder) -> ConditionValue | None:
         return "False", *_why_inactive(draft)
     if draft.script_finished:
         return "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
-    return draft.kind.readiness(draft)
+    ready = draft.kind.readiness(draft)
+    if ready is None or not draft.kind.cannot_train(draft):
+        draft.update(last_failure="")
+        return ready
+    status, reason, message = ready
+    cause = f"cause: {draft.status.last_failure}" if draft.status.last_failure else ""
+    return status, reason, join_clauses(message, _describe_backoff(draft), cause)
+
+
+def _describe_backoff(draft: PlanBuilder) -> str:
+    missing = (id_ for id_ in draft.needed() if id_ not in draft.replicas)
+    starts = (draft.status.group.retry_at, *(draft.history(id_.rank, id_.role).retry_at for id_ in missing))
+    at = min((at for at in starts if at > draft.now), default=None)
+    return "" if at is None else f"the restart backs off until {datetime.fromtimestamp(at, UTC):%H:%M:%S} UTC"
 
 
 def _why_inactive(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
@@ -259,7 +273,7 @@ def _ready_to_train(
     reason = agg.reason if agg.reason in _PERSISTENT_REASONS else usual
     was_reported = any(c.type == "Ready" and c.reason == reason for c in draft.status.conditions)
     if reason == reasons.CHECKPOINT_FAILED:
-        summary = f"{summary}; {agg.message}"
+        summary = f"{agg.message}; {summary}"
         if not was_reported:
             draft.emit_event("Warning", reason, f"{agg.message}; training continues")
     if reason == reasons.REDISTRIBUTED and was_reported and agg.reason not in (reason, reasons.NONE):

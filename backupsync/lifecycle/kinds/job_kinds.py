@@ -135,7 +135,9 @@ def _report_phase(draft: PlanBuilder) -> None:
     agg = draft.aggregator
     if agg is not None and agg.is_training and draft.status.phase == "Pending":
         draft.update(phase="Running")
-        draft.emit_event("Normal", reasons.RUNNING, f"training is running at iteration {agg.iteration}")
+        training = f"training is running at iteration {agg.iteration}"
+        message = training if draft.kind.needs_aggregator else "the workers have started the script"
+        draft.emit_event("Normal", reasons.RUNNING, message)
     if draft.is_empty:
         draft.note(
             f"no process has to be started or stopped: the job is in phase {draft.status.phase} and should "

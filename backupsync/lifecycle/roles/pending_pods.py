@@ -24,6 +24,8 @@ _USUAL_MESSAGES: Final = re.compile(
     r"|failed to sync \w+ cache|object \".*\" not registered"
 )
 """The scheduler's messages for a PVC that is not bound yet, and the kubelet's while its caches fill."""
+_PREEMPTION: Final = re.compile(r"\.? (no new claims to deallocate, )?preemption: .*")
+"""The end of the scheduler's message, which only repeats that no node has room."""
 _RETRIED_REASONS: Final = ("FailedAttachVolume", "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
 """Warnings that are common on a new or busy node, and that a retry usually resolves."""
 TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
@@ -117,7 +119,7 @@ def _waits_only_for_replacements(draft: PlanBuilder) -> bool:
 
 
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
-    message = ": ".join(filter(None, (replica.container, replica.message)))
+    message = ": ".join(filter(None, (replica.container, _PREEMPTION.sub("", replica.message))))
     role_spec = getattr(draft.spec, replica.id.role)
     template = getattr(role_spec, "template", None) or {}
     if "free ports" in message and (template.get("spec") or {}).get("hostNetwork"):

@@ -5,7 +5,7 @@ from itertools import groupby
 from typing import Final
 
 from backupsync.control_api import Desired
-from backupsync.formatting import format_count, format_ranks
+from backupsync.formatting import first_and_last_line, format_count, format_ranks, shorten
 from backupsync.lifecycle.types import Action, Delete, EmitEvent, Replica, ReplicaId, SendDesired, Start, Stop
 from backupsync.runtime.crash_output import HANG_PREFIXES
 from backupsync.runtime.exit_codes import ExitKind, killed_by
@@ -14,6 +14,8 @@ from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 
 MESSAGE_LIMIT = 2000
 """Number of characters kept from the end of a termination message."""
+_CAUSE_LENGTH: Final = 300
+"""Enough for a failure with its remedy, such as the memory limit to raise."""
 SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
 _MEMORY_ADVICE: Final = {
@@ -46,8 +48,14 @@ def truncate_middle(text: str, longest: int) -> str:
     head = longest // 4
     if rest:
         head = max(head, min(len(first_line), longest * 3 // 4))
-    tail = longest - head - len("…")
-    return f"{text[:head]}…{text[len(text) - tail :]}"
+    start = shorten(text, head + len("…"))
+    end = text[len(text) - (longest - len(start)) :]
+    return start + (end[end.index(" ") :] if " " in end else end)
+
+
+def summarize_cause(message: str) -> str:
+    """Return as much of a failure's message as the job's status keeps."""
+    return truncate_middle(first_and_last_line(message), _CAUSE_LENGTH)
 
 
 def describe_size(workers: int, backups: int) -> str:

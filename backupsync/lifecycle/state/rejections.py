@@ -37,12 +37,6 @@ def is_permanent(rejection: Rejection) -> bool:
     return _NEEDS_AN_EDIT.search(rejection.message) is not None
 
 
-def exceeded_quota(message: str) -> str:
-    """Return the API server's words about an exceeded quota, with the amounts; empty if there are none."""
-    match = re.search(rf"{EXCEEDED_QUOTA}[^;]*", message)
-    return match[0] if match else ""
-
-
 def without_details(refusal: str) -> str:
     """Shorten the message of an exceeded quota to the part that names the quota."""
     _, _, details = refusal.partition(EXCEEDED_QUOTA)

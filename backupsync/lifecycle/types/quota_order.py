@@ -10,8 +10,6 @@ from msgspec import Struct
 
 from backupsync.formatting import list_names
 
-RAISE_QUOTA: Final = "raise the quota or request less"
-"""The remedy if waiting for other jobs cannot help. `explain` looks for it."""
 RETRY_SECONDS: Final = (15.0, 30.0, 60.0, 120.0)
 """The pauses after consecutive failed tries; the last one repeats. They matter only if the quota is raised or
 pods of other workloads end, which the operator cannot see. Each try creates and deletes pods."""
@@ -139,5 +137,5 @@ def describe_wait(name: str, wait: QuotaWait, namespace: NamespaceJobs) -> str:
     if older:
         parts.append(f"freed quota is first offered to {list_names('job', older)}")
     if not running and not older:
-        parts.append(f"{RAISE_QUOTA}, as no other job is running")
+        parts.append("raise the quota or request less, as no other job is running")
     return "; ".join(parts)

@@ -510,6 +510,8 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     completion_time: float | None = None
     pending_since: Timestamp | None = None
     """Since when training has been waiting for pods that cannot start."""
+    last_failure: str = ""
+    """What happened to the replica that failed last, for as long as training waits."""
     pending_told: tuple[str, ...] = ()
     """Reasons already reported for the pods that are currently pending."""
     quota_wait: QuotaWait | None = None

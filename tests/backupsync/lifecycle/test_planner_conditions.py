@@ -57,7 +57,7 @@ def test_the_transition_time_moves_only_when_the_status_flips(make_world):
 @pytest.mark.parametrize(
     ("reason", "reported", "more"),
     [
-        ("CheckpointFailed", "CheckpointFailed", "; No space left on device"),
+        ("CheckpointFailed", "CheckpointFailed", "No space left on device; "),
         ("Shrunk", "Shrunk", ""),
         ("PausedForEvaluation", "Training", ""),
     ],
@@ -68,7 +68,7 @@ def test_ready_shows_the_aggregators_persistent_reasons(make_world, reason, repo
     world.reconcile()
     ready = world.condition("Ready")
     assert (ready.status, ready.reason) == ("True", reported)
-    assert ready.message == f"3 live workers; an iteration needs 2{more}"
+    assert ready.message == f"{more}3 live workers; an iteration needs 2"
     world.reconcile()
     assert world.announced().count("CheckpointFailed") == (reason == "CheckpointFailed"), "once"
 

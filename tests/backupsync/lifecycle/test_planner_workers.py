@@ -215,7 +215,7 @@ def test_unrequested_restarts_by_a_kubelet_are_crashes(make_world):
         world.reconcile()
         assert world.history(1).crashes == start
     assert world.status.phase == "Failed"
-    assert "restarted in place: RuntimeError: boom" in world.condition("Failed").message
+    assert mentions(world.condition("Failed").message, "restarted in place", "RuntimeError: boom")
 
 
 def test_workers_dismissed_by_an_externally_terminated_aggregator_get_no_crash(make_world, actions_of):

@@ -10,7 +10,13 @@ from backupsync import reasons
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.roles.aggregator_desired_state import bump_generation
 from backupsync.lifecycle.state.backoff import FailureKind, count_failure, count_progress, with_rank
-from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of, on_node
+from backupsync.lifecycle.state.descriptions import (
+    MESSAGE_LIMIT,
+    describe_exit,
+    name_of,
+    on_node,
+    summarize_cause,
+)
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
@@ -83,6 +89,7 @@ def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
 def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
     """Count a failure. Fail the job and return False if it exceeds `backoffLimit`."""
     count(draft, id_, kind)
+    draft.update(last_failure=summarize_cause(f"{describe(draft, id_, what, kind)}: {detail}"))
     crashes = draft.history(id_.rank, id_.role).crashes
     limit = draft.spec.run_policy.backoff_limit
     if crashes > limit:
