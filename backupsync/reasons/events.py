@@ -203,8 +203,8 @@ PODS_REPLACED = groups.EVENTS.declare(
 TRAINING_RESUMED = groups.EVENTS.declare(
     "TrainingResumed",
     "A DDP job has completed its first iteration after a [restart](#workersrestarted). The message says how "
-    "long training stood still, and repeats the cause. In any other job, a new aggregator trains: the message "
-    "names its checkpoint, and the number and the time of the iterations that must be repeated.",
+    "long training stood still, and repeats the cause. In any other job, a new aggregator trains: the "
+    "message names its checkpoint, and the number and the time of the iterations that must be repeated.",
 )
 SAVE_FAILED = groups.EVENTS.declare(
     "SaveFailed",

@@ -63,11 +63,12 @@ def _with_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
         draft.spec.checkpoint.resume_from and not account.running_seconds
     )
     if lost or (is_resumed and not has_chief):
-        origin = f"the checkpoint at iteration {resumed_at:,}" if resumed_at else "the beginning"
-        repeated = (
-            f"{format_count(lost, 'iteration')} of about {format_duration(lost_seconds)} must be repeated"
-        )
-        message = f"training continues from {origin}; {repeated if lost else 'no iteration is lost'}"
+        origin = f"{'' if has_chief else 'the checkpoint at '}iteration {resumed_at:,}"
+        loss = "no iteration is lost"
+        if lost:
+            duration = format_duration(lost_seconds)
+            loss = f"{format_count(lost, 'iteration')} (about {duration} of training) must be repeated"
+        message = f"training continues from {origin if resumed_at else 'the beginning'}; {loss}"
         draft.emit_event("Normal", reasons.TRAINING_RESUMED, message)
     return structs.replace(
         account,

@@ -1,12 +1,14 @@
 """A job's time is divided into training, waiting for slow workers, and restarts."""
 
 import pytest
+from message_facts import mentions
 from msgspec import structs
 from simulated_backend import World
 from simulated_chief import ChiefWorld
 
 from backupsync.kube.job_status import job_time
 from backupsync.lifecycle import must_persist, plan
+from backupsync.lifecycle.types import ReplicaId
 from backupsync.status_fields import JobTime
 from backupsync.waiting.totals import TimeBreakdown
 
@@ -216,3 +218,46 @@ def test_with_all_workers_present_the_aggregators_phase_decides_whether_the_job_
     world = training()
     observe(world, phase=phase)
     assert job_time(world.status, world.now + 30) == expected
+
+
+def replace_aggregator(world: World, reached: int, resumed_at: int) -> list[str]:
+    """Lose the aggregator at one iteration, and return the events of a successor that resumes at another."""
+    world.aggregator.iteration = reached
+    world.reconcile()
+    world.vanish(ReplicaId("aggregator", 0, world.status.aggregator.attempt))
+    for _ in range(3):
+        world.reconcile()
+        world.obey()
+    world.boot()
+    messages = []
+    for iteration in (resumed_at + 2, resumed_at + 9):
+        observed = world.observe()
+        resumed = structs.replace(
+            observed.aggregator,
+            phase="Training",
+            iteration=iteration,
+            checkpoint_iteration=resumed_at or None,
+        )
+        result = plan(world.job, structs.replace(observed, aggregator=resumed), world.status, world.now)
+        world.status = result.status
+        messages += [a.message for a in result.actions if getattr(a, "reason", "") == "TrainingResumed"]
+    return messages
+
+
+@pytest.mark.parametrize(
+    ("resumed_at", "lost_seconds", "words"),
+    [
+        (0, 100, ("the beginning", "1,000 iterations", "1 min 40 s")),
+        (600, 40, ("checkpoint at iteration 600", "400 iterations", "40 s")),
+        (1000, 0, ("checkpoint at iteration 1,000", "no iteration is lost")),
+    ],
+)
+def test_iterations_after_the_checkpoint_are_lost_and_reported_once(resumed_at, lost_seconds, words):
+    world = training()
+    world.sections = {"checkpoint": {"path": "/checkpoints"}}
+    (message,) = replace_aggregator(world, 1000, resumed_at)
+    assert mentions(message, *words)
+    time = job_time(world.status)
+    assert time.repeated_seconds == lost_seconds
+    assert time.shares(None)["repeated_work"] == pytest.approx(lost_seconds / time.seconds)
+    assert sum(time.shares(TimeBreakdown(loading_ratio=0.5)).values()) == pytest.approx(1)

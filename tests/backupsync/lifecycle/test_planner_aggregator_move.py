@@ -53,7 +53,8 @@ def test_only_the_aggregator_is_replaced_and_no_failure_is_counted(kind):
     world.settle()
     assert [action.replica for action in world.log if isinstance(action, Start | Stop)] == [world.epoch]
     events = [(action.kind, action.reason) for action in world.log if isinstance(action, EmitEvent)]
-    assert events == [("Normal", "NodeLeaving"), ("Normal", "AggregatorMoved")]
+    assert events[:2] == [("Normal", "NodeLeaving"), ("Normal", "AggregatorMoved")]
+    assert events[2:] in ([], [("Normal", "TrainingResumed")]), "if it has resumed from a checkpoint"
     history = world.status.aggregator.history
     assert (world.epoch.attempt, history.losses_total, history.crashes_total) == (2, 0, 0)
     assert (world.status.relocations, world.condition("Ready").status) == ((), "True")

@@ -138,7 +138,8 @@ def test_a_lost_chief_resumes_and_the_workers_follow_without_a_crash(pods, fault
     assert [(h.attempts, h.crashes_total) for h in world.status.ranks] == [(1, 0)] * 3
     assert world.history().restarts_total == 1
     assert world.status.aggregator.history.losses_total == 0
-    assert world.announced() == ["Running", "ChiefReplaced"]
+    repeated = [] if fault == "delete" else ["TrainingResumed"]  # a deleted chief saves before it stops
+    assert world.announced() == ["Running", "ChiefReplaced", *repeated]
 
 
 def test_a_worker_that_did_not_have_to_follow_has_no_free_restart():

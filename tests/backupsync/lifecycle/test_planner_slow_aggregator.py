@@ -83,6 +83,7 @@ def test_enforce_moves_it_suspects_its_node_and_reports_the_gain(kind, cause):
         ("Warning", "AggregatorSlow"),
         ("Normal", "AggregatorMoving"),
         ("Normal", "AggregatorMoved"),
+        *([("Normal", "TrainingResumed")] if kind is World else []),  # a chief's script loads its own files
         ("Normal", "AggregatorRecovered"),
     ]
     assert world.condition("SlowAggregator").status == "False"

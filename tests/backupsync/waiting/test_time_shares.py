@@ -12,11 +12,12 @@ from backupsync.waiting.time_shares import PARTS, describe_shares, time_shares
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
 RATIOS = st.floats(0, 1)
+MEASURED_PARTS = sorted(PARTS.keys() - {"computing", "restarts", "repeated_work"})
 
 
-@given(st.dictionaries(st.sampled_from(sorted(PARTS.keys() - {"computing", "restarts"})), RATIOS), RATIOS)
-def test_the_parts_add_up_before_and_after_rounding(measured, restart_ratio):
-    shares = time_shares(measured, restart_ratio)
+@given(st.dictionaries(st.sampled_from(MEASURED_PARTS), RATIOS), RATIOS, RATIOS)
+def test_the_parts_add_up_before_and_after_rounding(measured, restart_ratio, repeated_share):
+    shares = time_shares(measured, restart_ratio, (1 - restart_ratio) * repeated_share)
     assert sum(shares.values()) == pytest.approx(1)
     assert sum(map(int, re.findall(r"(\d+)%", describe_shares(shares)))) == 100
 
