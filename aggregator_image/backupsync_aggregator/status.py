@@ -26,7 +26,6 @@ from backupsync.run_warnings import RunContext, warnings_for
 from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.run_warnings.counters import RankOutcomes, RunCounters
 from backupsync.trace import Unsaved
-from backupsync.waiting.balancing_advice import server_option
 from backupsync.waiting.totals import TimeBreakdown
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.grace_period import grace_warning
@@ -99,9 +98,7 @@ class RunWarnings:
 
     def breakdown(self) -> TimeBreakdown | None:
         """Return where the time has gone, with the remedies that this job can use."""
-        return self._recorder.counters.breakdown(
-            server_option(self._manifest, self._recorder.batches_per_epoch)
-        )
+        return self._recorder.counters.breakdown(self._manifest, self._recorder.batches_per_epoch)
 
     def _grace_warning(self, settings: LiveSettings | None) -> Remark | None:
         if self._saver.checkpoint_time is None or settings is None:

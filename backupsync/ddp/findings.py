@@ -205,8 +205,8 @@ def _slow(history: RankHistory) -> Remark:
     loader = " and whose data loader cannot keep up" if history.loader_wait > _MIN_WAIT_SECONDS else ""
     return Remark(
         reasons.SKIPPING_DOES_NOT_PAY,
-        f", whose passes are {history.slowdown:.2f} times slower{loader}; skipping would raise the time per "
-        "trained example",
+        f", whose passes are {history.slowdown:.2f} times slower{loader}; skipping in those "
+        "iterations would raise the time per trained example",
         "the time breakdown says whether its machine is the cause",
     )
 

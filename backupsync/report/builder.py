@@ -35,7 +35,6 @@ from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.trace import Header, Line
-from backupsync.waiting.balancing_advice import server_option
 
 MAX_IDEAL_DRAWS: Final = 200_000
 """Above this many (iteration, rank) draws, only evenly spaced iterations are sampled."""
@@ -145,8 +144,7 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
         chief_seconds=sums.chief.summary() or UNSET,
-        time_breakdown=accumulator.account.breakdown(server_option(header.manifest, batches_per_epoch))
-        or UNSET,
+        time_breakdown=accumulator.account.breakdown(header.manifest, batches_per_epoch) or UNSET,
         ideal_seconds=summary(ideal),
         ideal_quantiles=percentiles(ideal),
         redistribution=_redistribution(sums) or UNSET,

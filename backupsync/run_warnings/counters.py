@@ -4,6 +4,8 @@ The aggregator stores the counters in each checkpoint, so that they survive a re
 """
 
 import math
+from collections.abc import Mapping
+from statistics import median
 from typing import Any, Final, Self
 
 import msgspec
@@ -27,7 +29,8 @@ from backupsync.trace import (
     Unsaved,
     Waiting,
 )
-from backupsync.waiting.balancing_advice import Option, RecentSteps
+from backupsync.waiting.balancing_advice import RecentSteps, server_option
+from backupsync.waiting.common_delays import JobFacts, with_common_delays
 from backupsync.waiting.totals import TimeBreakdown, WaitingTotals
 from backupsync.wire.messages import SHORT_BATCH, SKIPPED_BATCH, example_in
 
@@ -151,10 +154,22 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     possible_work_seconds: float = 0.0
     """The work that one backup worker would have skipped in the iterations that had none."""
 
-    def breakdown(self, option: Option | None = None) -> TimeBreakdown | None:
-        """Return where the time has gone. `option` is how a parameter server could balance its batches."""
-        breakdown = self.waiting.breakdown()
-        return None if breakdown is None else self.steps.advise(breakdown, option)
+    def breakdown(
+        self, manifest: Mapping[str, Any] | None = None, batches_per_epoch: int | None = None
+    ) -> TimeBreakdown | None:
+        """Return where the time has gone, with the remedies that the job's manifest allows."""
+        is_ddp = bool(self.ddp_seconds) or self.steps.ddp
+        breakdown = self.waiting.breakdown("rank" if is_ddp else "worker")
+        if breakdown is None:
+            return None
+        option = None if manifest is None else server_option(manifest, batches_per_epoch)
+        job = JobFacts(
+            spec=None if is_ddp or manifest is None else manifest.get("spec", {}),
+            iteration_seconds=median([seconds for seconds, _ in self.steps.updates] or [math.inf]),
+            has_length=batches_per_epoch is not None,
+            is_on_one_host=self.timing.traffic is not None and self.timing.traffic.one_host,
+        )
+        return with_common_delays(self.steps.advise(breakdown, option), job)
 
     def batch_size(self, rank: int) -> int | None:
         """Return a rank's latest batch size, if the job balances its batches."""

@@ -8,7 +8,7 @@ pass through `if_accepted`, so no advice leads to a manifest that the table of f
 from typing import Any, Final
 
 from backupsync.spec import features
-from backupsync.spec.aggregation import BelowQuorum
+from backupsync.spec.aggregation import BelowQuorum, Mode
 from backupsync.spec.features import Changes, Spec, is_on, value_of
 from backupsync.spec.pods import resolve_process_count
 
@@ -129,6 +129,14 @@ def redistribution(spec: Spec) -> dict[str, Any]:
 def full_updates(spec: Spec) -> dict[str, Any]:
     """Recommend the policy with which a job that has shrunk keeps N mini-batches in every update."""
     return if_accepted(spec, _REDISTRIBUTE) or {features.REDISTRIBUTE.path: BelowQuorum.WAIT.value}
+
+
+def backup_worker(spec: Spec) -> dict[str, Any]:
+    """Recommend a backup worker to a job that has none, unless its mode has no use for one."""
+    has_other_mode = value_of(spec, "aggregation.mode") not in (None, Mode.BACKUP_SYNC)
+    if has_other_mode or value_of(spec, "aggregation.backupWorkers"):
+        return {}
+    return if_accepted(spec, {"aggregation.backupWorkers": 1})
 
 
 def allows_shards(spec: Spec) -> bool:

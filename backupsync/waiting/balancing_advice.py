@@ -29,7 +29,7 @@ _DDP_MAX_GROWTH: Final = 1.5
 ranks must have room for the examples of the slow ones."""
 _STILL_LATE: Final = 1.25
 """The few distinct batch sizes leave smaller differences than this between balanced steps."""
-_TOO_NOISY: Final = "the step times vary too much for balancing to measure the ranks' speeds"
+_TOO_NOISY: Final = "the step times vary too much for balancing to measure the workers' speeds"
 
 
 class Option(NamedTuple):
@@ -59,7 +59,7 @@ class Estimate(NamedTuple):
     def advice(self) -> str:
         """The gain, and how to get it."""
         return (
-            f"Smaller batches for the slower ranks would save an estimated {self.gain:.0%} of this job's "
+            f"Smaller batches for the slower workers would save an estimated {self.gain:.0%} of this job's "
             f"time per example: {self.option.instruction}"
         )
 

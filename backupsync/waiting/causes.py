@@ -27,7 +27,7 @@ CAUSES: Final = {
     ),
     "batches": Wording(
         "uneven batches",
-        "give all ranks examples of similar length in the same step, as docs/guide/make-it-faster.md shows",
+        "give all workers examples of similar length in the same step, as docs/guide/make-it-faster.md shows",
     ),
     "gc": Wording(
         "garbage collection",

@@ -79,7 +79,7 @@ class GradientWaits:
         """The pauses for evaluations since the last line, also in iterations that were not analyzed."""
         self._missing_workers_seconds = 0.0
         self._alone: list[tuple[Step, float]] = []
-        """Each step since the last line that had no other to be compared with, and its iteration's seconds."""
+        """The steps since the last line of a worker that trained alone, with their iterations' seconds."""
 
     def evaluates(self, rank: int) -> None:
         """Note that a rank computes no gradient until it has evaluated the model."""
@@ -331,7 +331,10 @@ def with_nodes(breakdown: TimeBreakdown, nodes: Mapping[int, str]) -> TimeBreakd
         if not finding.ranks or not all(map(nodes.get, finding.ranks)):
             return finding
         names = tuple(sorted({nodes[rank] for rank in finding.ranks}))
-        message = finding.message.replace(waiting_for(finding.ranks), waiting_for(finding.ranks, names), 1)
+        message = finding.message
+        for noun in ("worker", "rank"):  # an older aggregator says the latter
+            without_nodes = waiting_for(finding.ranks, noun=noun)
+            message = message.replace(without_nodes, waiting_for(finding.ranks, names, "worker"), 1)
         return structs.replace(finding, nodes=names, message=message)
 
     return structs.replace(breakdown, findings=tuple(map(located, breakdown.findings)))

@@ -54,7 +54,8 @@ class Finding(Struct, frozen=True, kw_only=True, rename="camel"):
     """One cause of waiting."""
 
     cause: str = "unknown"
-    """One of compute, contention, throttling, push, data, batches, gc, extra and unknown."""
+    """One of compute, contention, throttling, push, data, batches, gc, extra and unknown; or, for a delay
+    that all workers have, communication, evaluation, checkpoints or missing."""
     ratio: float = 0.0
     """The fraction of the training time that was spent waiting because of it."""
     ranks: tuple[int, ...] = ()
@@ -189,11 +190,11 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             key = _key_with_cause(delay, delay.cause)
             self.delays[key] = merged(self.delays.get(key), delay)
 
-    def breakdown(self) -> TimeBreakdown | None:
-        """Return what to report, or None if nothing has been analyzed."""
+    def breakdown(self, noun: str = "rank") -> TimeBreakdown | None:
+        """Return what to report, or None if nothing has been analyzed. Messages call a rank `noun`."""
         if self.seconds <= 0:
             return None
-        findings = self._with_common_gc([*self._findings(), *self._loader_start()])
+        findings = self._with_common_gc([*self._findings(noun), *self._loader_start()])
         return TimeBreakdown(
             seconds=round(self.seconds, 1),
             waiting_ratio=round(sum(delay.seconds for delay in self.delays.values()) / self.seconds, 3),
@@ -209,7 +210,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             hidden_seconds=round(self.slow_workers.hidden_seconds, 1),
         )
 
-    def _findings(self) -> Iterator[Finding]:
+    def _findings(self, noun: str) -> Iterator[Finding]:
         combined: dict[str, Delay] = {}
         for delay in sorted(self._supported_delays(), key=lambda delay: -_cost(delay)):
             combined[_key(delay)] = merged(combined.get(_key(delay)), delay)
@@ -223,7 +224,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             min_cost = _MIN_OF_WORST * _cost(delays[0]) if matters else math.inf
             named = [delay for delay in delays if _cost(delay) >= min_cost or self._is_ongoing(delay)]
             if named:
-                yield _finding(cause, ratio, hidden_ratio, named)
+                yield _finding(cause, ratio, hidden_ratio, named, noun)
 
     def _supported_delays(self) -> Iterator[Delay]:
         """Yield the delays, without the causes and ranks for which the whole run has too little evidence."""
@@ -265,8 +266,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             remedy=FREEZE_OBJECTS,
         )
         others = (
-            structs.replace(finding, remedy=FREEZE_OBJECTS) if finding.cause == "gc" else finding
-            for finding in findings
+            structs.replace(finding, remedy="") if finding.cause == "gc" else finding for finding in findings
         )
         return [common, *others]
 
@@ -360,17 +360,17 @@ def _merged_excess(total: Excess | UnsetType, new: Excess | UnsetType) -> Excess
     return Excess(**sums)
 
 
-def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay]) -> Finding:
+def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay], noun: str) -> Finding:
     worst = named[0]
     title, remedy = CAUSES.get(cause, CAUSES["unknown"])
     ranks = sorted({delay.rank for delay in named if delay.rank is not None})
     nodes = sorted({delay.node for delay in named if delay.node})
     excess = worst.excess or Excess()
-    message = waiting_for(ranks, nodes) + title
+    message = waiting_for(ranks, nodes, noun) + title
     if worst.slowdown > 1:
         message += f", {'up to ' if len(ranks) > 1 else ''}{worst.slowdown:.2f} times slower"
     if _is_unexplained(worst):
-        message += _facts(worst, excess)
+        message += _facts(worst, excess, noun)
     elif ranks and cause == "unknown":
         message += ", either data loading or other work between steps"
     elif cause == "data" and excess.loader_start_seconds > max(0.0, _DOMINANT_SHARE * excess.other_seconds):
@@ -394,7 +394,7 @@ def _loader_start_remedy(loader_start_seconds: float, worker_start_seconds: floa
     return PERSISTENT_WORKERS if worker_start_seconds > _DOMINANT_SHARE * loader_start_seconds else ""
 
 
-def _facts(delay: Delay, excess: Excess) -> str:
+def _facts(delay: Delay, excess: Excess, noun: str) -> str:
     """Continue a message with where a rank has lost its time, and the counts in which it differs."""
     phases = {"in forward": excess.forward_seconds, "in backward": excess.backward_seconds}
     if not any(phases.values()):
@@ -407,7 +407,7 @@ def _facts(delay: Delay, excess: Excess) -> str:
         f"{seconds:,.1f} s longer {phase}" for phase, seconds in phases.items() if seconds >= min_seconds
     ]
     facts = [
-        f"in {_counted(excess.iterations, 'iteration')}, rank {delay.rank} took a total of "
+        f"in {_counted(excess.iterations, 'iteration')}, {noun} {delay.rank} took a total of "
         + " and ".join(times)
         + (f" ({delay.line})" if delay.line else "")
     ]
@@ -429,12 +429,12 @@ def _counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
-def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = ()) -> str:
+def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
     """Return the words of a finding that precede its cause."""
-    return f"waiting for {name_ranks(ranks, nodes) if ranks else 'varying ranks'}: "
+    return f"waiting for {name_ranks(ranks, nodes, noun) if ranks else f'varying {noun}s'}: "
 
 
-def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = ()) -> str:
+def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
     """Name sorted ranks, as in `rank 3 on node a` and `ranks 0-2, 5 on nodes a, b`."""
     runs: list[list[int]] = []
     for rank in ranks:
@@ -443,7 +443,7 @@ def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = ()) -> str:
         else:
             runs.append([rank])
     ranges = [f"{run[0]}-{run[-1]}" if len(run) > 2 else ", ".join(map(str, run)) for run in runs]
-    text = f"{'ranks' if len(ranks) > 1 else 'rank'} {_listed(ranges, _LISTED_RANGES)}"
+    text = f"{noun}{'s' if len(ranks) > 1 else ''} {_listed(ranges, _LISTED_RANGES)}"
     if not nodes:
         return text
     names = [node if len(node) <= _MAX_NODE_NAME else f"{node[:_MAX_NODE_NAME]}…" for node in nodes]

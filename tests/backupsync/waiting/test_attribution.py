@@ -464,7 +464,7 @@ def test_collections_in_the_same_step_of_all_ranks_count_and_get_only_the_advice
     found = analyze(lambda rank, step: step % 10 == 0 and {"gc": 5 + rank}, ranks=2, noise=0)
     assert found.gc_ratio == pytest.approx(5 / 21, abs=0.001)
     assert [(one.cause, one.ratio) for one in found.findings] == [("gc", found.gc_ratio), ("gc", 0.048)]
-    assert all("gc.freeze()" in one.remedy and "gc.disable()" not in one.remedy for one in found.findings)
+    assert [one.remedy for one in found.findings if one.remedy] == ["call gc.freeze() before training"]
 
 
 @pytest.mark.parametrize(("seconds", "causes"), [(0.07, []), (0.09, ["gc"])])

@@ -25,7 +25,8 @@ def option(batches=100, training=(), **aggregation):
 
 
 def remedies(job, how=None):
-    return " ".join(one.remedy for one in job.recorder.counters.breakdown(how).findings)
+    counters = job.recorder.counters
+    return " ".join(one.remedy for one in counters.steps.advise(counters.waiting.breakdown(), how).findings)
 
 
 def gain(text):

@@ -28,6 +28,7 @@ class Job:
         )
         self.workers, self.needed, self.step = workers, workers - backups, step
         self.now, self.iteration = 0.0, 0
+        self.note = None
         self.times_late = False
         """Whether one late mini-batch in four runs to its end."""
 
@@ -47,7 +48,7 @@ class Job:
             for line in lines[: self.needed]:
                 write(Gradient(**when, **line, ticket=0, outcome="accepted"))
             sizes = {"required": self.needed, "accepted": self.needed, "live": self.workers, "examples": 0}
-            write(Iteration(**when, **sizes, seconds=seconds, chief_seconds=chief))
+            write(Iteration(**when, **sizes, seconds=seconds, chief_seconds=chief, note=self.note))
             for line in lines[self.needed :]:
                 timed = {"to_the_end": self.times_late and self.iteration % 4 == 0}
                 write(Gradient(**when, **(timed | line), ticket=0, outcome="dropped", reason="late"))
@@ -162,12 +163,51 @@ def test_there_is_no_slow_network_on_one_host():
     assert job.run(40, push=0.05).named() == []
 
 
-def test_an_evaluation_that_delays_an_update_is_named():
-    job = Job().run(10)
-    job.recorder.write(Evaluation(at=job.now, iteration=10, rank=1, seconds=1.1))
-    time = job.run(1, start=1.1).end()
-    assert [(one.cause, one.ranks) for one in time.findings] == [("extra", (1,))]
-    assert (time.waiting_ratio, time.communication_ratio) == pytest.approx((0.5, 0.045), abs=0.01)
+@pytest.mark.parametrize("evaluator", [0, 3])
+@pytest.mark.parametrize("step", [0.1, 0.002])
+def test_a_pause_for_an_evaluation_counts_as_that_whoever_arrives_last(evaluator, step):
+    """With the shorter step, only a sample of the iterations is analyzed."""
+    job = Job(step=step).run(1)
+    for _ in range(100):
+        job.run(9)
+        job.recorder.write(
+            Evaluation(at=job.now + 11 * step, iteration=job.iteration, rank=evaluator, seconds=step)
+        )
+        job.run(1, slow=range(4), start=11 * step)
+    breakdown = job.end()
+    assert breakdown.evaluation_ratio == pytest.approx(0.5, abs=0.02)
+    assert breakdown.waiting_ratio + breakdown.communication_ratio < 0.07
+
+
+def test_an_evaluation_beside_which_the_others_train_is_no_pause():
+    job = Job(backups=1).run(10)
+    job.recorder.write(Evaluation(at=job.now + 0.05, iteration=10, rank=1, seconds=1.0))
+    assert job.run(10).end().evaluation_ratio == 0
+
+
+def test_the_evaluation_of_a_chief_is_what_exceeds_its_usual_step():
+    job = Job().run(20, chief=0.01)
+    job.recorder.write(Evaluation(at=job.now, iteration=20, rank=0))
+    breakdown = job.run(1, chief=5.01).run(5, chief=0.01).end()
+    assert breakdown.evaluation_ratio * breakdown.seconds == pytest.approx(5, abs=0.1)
+
+
+def test_a_worker_that_trains_alone_has_an_account():
+    breakdown = Job(workers=1).run(45, slow=(0,), data=0.11).end()
+    assert (breakdown.loading_ratio, breakdown.waiting_ratio) == (pytest.approx(0.5, abs=0.01), 0)
+
+
+@pytest.mark.parametrize("live", [1, 3])
+def test_the_work_of_missing_workers_is_a_part_of_the_account(live):
+    job = Job(workers=live)
+    job.note = "Redistributed"
+    breakdown = job.run(45, slow=range(live), compute=0.1, share=2.0).end()
+    assert breakdown.missing_workers_ratio == pytest.approx(0.1 / 0.21, abs=0.01)
+
+
+def test_the_findings_of_a_parameter_server_name_workers():
+    job = Job().run(80, compute=0.2)
+    assert job.recorder.counters.breakdown().findings[0].message.startswith("waiting for worker 1: ")
 
 
 def test_the_time_of_a_chief_is_not_communication():
@@ -411,8 +451,8 @@ def test_a_link_is_blamed_for_its_time_beyond_the_usual_until_one_transfer_is_fa
 @pytest.mark.parametrize(
     ("nodes", "names", "who"),
     [
-        ({0: "b", 1: "a", 2: "c"}, ("a", "b"), "ranks 0, 1 on nodes a, b"),
-        ({0: "a", 1: "a"}, ("a",), "ranks 0, 1 on node a"),
+        ({0: "b", 1: "a", 2: "c"}, ("a", "b"), "workers 0, 1 on nodes a, b"),
+        ({0: "a", 1: "a"}, ("a",), "workers 0, 1 on node a"),
         ({0: "a", 1: ""}, (), "ranks 0, 1"),
     ],
 )

@@ -1,0 +1,158 @@
+"""Findings for the parts of a job's time that no single worker causes, with the settings that lower them."""
+
+import math
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from backupsync.spec import features, suggestions
+from backupsync.spec.features import Spec, is_on, value_of
+from backupsync.waiting.causes import SLOW_MACHINE
+from backupsync.waiting.totals import Finding, TimeBreakdown
+
+LARGE_SHARE: Final = 0.2
+"""A part of a job's time above this share is worth a change of its settings."""
+CAUSE_OF_PART: Final = {
+    "data_loading": "data",
+    "garbage_collection": "gc",
+    "communication": "communication",
+    "evaluation": "evaluation",
+    "checkpoints": "checkpoints",
+    "missing_workers": "missing",
+}
+"""For the parts in `time_shares.PARTS` that all workers have, the cause of the finding about them."""
+_MIN_SECONDS: Final = 2.0
+"""A part with less time in all is not worth a change, however large its share of a very short run is."""
+_MIN_LOADING_SECONDS: Final = 0.005
+"""Per iteration. A faster batch takes about as long to arrive from a loader process as to load."""
+_MIN_COMMUNICATION_SECONDS: Final = 0.05
+"""Per iteration. A shorter exchange may be latency or a busy node, which sending less does not lower."""
+_TARGET_SHARE: Final = 0.05
+"""The recommended interval between pauses brings them down to about this share."""
+_MAX_LOADER_WORKERS: Final = 16
+"""More processes than this rarely have a CPU each."""
+_OWN_LOADER: Final = "raise num_workers of the script's DataLoader"
+
+
+class JobFacts(NamedTuple):
+    """What decides which settings can help a job."""
+
+    spec: Spec | None
+    """None for a DDP job, whose script has the settings."""
+    iteration_seconds: float
+    has_length: bool = True
+    """False for a stream."""
+    is_on_one_host: bool = False
+
+
+def with_common_delays(breakdown: TimeBreakdown, job: JobFacts) -> TimeBreakdown:
+    """Add a finding for each large part of the time that a setting can lower."""
+    findings = [_with_backup_advice(finding, job) for finding in breakdown.findings]
+    large = (finding for finding in _common_delays(breakdown, job) if finding.ratio > LARGE_SHARE)
+    findings += [finding for finding in large if finding.ratio * breakdown.seconds >= _MIN_SECONDS]
+    findings.sort(key=lambda finding: -finding.ratio - finding.hidden_ratio)
+    return structs.replace(breakdown, findings=tuple(findings))
+
+
+def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]:
+    spec = job.spec
+    loader_start_ratio = sum(f.ratio for f in breakdown.findings if f.cause == "data" and not f.ranks)
+    ratio = round(breakdown.loading_ratio - loader_start_ratio, 3)
+    if ratio * job.iteration_seconds >= _MIN_LOADING_SECONDS:
+        message = "all workers wait for their own data"
+        yield Finding(cause="data", ratio=ratio, message=message, remedy=_loading_remedy(job, ratio))
+    ratio = breakdown.communication_ratio
+    if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and not job.is_on_one_host:
+        message = "the workers wait for the network"
+        yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(spec))
+    if spec is None:
+        return
+    if ratio := breakdown.evaluation_ratio:
+        message = "training pauses for each evaluation"
+        yield Finding(
+            cause="evaluation", ratio=ratio, message=message, remedy=_evaluation_remedy(spec, ratio)
+        )
+    if ratio := breakdown.checkpoint_ratio:
+        message = "the workers wait while the aggregator writes checkpoints"
+        yield Finding(
+            cause="checkpoints", ratio=ratio, message=message, remedy=_checkpoint_remedy(spec, ratio)
+        )
+    if ratio := breakdown.missing_workers_ratio:
+        message = "the live workers also compute the mini-batches of missing ones"
+        remedy = "give the missing workers nodes to run on, or raise aggregation.backupWorkers"
+        yield Finding(cause="missing", ratio=ratio, message=message, remedy=remedy)
+
+
+def _loading_remedy(job: JobFacts, ratio: float) -> str:
+    if job.spec is None or is_on(job.spec, features.CHIEF):
+        return f"{_OWN_LOADER}, or move the data to faster storage"
+    current = value_of(job.spec, "training.loader.workers") or 0
+    # Each process loads one batch in the time that loading takes, while the worker computes the others.
+    wanted = min(_MAX_LOADER_WORKERS, math.ceil(max(1, current) / max(1 - ratio, 1 / _MAX_LOADER_WORKERS)))
+    wanted = wanted if job.has_length else 1  # a stream has at most one
+    if wanted <= current:
+        return "make the dataset's items cheaper to load, or move the data to faster storage"
+    remedy = f"set training.loader.workers: {wanted}, and give each worker a CPU for each of those processes"
+    is_script = not value_of(job.spec, "program.entrypoint")
+    return (
+        f"{remedy}; if the script has its own loader, raise its num_workers instead" if is_script else remedy
+    )
+
+
+def _network_remedy(spec: Spec | None) -> str:
+    if spec is None:
+        return (
+            "accumulate gradients over several batches under no_sync(), compress them with a DDP "
+            "communication hook, or use a faster network"
+        )
+    shards = (
+        {} if is_on(spec, features.SHARDS) else suggestions.if_accepted(spec, {features.SHARDS.path: "Auto"})
+    )
+    changes = shards or suggestions.overlap_forward(spec) or suggestions.int8_compression(spec)
+    if not changes and suggestions.allows_local_steps(spec) and not is_on(spec, features.LOCAL_STEPS):
+        return "exchange less often with aggregation.localSteps, or use a faster network"
+    return (
+        f"{suggestions.instruction(changes)}, or use a faster network" if changes else "use a faster network"
+    )
+
+
+def _evaluation_remedy(spec: Spec, ratio: float) -> str:
+    if is_on(spec, features.CHIEF):
+        return "let the script evaluate less often, or on less data"
+    setting = _longer_interval(
+        spec, ratio, "training.evaluation.everyIterations", "training.evaluation.everyEpochs"
+    )
+    remedy = f"evaluate less often: {setting}" if setting else "evaluate on less data"
+    if changes := suggestions.backup_worker(spec):
+        remedy += f"; or {suggestions.instruction(changes)}, so that training goes on meanwhile"
+    return remedy
+
+
+def _checkpoint_remedy(spec: Spec, ratio: float) -> str:
+    setting = _longer_interval(spec, ratio, "checkpoint.everyIterations", "checkpoint.everySeconds")
+    return f"save less often: {setting}; or put the checkpoints on faster storage"
+
+
+def _longer_interval(spec: Spec, ratio: float, *paths: str) -> str:
+    """Say how to lengthen those of these intervals that the job has, so that its pauses take little time."""
+    factor = ratio / max(1 - ratio, _TARGET_SHARE) / _TARGET_SHARE
+    intervals = {path: value for path in paths if (value := value_of(spec, path))}
+    return suggestions.instruction({path: _round_up(value * factor) for path, value in intervals.items()})
+
+
+def _round_up(number: float) -> int:
+    """Keep one significant digit, so that the advice does not change with every update of the status."""
+    unit = 10 ** max(0, math.floor(math.log10(max(1.0, number))))
+    return int(math.ceil(number / unit) * unit)
+
+
+def _with_backup_advice(finding: Finding, job: JobFacts) -> Finding:
+    """A job without a backup worker that waits for one slow machine would not wait with one."""
+    is_one_slow_machine = finding.cause in SLOW_MACHINE and len(finding.ranks) == 1
+    if job.spec is None or not is_one_slow_machine or finding.ratio <= LARGE_SHARE:
+        return finding
+    if not (changes := suggestions.backup_worker(job.spec)):
+        return finding
+    advice = f"To stop waiting for it, add a backup worker: {suggestions.instruction(changes)}"
+    return structs.replace(finding, remedy=f"{finding.remedy}. {advice}")

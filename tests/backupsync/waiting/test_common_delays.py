@@ -1,0 +1,101 @@
+"""A large part of a job's time gets the setting that lowers it, and only if one does."""
+
+import pytest
+from documents import manifest_text
+from message_facts import mentions
+
+from backupsync.spec import parse_manifest
+from backupsync.waiting.common_delays import JobFacts, with_common_delays
+from backupsync.waiting.totals import Finding, TimeBreakdown
+
+PROGRAM = parse_manifest(manifest_text("workers: 2")).spec.model_dump(mode="json", by_alias=True)
+
+
+def spec_with(**sections):
+    return PROGRAM | {name: PROGRAM[name] | values for name, values in sections.items()}
+
+
+def remedies(spec=PROGRAM, iteration_seconds=1.0, seconds=100.0, facts=None, **measured):
+    job = JobFacts(spec, iteration_seconds, **(facts or {}))
+    breakdown = with_common_delays(TimeBreakdown(seconds=seconds, **measured), job)
+    return [finding.remedy for finding in breakdown.findings]
+
+
+@pytest.mark.parametrize(
+    ("part", "setting"),
+    [
+        ("loading_ratio", "training.loader.workers"),
+        ("communication_ratio", "aggregation.shards: Auto"),
+        ("evaluation_ratio", "aggregation.backupWorkers: 1"),
+        ("checkpoint_ratio", "checkpoint.everyIterations"),
+        ("missing_workers_ratio", "aggregation.backupWorkers"),
+    ],
+)
+def test_a_part_over_a_fifth_gets_its_setting(part, setting):
+    (remedy,) = remedies(**{part: 0.21})
+    assert setting in remedy
+    assert not remedies(**{part: 0.2})
+
+
+def test_a_part_of_under_two_seconds_gets_no_advice():
+    assert remedies(seconds=4.0, loading_ratio=0.5)
+    assert not remedies(seconds=3.9, loading_ratio=0.5)
+
+
+def test_a_batch_that_loads_in_under_five_milliseconds_needs_no_loader_process():
+    assert remedies(iteration_seconds=0.01, loading_ratio=0.5)
+    assert not remedies(iteration_seconds=0.009, loading_ratio=0.5)
+
+
+def test_the_network_is_not_blamed_for_a_short_exchange_or_on_one_host():
+    assert remedies(iteration_seconds=0.1, communication_ratio=0.5)
+    assert not remedies(iteration_seconds=0.09, communication_ratio=0.5)
+    assert not remedies(communication_ratio=0.9, facts={"is_on_one_host": True})
+
+
+@pytest.mark.parametrize(
+    ("ratio", "current", "wanted"), [(0.6, 0, 3), (0.84, 0, 7), (0.5, 2, 4), (0.99, 4, 16)]
+)
+def test_enough_loader_processes_are_recommended_to_keep_up(ratio, current, wanted):
+    (remedy,) = remedies(spec_with(training={"loader": {"workers": current}}), loading_ratio=ratio)
+    assert f"training.loader.workers: {wanted}," in remedy
+
+
+@pytest.mark.parametrize(("current", "has_length"), [(1, False), (16, True)])
+def test_no_more_loader_processes_are_recommended_than_can_work(current, has_length):
+    spec = spec_with(training={"loader": {"workers": current}})
+    (remedy,) = remedies(spec, loading_ratio=0.6, facts={"has_length": has_length})
+    assert "loader.workers" not in remedy
+
+
+def test_the_start_of_the_loader_is_not_reported_twice():
+    start = Finding(cause="data", ratio=0.5, remedy="persistent_workers")
+    assert remedies(loading_ratio=0.6, findings=(start,)) == ["persistent_workers"]
+
+
+def test_the_recommended_interval_brings_the_pauses_down_to_a_twentieth():
+    spec = spec_with(training={"evaluation": {"everyIterations": 8}})
+    (remedy,) = remedies(spec, evaluation_ratio=0.7)
+    assert "training.evaluation.everyIterations: 400" in remedy
+    spec = spec_with(checkpoint={"everyIterations": None, "everySeconds": 10})
+    assert "checkpoint.everySeconds: 200;" in remedies(spec, checkpoint_ratio=0.5)[0]
+
+
+def test_the_advice_for_the_network_is_a_setting_that_the_job_lacks():
+    sharded = spec_with(aggregation={"shards": 2})
+    assert "overlapForward" in remedies(sharded, communication_ratio=0.5)[0]
+    overlapping = spec_with(aggregation={"shards": 2, "overlapForward": True})
+    assert "Int8" in remedies(overlapping, communication_ratio=0.5)[0]
+
+
+def test_a_ddp_job_is_advised_to_change_its_script():
+    assert mentions(
+        " ".join(remedies(None, loading_ratio=0.3, communication_ratio=0.3)), "num_workers", "no_sync"
+    )
+
+
+@pytest.mark.parametrize(("backups", "is_advised"), [(0, True), (1, False)])
+def test_a_job_that_waits_for_one_slow_machine_is_told_of_backup_workers(backups, is_advised):
+    slow = Finding(cause="compute", ratio=0.65, ranks=(1,), remedy="check it")
+    (remedy,) = remedies(spec_with(aggregation={"backupWorkers": backups}), findings=(slow,))
+    assert ("backupWorkers: 1" in remedy) == is_advised
