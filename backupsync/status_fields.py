@@ -256,6 +256,8 @@ class Member(WorkerMetrics, frozen=True, kw_only=True):
     a skipped pass or a smaller batch hides."""
     reason: str = ""
     """Explanation of the assessment, including why no action was taken. Not set for a healthy worker."""
+    decision: str = ""
+    """The part of `reason` that says why a straggler is not restarted or replaced now."""
 
 
 @_camel_case

@@ -12,6 +12,7 @@ from msgspec import Struct, structs, to_builtins
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ShardStatus
+from backupsync.formatting import shorten
 from backupsync.kube import names
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
@@ -229,7 +230,8 @@ def _with_verdict(memory: JobStatus, member: Member, verdict: WorkerHealth | Non
         busy_ratio=None if verdict.ratio is None else round(verdict.ratio, 2),
         cause=verdict.cause,
         lost_seconds=_lost_seconds(memory, verdict),
-        reason="" if verdict.state == "Healthy" else verdict.reason[:MAX_REASON_LENGTH],
+        reason="" if verdict.state == "Healthy" else shorten(verdict.reason, MAX_REASON_LENGTH),
+        decision=shorten(verdict.decision, MAX_REASON_LENGTH),
     )
     return _stored(assessed)
 

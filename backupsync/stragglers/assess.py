@@ -173,7 +173,9 @@ def _report(
     verdicts = dict(result.verdicts)
     for rank, refusal in decision.refusals.items():
         reason = f"{verdicts[rank].reason}{DECISION}{refusal.reason}"
-        verdicts[rank] = structs.replace(verdicts[rank], guard=refusal.guard, reason=reason)
+        verdicts[rank] = structs.replace(
+            verdicts[rank], guard=refusal.guard, reason=reason, decision=refusal.reason
+        )
     return Assessment(
         verdicts=tuple(verdicts.values()),
         history=history,
@@ -282,10 +284,12 @@ def follows_rank_events(ctx: Context, before: StragglerHistory, after: Straggler
     reported_ranks = {record.rank for record in before.ranks if len(record.places) > 1}
     for record in after.ranks:
         if len(record.places) > 1 and record.rank not in reported_ranks:
-            conclusion = "is specific to this rank (its data, volume or code); it will not be replaced again"
+            conclusion = (
+                "is specific to this worker (its data, volume or code); it will not be replaced again"
+            )
             if ctx.job.rule is StragglerRule.BREAK_EVEN:
                 conclusion = (
-                    "may be specific to this rank (its data, volume or code); it gets another replacement "
+                    "may be specific to this worker (its data, volume or code); it gets another replacement "
                     f"only once it has cost {retry_threshold(ctx.spec, ctx.job, record):,.0f} s"
                 )
             places = " and on ".join(record.places)

@@ -152,7 +152,7 @@ def _useless_move_guards(ctx: Context, record: RankRecord) -> Iterator[GuardRefu
     was_slow = f"it was slow on {' and on '.join(record.places)}"
     if ctx.job.rule is StragglerRule.THRESHOLD:
         if follows_rank:
-            reason = f"no further action is taken: {was_slow}, so the cause is specific to this rank"
+            reason = f"no further action is taken: {was_slow}, so the cause is specific to this worker"
             yield GuardRefusal("FollowsRank", reason)
         return
     threshold = retry_threshold(ctx.spec, ctx.job, record)
@@ -160,7 +160,7 @@ def _useless_move_guards(ctx: Context, record: RankRecord) -> Iterator[GuardRefu
         return
     until = f"no action is taken until it has cost {threshold:,.0f} s"
     if follows_rank:
-        yield GuardRefusal("FollowsRank", f"{until}: {was_slow}, so the cause may be specific to this rank")
+        yield GuardRefusal("FollowsRank", f"{until}: {was_slow}, so the cause may be specific to this worker")
     else:
         yield GuardRefusal("NoRoom", f"{until}, because its last replacement came back to the same node")
 
@@ -177,7 +177,7 @@ def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator
     hours = f"{spec.budget.period_seconds / 3600:.3g} h"
     used_up = f"has used up its budget of restarts and replacements ({refusal.used} within {hours})"
     if refusal.field == "perRank":
-        yield GuardRefusal("RankBudget", f"this rank {used_up}")
+        yield GuardRefusal("RankBudget", f"this worker {used_up}")
     elif refusal.field == "perJob":
         yield GuardRefusal("JobBudget", f"the job {used_up}")
     else:

@@ -124,6 +124,8 @@ class WorkerHealth(Struct, frozen=True, kw_only=True):
     """The explanation, including why no action is taken."""
     guard: str = ""
     """CamelCase name of the guard that blocked a remediation."""
+    decision: str = ""
+    """The part of `reason` that says why that guard applies."""
     lost_seconds: float | None = None
     """Under the break-even rule, what a slow worker has cost the job since it became slow."""
 

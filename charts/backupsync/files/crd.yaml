@@ -3030,6 +3030,11 @@ spec:
                         a healthy worker.
                       type: string
                       maxLength: 512
+                    decision:
+                      description: >-
+                        The part of `reason` that says why a straggler is not restarted or replaced now.
+                      type: string
+                      maxLength: 1024
               shards:
                 description: >-
                   The state and history of each shard. With `shards: Auto`, the job keeps this number
@@ -3227,6 +3232,14 @@ spec:
                         description: >-
                           The fraction for which the workers waited for the aggregator's checkpoints.
                         type: number
+                      evaluationRatio:
+                        description: The fraction for which training paused for evaluations.
+                        type: number
+                      missingWorkersRatio:
+                        description: >-
+                          The fraction in which the live workers computed the mini-batches of missing
+                          ones.
+                        type: number
                       findings:
                         description: >-
                           The causes of the waiting, and of delays that all ranks have, the largest first.
@@ -3242,7 +3255,8 @@ spec:
                             cause:
                               description: >-
                                 One of compute, contention, throttling, push, data, batches, gc, extra
-                                and unknown.
+                                and unknown; or, for a delay that all workers have, communication, evaluation,
+                                checkpoints or missing.
                               type: string
                               maxLength: 1024
                             ratio:
@@ -3441,6 +3455,11 @@ spec:
                     description: >-
                       The capacity that slow workers lost behind a backup worker, a skipped pass or a
                       smaller batch, in seconds of the whole job. It is part of the training time.
+                    type: number
+                  repeatedSeconds:
+                    description: >-
+                      The time of the iterations that were lost by a return to a checkpoint, and had to
+                      be computed again. It is part of the training time and of the waiting for slow workers.
                     type: number
               stragglerRule:
                 description: The rule that decides when a slow worker is replaced.
