@@ -117,7 +117,7 @@ def test_all_views_show_the_same_slow_worker_and_the_same_time(
         assert sum(shares) == pytest.approx(1)
         panels.draw(dashboard, found)
     run = Cli(ns, tmp_path)
-    assert "the rule BreakEven applies" in run("explain", job.name, "--cluster", "--all").out
+    assert "rule BreakEven" in run("explain", job.name, "--cluster", "--all").out
     for command in ("status", "explain"):
         text = run(command, job.name, "--cluster").out
         assert "waiting for slow workers" in text

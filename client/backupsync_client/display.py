@@ -35,6 +35,7 @@ class PlainDisplay(Display):
 
     def __init__(self, stream: IO[str] | None = None, max_interval: float = 60.0) -> None:
         self._stream = stream or sys.stderr
+        self._min_interval = EVERY_SECONDS
         self._max_interval = max_interval
         self._began = time.monotonic()
         self._line = ""
@@ -44,7 +45,7 @@ class PlainDisplay(Display):
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
         """Print the line on each phase change, and every two seconds, slowing to `max_interval`."""
         elapsed_seconds = self._printed_at - self._began
-        pause = min(self._max_interval, max(EVERY_SECONDS, elapsed_seconds / _INTERVAL_DIVISOR))
+        pause = min(self._max_interval, max(self._min_interval, elapsed_seconds / _INTERVAL_DIVISOR))
         recent = time.monotonic() - self._printed_at < pause
         if line == self._line or (phase == self._phase and recent):
             return

@@ -1,18 +1,24 @@
 """The text of `backupsync explain`, for a local job and for one on a cluster."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from backupsync.formatting import format_count
+from msgspec import structs
+
+from backupsync import reasons
+from backupsync.formatting import first_and_last_line, format_count
 from backupsync.lifecycle.state.descriptions import can_detect
 from backupsync.reasons import groups
+from backupsync.spec.job import KIND
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.status_fields import Chief, Member, Progress, Shard
+from backupsync.waiting.totals import TimeBreakdown
 from backupsync_client import straggler_text
 from backupsync_client.formatting import explain_hang, job_time_lines, rule_text
 from backupsync_client.job_details import JobDetails
-from backupsync_client.job_types import Decision, Event, Job
-from backupsync_client.overview import overview
+from backupsync_client.job_types import Condition, Decision, Event, Job
+from backupsync_client.overview import Answer, answer_for, overview
 from backupsync_client.relevance import SLOW_VERDICTS, is_normal
 
 _WARNINGS: Final = 8
@@ -20,66 +26,115 @@ _WARNINGS: Final = 8
 _DECISIONS: Final = 8
 """How many of the operator's latest decisions are shown."""
 _START_PROBLEMS: Final = frozenset(entry.reason for entry in groups.PODS.entries)
+_RECENT: Final = timedelta(minutes=10)
+"""An event from before the last change of Ready is shown only for this long. `--all` shows the rest."""
+_READY_REASONS: Final = {"FailedScheduling": reasons.UNSCHEDULABLE}
+"""For an event of Kubernetes, the reason with which Ready gives the same message."""
 _BACK_OFF: Final = "Back-off pulling image"
 
 
 def explain(details: JobDetails, *, everything: bool) -> list[str]:
     """Return the overview and then the details. `everything` adds what is normal or past."""
-    lines = detail_lines(details, everything=everything)
+    lines = detail_lines(details) if everything else _lines_beyond(answer_for(details), details)
     return [*overview(details), "", *lines] if lines else overview(details)
 
 
-def detail_lines(details: JobDetails, *, everything: bool = True) -> list[str]:
-    """Return what follows the overview, the most informative lines first."""
+def detail_lines(details: JobDetails) -> list[str]:
+    """Return all details, the most informative first."""
     job = details.job
-    lines = [*explain_status(details, everything=everything)]
-    lines += [f"{remark.reason}: {remark.message}" for remark in job.remarks]
+    lines = [*explain_status(details), *(f"{remark.reason}: {remark.message}" for remark in job.remarks)]
     if details.metrics is not None and details.metrics.virtual is not None:
-        if everything:
-            lines.append("straggler detection is off in virtual time (the simulated clock of --virtual)")
-    elif everything or any(member.verdict in SLOW_VERDICTS for member in job.ranks):
+        lines.append("straggler detection is off in virtual time (the simulated clock of --virtual)")
+    else:
         lines += explain_stragglers(job)
     lines += details.notes
-    events = details.events if everything else _current_events(job, details.events)
-    lines += explain_events([event for event in events if not _is_duplicate(event, lines)])
-    if everything:
-        for decision in _decisions(job, lines, details.events):
-            at = f"{decision.time:%Y-%m-%d %H:%M:%S} UTC " if decision.time else ""
-            lines.append(f"{at}{'decision' if details.local else 'operator decision'}: {decision.text}")
+    lines += explain_events([event for event in details.events if not _is_duplicate(event, lines)])
+    for decision in _decisions(job, lines, details.events):
+        who = "decision" if details.local else "operator decision"
+        lines.append(f"{_dated(decision.time)}{who}: {decision.text}")
     return lines
 
 
-def explain_status(details: JobDetails, *, everything: bool = True) -> Iterator[str]:
-    """Yield the lines derived from the job's status."""
+def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
+    """Return what is unusual now, without what the answer has said."""
     job = details.job
-    is_stale = details.unattended is not None or bool(details.age_warning)
-    qualifier = "last recorded " if is_stale and job.observed_generation > 0 else ""
-    if everything or job.deleting:
-        yield f"the job's {qualifier}state is {job.state}" + ("; it is being deleted" if job.deleting else "")
-    if details.unattended is not None and everything:
+    breakdown = details.breakdown
+    if breakdown is not None:
+        findings = tuple(finding for finding in breakdown.findings if not answer.is_repeated_by(finding))
+        breakdown = structs.replace(breakdown, findings=findings)
+    conditions = [c for c in job.conditions if not is_normal(c, is_local=details.local is not None)]
+    if any(isinstance(fact, Member) for fact in answer.covers):  # this condition only names the slow workers
+        conditions = [condition for condition in conditions if condition.type != "StragglersPresent"]
+    conditions = [condition for condition in conditions if not answer.is_repeated_by(condition)]
+    lines = [*_about_the_status(details), *_about_the_job(details, breakdown, conditions)]
+    lines += [f"{r.reason}: {r.message}" for r in job.remarks if not answer.is_repeated_by(r)]
+    if not job.finished:
+        named = {
+            rank for finding in (details.breakdown or TimeBreakdown()).findings for rank in finding.ranks
+        }
+        slow = (w for w in job.ranks if w.verdict in SLOW_VERDICTS and not answer.is_repeated_by(w))
+        lines += _health_lines(worker for worker in slow if job.ddp or worker.rank not in named)
+    lines += details.notes
+    said = [answer.why, *lines]
+    lines += explain_events([event for event in _current_events(details) if not _is_duplicate(event, said)])
+    return lines
+
+
+def explain_status(details: JobDetails) -> Iterator[str]:
+    """Yield all lines that are derived from the job's status."""
+    job = details.job
+    yield f"the job's {_qualifier(details)}state is {job.state}"
+    if details.unattended is not None:
         yield "; ".join(details.unattended)
-    elif details.age_warning:
+    yield from _about_the_status(details)
+    yield from explain_hang(job.progress, active=job.state == "Running")
+    yield from _about_the_job(details, job.progress.time_breakdown if job.progress else None, job.conditions)
+
+
+def _qualifier(details: JobDetails) -> str:
+    is_stale = details.unattended is not None or bool(details.age_warning)
+    return "last recorded " if is_stale and details.job.observed_generation > 0 else ""
+
+
+def _about_the_status(details: JobDetails) -> Iterator[str]:
+    job = details.job
+    if job.deleting:
+        yield "the job is being deleted"
+    if details.age_warning:
         yield details.age_warning
-    elif 0 < job.observed_generation < job.generation:
+    elif details.unattended is None and 0 < job.observed_generation < job.generation:
         yield f"the operator has not reconciled the latest change yet (generation {job.generation})"
-    yield from explain_hang(job.progress, active=job.state == "Running" and everything)
-    measured = job.progress.time_breakdown if job.progress else None
-    yield from job_time_lines(job.job_time, measured if everything else details.breakdown, job.straggler_rule)
-    for condition in job.conditions:
-        if everything or not is_normal(condition, is_local=details.local is not None):
-            message = f": {condition.message}" if condition.message else ""
-            yield f"{qualifier}condition {condition.type}={condition.status} ({condition.reason}){message}"
+
+
+def _about_the_job(
+    details: JobDetails, breakdown: TimeBreakdown | None, conditions: Iterable[Condition]
+) -> Iterator[str]:
+    job = details.job
+    yield from job_time_lines(job.job_time, breakdown, job.straggler_rule)
+    for condition in conditions:
+        message = f": {condition.message}" if condition.message else ""
+        name = f"{condition.type}={condition.status} ({condition.reason})"
+        yield f"{_qualifier(details)}condition {name}{message}"
     if job.suspend:
         yield f"spec.runPolicy.suspend is true: resume with `backupsync resume {job.name} {details.flags}`"
     yield from _histories(job)
+
+
+def _health_lines(workers: Iterable[Member]) -> Iterator[str]:
+    health = (straggler_text.RankHealth(w.rank, w.attempt, w.verdict, w.reason) for w in workers)
+    return straggler_text.describe_health(health)
+
+
+def _dated(at: datetime | None) -> str:
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC " if at else ""
 
 
 def explain_stragglers(job: Job) -> Iterator[str]:
     """Yield the straggler detection rule of an unfinished job, and its findings."""
     assessed = [member for member in job.ranks if member.verdict]
     applied = job.straggler_rule
-    if applied is not None and not job.finished:
-        yield rule_text(applied)
+    if applied is not None and applied.name != StragglerRule.BREAK_EVEN and not job.finished:
+        yield rule_text(applied)  # BreakEven is the default, and needs no reason
     if job.finished or not assessed:
         return
     try:
@@ -104,9 +159,7 @@ def explain_stragglers(job: Job) -> Iterator[str]:
         yield from notes
         if not can_detect(rule, workers + backups):
             return
-    yield from straggler_text.describe_health(
-        straggler_text.RankHealth(m.rank, m.attempt, m.verdict, m.reason) for m in assessed
-    )
+    yield from _health_lines(assessed)
 
 
 def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple[StragglerSpec, list[str]]:
@@ -125,18 +178,18 @@ def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple
     return rule.model_copy(update={"window": window}), notes if pending else []
 
 
-def _current_events(job: Job, events: Sequence[Event]) -> list[Event]:
-    """Leave out the history of stragglers, and the problems that pods had before the job became ready."""
-    ready = job.condition("Ready")
-    ready_at = ready.last_transition_time if ready is not None and ready.status == "True" else None
-    current = []
-    for event in events:
-        is_earlier = ready_at is not None and event.time is not None and event.time < ready_at
+def _current_events(details: JobDetails) -> Iterator[Event]:
+    """Yield the recent events that no condition or later state has overtaken, each in one line."""
+    ready = details.job.condition("Ready")
+    changed_at = None if ready is None else ready.last_transition_time
+    for event in details.events:
+        is_earlier = changed_at is not None and event.time is not None and event.time < changed_at
         is_resolved = is_earlier and (event.object.startswith("Pod/") or event.reason in _START_PROBLEMS)
-        repeats_ready = ready is not None and event.reason == ready.reason
-        if not is_resolved and not repeats_ready and event.reason not in straggler_text.STRAGGLER_EVENTS:
-            current.append(event)
-    return current
+        is_old = is_earlier and event.time is not None and details.now - event.time > _RECENT
+        repeats_ready = ready is not None and ready.reason in (event.reason, _READY_REASONS.get(event.reason))
+        is_shown_elsewhere = event.reason in (*straggler_text.STRAGGLER_EVENTS, reasons.EXITED)
+        if not (is_resolved or is_old or repeats_ready or is_shown_elsewhere):
+            yield structs.replace(event, message=first_and_last_line(event.message))
 
 
 def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[Decision]:
@@ -165,8 +218,7 @@ def explain_events(events: Sequence[Event]) -> Iterator[str]:
     """Yield the straggler events, then the latest warnings, grouping identical ones."""
     about_stragglers = [e for e in events if e.reason in straggler_text.STRAGGLER_EVENTS]
     for event in about_stragglers[-straggler_text.EVENTS_SHOWN :]:
-        at = f"{event.time:%H:%M:%S} " if event.time else ""
-        yield f"{at}{event.reason}: {event.message}"
+        yield f"{_dated(event.time)}{event.reason}: {event.message}"
     others = (e for e in events if e not in about_stragglers)
     warnings = [e for e in others if e.kind == "Warning" and not e.message.startswith("Startup probe")]
     by_message: dict[tuple[str, str], list[Event]] = {}
@@ -176,7 +228,8 @@ def explain_events(events: Sequence[Event]) -> Iterator[str]:
         count = sum(event.count for event in repeats)
         count_text = f" ({count}×)" if count > 1 else ""
         about = first_and_count(list(dict.fromkeys(event.object for event in repeats)))
-        yield f"event {about}: {reason}: {message}{count_text}"
+        where = "" if about.startswith(f"{KIND}/") else f" {about}"
+        yield f"{_dated(repeats[-1].time)}event{where}: {reason}: {message}{count_text}"
 
 
 def first_and_count(objects: Sequence[str]) -> str:

@@ -114,9 +114,8 @@ def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[
 
 
 def rule_text(rule: AppliedRule) -> str:
-    """Say which rule for slow workers applies and why, with its price."""
-    price = "" if rule.price_seconds is None else f"; a new pod costs {rule.price_seconds:,.0f} s"
-    return f"stragglers: the rule {rule.name} applies, because {rule.reason}{price}"
+    """Say which rule for slow workers applies, and why."""
+    return f"stragglers: the rule {rule.name} applies, because {rule.reason}"
 
 
 def lost_ratios(time: JobTime | None) -> tuple[float, float]:

@@ -61,10 +61,14 @@ def current_breakdown(
     if breakdown is None:
         return None
     renewed_ranks = {worker.rank for worker in workers if worker.attempt > 1 or worker.restarts}
+    attempts = {worker.rank: worker.attempt for worker in workers}
+    is_any_slow = any(
+        attempts.get(slow.rank, slow.attempt) == slow.attempt for slow in breakdown.slow_workers
+    )
     findings = []
     for finding in breakdown.findings:
         was_renewed = bool(finding.ranks) and renewed_ranks.issuperset(finding.ranks)
-        if finding.cause in CURABLE and was_renewed and not breakdown.slow_workers:
+        if finding.cause in CURABLE and was_renewed and not is_any_slow:
             message = f"{finding.message} (since replaced or restarted)"
             findings.append(structs.replace(finding, message=message, remedy=""))
         elif has_ended and finding.remedy == CAUSES["compute"].remedy:

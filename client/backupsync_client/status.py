@@ -11,7 +11,7 @@ from backupsync.control_api import AggregatorStatus, ChiefStatus
 from backupsync.formatting import format_count
 from backupsync.spec import Mode
 from backupsync.status_fields import Chief, ChiefMetrics, Member, Shard, values_of
-from backupsync_client.formatting import age, chief_wait, clock, count, rule_text, seconds
+from backupsync_client.formatting import age, chief_wait, clock, count, seconds
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
 from backupsync_client.status_view import (
@@ -43,11 +43,11 @@ def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
     workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
     parts = [render_progress(details, rows), *device_line(workers), *_server_pods(details), Text()]
     parts += render_job_time(job.job_time, details.breakdown, job.straggler_rule)
-    if job.straggler_rule is not None and details.is_active and any(worker.slow for worker in job.ranks):
-        parts.append(Text(rule_text(job.straggler_rule), style="dim"))
     parts += [Text(f"{remark.reason}: {remark.message}", style="yellow") for remark in job.remarks]
     if details.unattended is None or local is None:  # the conditions of a killed run are out of date
-        parts.append(ConditionLines(job.conditions, suspending=job.suspend, is_local=local is not None))
+        is_advancing = job.progress is not None and job.progress.iterations_per_second > 0
+        all_train = is_advancing and job.workers.live == job.workers.desired
+        parts.append(ConditionLines(job.conditions, job.suspend, local is not None, all_train))
     if details.unattended is not None:
         parts.append(Text("; ".join(details.unattended), style="yellow"))
     return Group(*parts)

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.control_api import AggregatorStatus, ChiefStatus, MemberStatus
-from backupsync.formatting import format_ranks, percent
+from backupsync.formatting import format_ranks, percent, shorten
 from backupsync.report.comparison import disambiguate
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import AppliedRule, JobTime, Member
@@ -56,6 +56,8 @@ _FLOW_GAP: Final = 3
 _BAD: Final = (("Failed", "True"), ("Accepted", "False"))
 _LASTING_REASONS: Final = (reasons.COPIES_ON_ONE_NODE, reasons.NOT_CONFIGURED)
 """On a small cluster or without Prometheus, even a healthy job has these, so each gets only one line."""
+_LASTING_MESSAGE_LENGTH: Final = 40
+"""So much of their messages fits beside the condition in 80 columns."""
 _NARROW: Final = 80
 """Below this width, each message is printed under its condition."""
 _WIDE: Final = 110
@@ -132,7 +134,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         return bool(row.lost_seconds) and width >= (_WIDE if _is_process(row) else _NARROW)
 
     return (
-        _Column("rank", lambda row: str(row.rank)),
+        _Column("worker", lambda row: str(row.rank)),
         _Column("attempt", _attempt, lambda row: row.attempt > 1, rare=True),
         _Column("state", lambda row: _word(row.state, _STATES), is_active, "left", min_width=68),
         _Column(
@@ -145,7 +147,9 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not _is_process(row), "left"),
         _Column("node", _node, lambda row: row.node, "left", shrinks=True),
         _Column("accepted", lambda row: count(row.accepted), _sends_gradients),
-        _Column("", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", min_width=78),
+        _Column(
+            "used", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", min_width=78
+        ),
         _Column("dropped", lambda row: _counted(row.dropped, "yellow"), _sends_gradients),
         _Column("skipped", _skipped, lambda row: row.skipped_ratio is not None),
         _counter_column("refused", lambda row: row.refused, "red"),
@@ -483,9 +487,13 @@ class ConditionLines:
     suspending: bool = False
     """Whether to show Suspended=False, because suspension was requested."""
     is_local: bool = False
+    all_train: bool = False
+    """Whether every worker trains, so that Ready would only repeat the title."""
 
     def _is_shown(self, condition: Condition) -> bool:
-        if condition.reason == reasons.TRAINING or (self.suspending and condition.type == "Suspended"):
+        if condition.reason == reasons.TRAINING:
+            return not self.all_train
+        if self.suspending and condition.type == "Suspended":
             return True
         return not is_normal(condition, is_local=self.is_local)
 
@@ -514,6 +522,5 @@ def _cells(condition: Condition) -> tuple[Text, Text, Text]:
     if (
         key == ("Accepted", "True") or condition.reason in _LASTING_REASONS
     ):  # `explain` shows the full message
-        message.no_wrap = True
-        message.overflow = "ellipsis"
+        message = Text(shorten(condition.message, _LASTING_MESSAGE_LENGTH), style="dim")
     return Text("=".join(key), style="bold red" if key in _BAD else "bold"), Text(condition.reason), message

@@ -58,7 +58,7 @@ def describe_break_even(settings: StragglerSpec, total: int, price: float, *, pa
     if price:
         cost = f"{PRICE_MULTIPLE * price:,.0f} s, which is twice the {price:,.0f} s that a new pod costs"
     yield (
-        f"stragglers: {mode}; a replacement pays once a worker has been slow for "
+        f"stragglers: rule BreakEven, {mode}; a replacement pays once a worker has been slow for "
         f"{duration(LASTING_SECONDS)} and has cost the job {cost}"
     )
 

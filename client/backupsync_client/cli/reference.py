@@ -16,6 +16,7 @@ import typer.main
 from backupsync import status_fields
 from backupsync.markdown import markdown_table
 from backupsync.reference.formats import struct_sections
+from backupsync_client import job_types
 from backupsync_client.cli.app import app
 from backupsync_client.cli.help import default_of, spelling
 from backupsync_client.cli.options import PANEL
@@ -265,6 +266,7 @@ def pages() -> dict[str, str]:
             f"## `Client`\n\n{class_docstring(source, 'Client')}\n",
             *methods,
             *_errors(),
+            *struct_sections(job_types),
             *struct_sections(types),
             *struct_sections(status_fields),
         ]

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec import structs
 
+from backupsync import reasons
 from backupsync.kube import names
 from backupsync.lifecycle.types import ReplicaId
 from backupsync.runtime.logs import as_text, printable
@@ -144,7 +145,7 @@ def read_details(connection: Connection, job: Job, flags: str = "--cluster") -> 
     events = []
     try:
         pods = list_pods(connection, job.namespace, job.name, job.uid)
-        notes += [*explain_pods(pods), *_init_log(connection, pods)]
+        notes += [*explain_pods(_without_unscheduled(job, pods)), *_init_log(connection, pods)]
     except Forbidden as error:
         notes.append(f"cannot read pods: {error}")
     try:
@@ -162,6 +163,14 @@ def status_details(job: Job, now: datetime, leases: Sequence[Lease] | None = Non
             details, unattended=Unattended(problem, f"start or repair the operator ({_HINT})")
         )
     return structs.replace(details, age_warning=_age_warning(job, leases, now))
+
+
+def _without_unscheduled(job: Job, pods: Sequence[tuple[ReplicaId, Pod]]) -> Sequence[tuple[ReplicaId, Pod]]:
+    """Leave out the pods that have no node if the condition Ready already gives the scheduler's message."""
+    ready = job.condition("Ready")
+    if ready is None or ready.reason != reasons.UNSCHEDULABLE:
+        return pods
+    return [(replica, pod) for replica, pod in pods if (pod.get("spec") or {}).get("nodeName")]
 
 
 def explain_pods(pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:

@@ -181,7 +181,7 @@ def test_a_straggler_shows_its_slowdown_and_a_node_name_is_not_parsed_as_markup(
         {"rank": 2, "attempt": 1, "phase": "Pending", "slow": True},
     ]
     rows = [line.split() for line in drawn(render_job(job(ranks=ranks), now=NOW)).splitlines()]
-    at = rows.index(["rank", "pod", "node"])
+    at = rows.index(["worker", "pod", "node"])
     assert rows[at + 1 : at + 4] == [
         ["0", "running", "[red]a"],
         ["1", "running", "b", "slow", "2.4×"],
@@ -193,7 +193,7 @@ def test_a_long_node_name_is_truncated_before_any_number():
     long = {"node": "gke-training-pool-a100-spot-7f3a9c1e-x2k9.europe-west4", "losses": 1}
     ranks = [RUNNING["ranks"][3] | long | {"slow": True, "busyRatio": 3.0}]
     rows = [line.split() for line in drawn(render_job(job(ranks=ranks), now=NOW), 80).splitlines()]
-    row = rows[rows.index(["rank", "attempt", "pod", "node", "crashes", "disruptions"]) + 1]
+    row = rows[rows.index(["worker", "attempt", "pod", "node", "crashes", "disruptions"]) + 1]
     assert row[3].endswith("…")
     assert row[-4:] == ["1", "1", "slow", "3.0×"]
 
@@ -291,9 +291,10 @@ def test_status_and_explain_show_the_rule_its_price_and_what_a_slow_worker_has_c
     )
     explanation = "\n".join([*cluster_status_lines(observed, NOW), *explain_stragglers(observed)])
     for text in (drawn(render_job(observed, now=NOW), 200), explanation):
-        assert mentions(text, "BreakEven", "it is the default", "40 s")
         assert mentions(text, "1", "130 s")
         assert mentions(text, "Enforce", "0:50")
+    assert mentions(explanation, "BreakEven", "40 s")
+    assert "it is the default" not in explanation
     assert "minimumPeers" not in explanation
 
 

@@ -14,7 +14,6 @@ from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.reasons import groups
 from backupsync.status_fields import Chief, Workers
-from backupsync.stragglers.types import DECISION
 from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import job_line, render_job
@@ -98,14 +97,14 @@ def test_a_healthy_job_fits_one_screen_and_needs_nothing():
 def test_a_slow_worker_has_its_gain_and_the_time_of_its_replacement():
     _, why, next_step = answer(timeBreakdown=SLOW)
     assert mentions(why, "worker 2", "n1", "9 times", "67%")
-    assert mentions(next_step, "nothing to do", "60 s", "4 min")
+    assert mentions(next_step, "replaced automatically", "60 s", "4 min", FINDING["remedy"])
 
 
 def test_the_answer_does_not_deny_a_slowdown_that_is_not_confirmed():
     how, why, next_step = answer(timeBreakdown=PAST)
     assert "lost time" in how
     assert FINDING["message"] in why
-    assert "nothing to do" in next_step
+    assert FINDING["remedy"] in next_step
     assert "normally" in answer(timeBreakdown=PAST, last_worker={"attempt": 2})[0]
 
 
@@ -128,8 +127,10 @@ def test_a_finished_job_names_what_has_cost_it_a_tenth_of_its_time(ratio, is_nam
 
 def test_no_replacement_is_promised_that_will_not_come():
     assert "set stragglers.mode" in answer(timeBreakdown=SLOW, mode="Observe")[2]
-    refused = {"reason": f"it is slow{DECISION}a replacement waits for a node"}
-    assert answer(timeBreakdown=SLOW, last_worker=refused)[2] == "next: a replacement waits for a node"
+    refused = {"decision": "a replacement waits for a node"}
+    assert answer(timeBreakdown=SLOW, last_worker=refused)[2].startswith(
+        "next: a replacement waits for a node;"
+    )
     no_metrics = ("MetricsAvailable", "Unknown", "NotConfigured", "")
     assert "not replaced" in answer(no_metrics, timeBreakdown=SLOW)[2]
 
@@ -146,15 +147,15 @@ def test_the_remedy_for_a_quota_has_its_own_line():
     wait = QuotaWait(refusal=f'pods "x" is forbidden: {quota}', demand="", since=0)
     message = describe_wait("first-job", wait, NamespaceJobs())
     _, why, next_step = answer(("Ready", "False", "Forbidden", message), state="Pending")
-    assert why == f"why:  {quota}"
-    assert next_step.startswith("next: raise the quota")
+    assert quota in why
+    assert "raise the quota" in next_step
 
 
 def test_a_hang_and_a_full_disk_come_before_a_slow_worker():
     hang = {"seconds": 180, "message": "rank 1 is out of data", "remedy": "use join()"}
     assert mentions(" ".join(answer(hang=hang, timeBreakdown=SLOW)), "3 min", "rank 1", "use join()")
-    full = ("Ready", "True", "CheckpointFailed", f"3 live workers; a checkpoint {NOT_WRITTEN}no room")
-    assert answer(full, timeBreakdown=SLOW)[1] == "why:  no room"
+    full = ("Ready", "True", "CheckpointFailed", f"a checkpoint {NOT_WRITTEN}no room")
+    assert answer(full, timeBreakdown=SLOW)[1] == f"why:  {full[3]}"
 
 
 REDISTRIBUTED = ("Ready", "True", "Redistributed", "2 of 3 workers are missing; it takes 2 times as long")
@@ -167,7 +168,7 @@ def test_a_job_that_redistributes_is_training_and_says_what_the_missing_workers_
     how, why, next_step = answer(REDISTRIBUTED, timeBreakdown=PAST, last_worker=PENDING)
     assert mentions(how, "is training", "workers are missing")
     assert REDISTRIBUTED[3] in why
-    assert mentions(next_step, "nothing to do", "`backupsync events first-job -n team`")
+    assert mentions(next_step, "`backupsync events first-job -n team`", "add or free nodes")
     assert "2 of 3 workers are missing" in status_text(REDISTRIBUTED)
 
 

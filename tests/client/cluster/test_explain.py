@@ -53,7 +53,10 @@ def test_conditions_counters_and_decisions_are_reported(client, fake):
     reported = job_object(
         "Running",
         conditions=[{"type": "Ready", "status": "False", "reason": "BelowQuorum", "message": "1 of 2"}],
-        ranks=[{"rank": 1, "attempt": 4, "crashes": 2, "crashesTotal": 3}, {"rank": 0, "attempt": 1}],
+        ranks=[
+            {"rank": 1, "attempt": 4, "pod": "digits-worker-1-4", "crashes": 2, "crashesTotal": 3},
+            {"rank": 0, "attempt": 1},
+        ],
         decisions=[{"text": f"decision {i}"} for i in range(12)],
         aggregator={"epoch": 2, "crashes": 1},
         remarks=[{"reason": "LeftOut", "message": "2 mini-batches were left out: look at item 7"}],
@@ -101,8 +104,8 @@ def test_straggler_events_are_listed_in_order(client, fake):
     assert about[2:] == [
         "workers 0, 2: Healthy",
         "worker 1 (attempt 1): Straggler: busy for 0.3 s",
-        "03:05:00 StragglerDetected: worker 1 (attempt 1): busy for 0.3 s",
-        "03:05:01 StragglerSurged: replace worker 1: busy for 0.3 s",
+        "2026-01-02 03:05:00 UTC StragglerDetected: worker 1 (attempt 1): busy for 0.3 s",
+        "2026-01-02 03:05:01 UTC StragglerSurged: replace worker 1: busy for 0.3 s",
         "operator decision: phase Running",
     ], "no decision repeats an event"
 
@@ -196,7 +199,7 @@ def test_pods_with_the_same_problem_are_grouped(client, fake):
         fake.put(f"{EVENTS}/f{rank}", other)
     assert client.explain("digits")[1:] == [
         "pod digits-worker-0-1 and 2 more: Pending: Unschedulable: 0/2 nodes",
-        "event Pod/digits-worker-0-1 and 2 more: BackOff: again (6×)",
+        "2026-01-02 03:04:06 UTC event Pod/digits-worker-0-1 and 2 more: BackOff: again (6×)",
     ], "events do not repeat the pods' problems"
 
 
@@ -220,7 +223,10 @@ PULLING = (
         ),
         (
             {"reason": "ImagePullBackOff", "message": 'Back-off pulling image "w"'},
-            [f'event Pod/digits-worker-0-1: Failed: Failed to pull image "worker:9": {CAUSE}'],
+            [
+                "2026-01-02 03:04:06 UTC event Pod/digits-worker-0-1: Failed: "
+                f'Failed to pull image "worker:9": {CAUSE}'
+            ],
         ),
     ],
 )
@@ -240,7 +246,7 @@ def test_a_decision_that_repeats_an_event_is_omitted(client, fake):
     fake.put(JOB, straggling(decisions=[{"text": f"Restart for worker 1 (attempt 1): {step}"}]))
     fake.put(f"{EVENTS}/s", event("BackupSyncJob", "digits", "StragglerRestarted", message=step))
     lines = client.explain("digits")
-    assert [line for line in lines if step in line] == [f"03:04:06 StragglerRestarted: {step}"]
+    assert [line for line in lines if step in line] == [f"2026-01-02 03:04:06 UTC StragglerRestarted: {step}"]
 
 
 def test_a_sidecar_does_not_keep_a_pod_from_having_ended():
@@ -309,7 +315,7 @@ def test_pod_problems_and_the_latest_warnings_come_last(client, fake):
     fake.put(f"{EVENTS}/e", event("Pod", "digits-worker-0-1", "FailedScheduling", type="Warning", count=2))
     assert client.explain("digits")[1:] == [
         "pod digits-worker-0-1: Pending: Unschedulable: 0/2 nodes",
-        "event Pod/digits-worker-0-1: FailedScheduling: said (2×)",
+        "2026-01-02 03:04:06 UTC event Pod/digits-worker-0-1: FailedScheduling: said (2×)",
     ]
 
 

@@ -14,7 +14,7 @@ from msgspec import structs
 from rich.console import Console, Group
 
 from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
-from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent
+from backupsync.lifecycle.types import JobCondition, JobStatus, MemberIntent, RankHistory
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.memory_needs import MemoryNeeds
 from backupsync.reasons import Remark
@@ -145,6 +145,7 @@ def test_the_view_marks_only_the_workers_that_the_status_names():
     flagged = JobStatus(
         phase="Running",
         members=(MemberIntent(rank=2, attempt=1),),
+        ranks=(RankHistory(rank=2, attempts=1),),
         stragglers=StragglerHistory(ranks=(RankRecord(rank=2, attempt=1, straggler=True),)),
     )
     assert drawn(structs.replace(shot, status=flagged), 120).splitlines()[-1].split()[-1] == "slow"
@@ -280,10 +281,9 @@ def test_explain_shows_the_latest_twelve_events_about_stragglers(tmp_path):
     directory.create()
     directory.write_job(snapshot().job)
     events = [Event(at=number, reason="StragglerDetected", message=str(number)) for number in range(20)]
-    shown = [
-        line for line in detail_lines(read_details(directory, events)) if line.startswith("StragglerDetected")
-    ]
-    assert shown == [f"StragglerDetected: {number}" for number in range(8, 20)]
+    lines = detail_lines(read_details(directory, events))
+    shown = [line.partition("StragglerDetected: ")[2] for line in lines if "StragglerDetected" in line]
+    assert shown == [str(number) for number in range(8, 20)]
 
 
 def test_the_summary_the_status_and_explain_divide_the_jobs_time_alike():
@@ -363,13 +363,9 @@ def test_status_fits_the_terminal_and_omits_default_values(width):
         render_status(shot.job, JobStatus(phase="Running", progress=resumed, conditions=conditions), 7)
     )
     text = console.export_text()
-    for expected in (
-        "slow 3.0×",
-        "Ready=True  Training",
-        "3 are live",
-    ):
-        assert expected in text
-    assert not [word for word in ("…", "Accepted=", "Failed=", "CrashLooping=") if word in text]
+    assert "slow 3.0×" in text
+    assert "3/3 workers live" in " ".join(text.split())
+    assert not [word for word in ("…", "Accepted=", "Failed=", "CrashLooping=", "3 are live") if word in text]
 
 
 def test_a_line_shows_a_limited_number_of_metrics():

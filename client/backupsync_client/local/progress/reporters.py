@@ -12,7 +12,7 @@ import msgspec
 from backupsync import reasons
 from backupsync.formatting import format_count
 from backupsync.report.comparison import disambiguate
-from backupsync_client.display import Display, LiveDisplay, PlainDisplay
+from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     chief_wait,
     clock,
@@ -33,6 +33,8 @@ from backupsync_client.local.state_directory import JobDirectory
 
 _ANNOUNCED = frozenset({"Stopping", "Suspended"})
 _ROUTINE = frozenset({"Started", "Exited"})
+_STARTING_SECONDS = 15.0
+"""The pause between two lines about a start, which takes about this long on a laptop."""
 _OTHER_LINES = 12
 """Lines of the view other than worker rows."""
 
@@ -110,6 +112,11 @@ class LiveProgress(LiveDisplay, _Reporter):
 
 class PlainProgress(PlainDisplay, _Reporter):
     """An observer that prints progress and events as plain lines."""
+
+    def show(self, snapshot: Snapshot) -> None:
+        """Print a job that is starting less often than one that trains, because little changes."""
+        self._min_interval = _STARTING_SECONDS if snapshot.starting else EVERY_SECONDS
+        super().show(snapshot)
 
     def add_event(self, line: str, *, warning: bool) -> None:
         """Print the event on a line of its own."""

@@ -8,6 +8,7 @@ from rich.text import Text
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, WAITING_FOR_CHIEF, AggregatorStatus
+from backupsync.formatting import shorten
 from backupsync.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client import status as status_text
@@ -16,6 +17,8 @@ from backupsync_client.local.events import Snapshot
 from backupsync_client.local.progress.details import details_of, stored_details
 from backupsync_client.status import MAX_ROWS, render_progress
 
+_OUTPUT_LENGTH = 120
+"""The characters of a worker's last output that the progress line has room for."""
 _TERMINAL_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f]")
 """Matches escape sequences, such as colours, and control characters."""
 
@@ -51,7 +54,11 @@ def startup_message(
     )
     text = f"{since}: {len(missing)} of {len(status.members)} workers {doing}"
     printed = _TERMINAL_CODES.sub("", last_line(missing[0].rank, missing[0].attempt))
-    return f"{text}; last output of worker {missing[0].rank}: {printed[:120]}" if printed else text
+    return (
+        f"{text}; last output of worker {missing[0].rank}: {shorten(printed, _OUTPUT_LENGTH)}"
+        if printed
+        else text
+    )
 
 
 def render(snapshot: Snapshot, rows: int = MAX_ROWS, width: int | None = None) -> RenderableType:

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL, NOT_WRITTEN
+from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.ddp.totals import describe_saving
 from backupsync.formatting import format_count, name_workers, percent
 from backupsync.lifecycle.types import JobStatus
@@ -21,6 +21,7 @@ from backupsync.report.comparison import Result
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
+from backupsync_client.job_types import Job
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
@@ -71,6 +72,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
         parts += render_job_time(time, current_breakdown(measured, job.ranks), rule)
+    parts += _crashes(job)
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
     spec = summary.job.spec
@@ -110,7 +112,7 @@ def _headline(summary: RunSummary) -> Text:
 
 
 def _resume_point(summary: RunSummary, iterations: int) -> Text:
-    """Say where a stopped job will resume, and why if that loses some of its `iterations`."""
+    """Say where a stopped job will resume if that loses some of its `iterations`, and why."""
     progress = summary.status.progress
     if summary.job.spec.script_owns_state:  # the line `checkpoint` says what is known
         return Text()
@@ -121,13 +123,10 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
     where = "start from the beginning" if saved is None else f"resume at iteration {count(saved)}"
     lost = iterations - (saved or 0)
     if lost <= 0:
-        return Text(f"\nthe job will {where}")
-    messages = (progress.message if progress else "", summary.report.message if summary.report else "")
-    # The aggregator appends the error of its last checkpoint to its final message.
-    errors = [message.partition(NOT_WRITTEN)[2] for message in messages if NOT_WRITTEN in message]
+        return Text()
     why = "it stopped before it wrote another checkpoint"
-    if errors:
-        why = f"its last checkpoint {NOT_WRITTEN}{errors[0]}"
+    if any(remark.reason == reasons.CHECKPOINTS_MISSING for remark in _remarks(summary)):
+        why = "its last checkpoint could not be written, as the note below says"
     return Text(f"\nthe job will {where}, and lose {format_count(lost, 'iteration')}: {why}", "yellow")
 
 
@@ -148,7 +147,7 @@ def _metrics(report: Report) -> RenderableType:
     final = WrappedFields()
     text = Text()
     result = Result.of_report(report)
-    for label, name in sorted(result.labelled().items()):
+    for label, name in sorted(result.labelled().items(), key=lambda item: (item[1] != "loss", item)):
         final.add(label, format_metric(result.metrics[name], result.measured_at.get(name)), "bold")
     for name in result.missing:
         final.add(name, "no result", "yellow")
@@ -200,7 +199,7 @@ def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict
         compute = "estimated compute p50"  # with the passes that were skipped
         share = percent(worker.skipped / max(1, worker.passes))
         counts = {"backward passes": count(worker.passes), "skipped": count(worker.skipped), "share": share}
-    return {"rank": str(worker.rank), **counts, compute: seconds(worker.compute_seconds_p50)}
+    return {"worker": str(worker.rank), **counts, compute: seconds(worker.compute_seconds_p50)}
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
@@ -222,6 +221,15 @@ def _missing_workers(report: Report) -> Iterator[Text]:
         f"on average{comparison}",
         style="yellow",
     )
+
+
+def _crashes(job: Job) -> Iterator[Text]:
+    """Count the workers' crashes. Those before the first update are in no part of the job's time."""
+    if crashes := {worker.rank: worker.crashes_total for worker in job.ranks if worker.crashes_total}:
+        how_often = format_count(sum(crashes.values()), "crash")
+        yield _labelled(
+            "crashes", f"{how_often} of {name_workers(crashes)}; `backupsync events` has the causes"
+        )
 
 
 def _labelled(name: str, message: str, style: str = "") -> Text:

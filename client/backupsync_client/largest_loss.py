@@ -1,0 +1,64 @@
+"""Finds the part of a job's time that loses the most, and what would lower it."""
+
+from typing import NamedTuple
+
+from msgspec import to_builtins
+
+from backupsync.spec import suggestions
+from backupsync.spec.features import Changes
+from backupsync.status_fields import JobTime
+from backupsync.waiting.common_delays import CAUSE_OF_PART, LARGE_SHARE
+from backupsync.waiting.time_shares import PARTS
+from backupsync.waiting.totals import Finding
+from backupsync_client.job_details import JobDetails
+from backupsync_client.job_types import Job
+
+
+class Loss(NamedTuple):
+    """A large part of a job's time in which it does not compute anything that it keeps."""
+
+    description: str
+    remedy: str = ""
+    """Empty if no setting lowers it, or if particular workers cause it."""
+    findings: tuple[Finding, ...] = ()
+    """The finding that has this remedy, if there is one."""
+
+
+def largest_loss(details: JobDetails) -> Loss | None:
+    """Return the largest part other than computing, if it is over a fifth of the job's time."""
+    breakdown = details.breakdown
+    shares = (details.job.job_time or JobTime()).shares(breakdown)
+    del shares["computing"]
+    part = max(shares, key=shares.__getitem__)
+    if shares[part] <= LARGE_SHARE:
+        return None
+    description = f"it has spent {shares[part]:.0%} of its time {PARTS[part]}"
+    if part == "restarts":
+        return Loss(description, _restart_remedy(details.job))
+    if part == "repeated_work":
+        return Loss(f"{description} after a return to a checkpoint", _repeat_remedy(details.job))
+    for finding in breakdown.findings if breakdown else ():
+        if finding.cause == CAUSE_OF_PART.get(part) and finding.remedy and not finding.ranks:
+            return Loss(f"{description}: {finding.message}", finding.remedy, (finding,))
+    return Loss(description)
+
+
+def redistribution_advice(job: Job) -> Changes:
+    """Return the settings with which a job would train on without its missing workers, if it allows them."""
+    program = {"ddp": job.ddp, "chief": job.has_chief}
+    return suggestions.redistribution({"program": program, "aggregation": to_builtins(job.aggregation)})
+
+
+def _restart_remedy(job: Job) -> str:
+    remedy = "remove the causes of the restarts, which `backupsync events NAME` lists"
+    has_lost_workers = any(worker.crashes_total or worker.losses or worker.evictions for worker in job.ranks)
+    if has_lost_workers and (changes := redistribution_advice(job)):
+        remedy += f"; to keep training while a worker is replaced, {suggestions.instruction(changes)}"
+    return remedy
+
+
+def _repeat_remedy(job: Job) -> str:
+    save = "let the script save more often"
+    if not job.has_chief:
+        save = "save more often, with a lower checkpoint.everySeconds or checkpoint.everyIterations"
+    return f"{save}; `backupsync events NAME` says why the job had to go back"

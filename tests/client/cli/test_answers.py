@@ -1,0 +1,146 @@
+"""The answer of `explain` follows from the account of time, and states each fact once."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from message_facts import mentions
+from msgspec import structs
+
+from backupsync.status_fields import JobTime
+from backupsync_client.explain import explain
+from backupsync_client.job_types import Event
+
+from .test_overview import FINDING, PAST, SLOW, SUCCEEDED, facts_of, job
+
+NOW = datetime.now(UTC)
+LOADING = {"cause": "data", "ratio": 0.6, "message": "all wait for data", "remedy": "set loader.workers: 3"}
+CAUSE = (
+    "worker 2 (attempt 1) on node n1 crashed: exit code 137, which usually means out of memory; "
+    + "and " * 40
+)
+NO_NODE = (
+    "Ready",
+    "False",
+    "Unschedulable",
+    f"worker 2 is pending: 2 Insufficient example.com/gpu; cause: {CAUSE}",
+)
+
+
+def explained(shown, events=(), everything=False):
+    return explain(facts_of(shown, "--local", events), everything=everything)
+
+
+def event(minutes_ago, reason, message, about="BackupSyncJob/first-job"):
+    at = NOW - timedelta(minutes=minutes_ago)
+    return Event(time=at, kind="Warning", reason=reason, message=message, object=about)
+
+
+@pytest.mark.parametrize(
+    ("field", "cause", "words"),
+    [
+        ("loadingRatio", "data", "loading data"),
+        ("communicationRatio", "communication", "communicating"),
+        ("evaluationRatio", "evaluation", "evaluating"),
+        ("checkpointRatio", "checkpoints", "writing checkpoints"),
+        ("missingWorkersRatio", "missing", "missing workers"),
+    ],
+)
+def test_the_largest_part_gives_the_reason_and_the_remedy(field, cause, words):
+    findings = [LOADING | {"cause": cause}, FINDING | {"ratio": 0.3}]
+    breakdown = SLOW | {field: 0.6, "waitingRatio": 0.3, "findings": findings}
+    how, why, next_step, *rest = explained(job(timeBreakdown=breakdown))
+    assert "more slowly than it could" in how
+    assert mentions(why, "60%", words)
+    assert next_step == f"next: {LOADING['remedy']}"
+    assert LOADING["remedy"] not in "\n".join(rest)
+
+
+def test_a_slow_worker_that_loses_more_than_loading_comes_first():
+    findings = [FINDING, LOADING | {"ratio": 0.3}]
+    _, why, _, *rest = explained(
+        job(timeBreakdown=SLOW | {"loadingRatio": 0.3, "waitingRatio": 0.4, "findings": findings})
+    )
+    assert "worker 2" in why
+    assert LOADING["remedy"] in "\n".join(rest)
+
+
+@pytest.mark.parametrize(
+    ("time", "words", "remedy"),
+    [
+        (JobTime(training_seconds=60, restart_seconds=40), "40% of its time restarting", "backupsync events"),
+        (
+            JobTime(training_seconds=100, repeated_seconds=91),
+            "91% of its time repeating",
+            "checkpoint.everySeconds",
+        ),
+    ],
+)
+@pytest.mark.parametrize("conditions", [(), (SUCCEEDED,)])
+def test_restarts_and_repeated_work_are_named(time, words, remedy, conditions):
+    _, why, next_step, *_ = explained(structs.replace(job(*conditions), job_time=time))
+    assert words in why
+    assert remedy in next_step
+
+
+@pytest.mark.parametrize(("ratio", "is_stated"), [(0.2, False), (0.47, True)])
+def test_a_part_that_no_setting_lowers_is_stated_and_is_no_fault(ratio, is_stated):
+    how, why, next_step, *_ = explained(job(timeBreakdown={"communicationRatio": ratio}))
+    assert "normally" in how
+    assert ("communicating" in why) == is_stated
+    assert "nothing to do" in next_step
+
+
+@pytest.mark.parametrize("mode", ["Observe", "Enforce"])
+@pytest.mark.parametrize("attempt", [1, 2])
+@pytest.mark.parametrize("breakdown", [PAST, SLOW, {"findings": [LOADING | {"ratio": 0.03}]}])
+def test_nothing_to_do_never_stands_above_a_remedy(mode, attempt, breakdown):
+    text = "\n".join(explained(job(timeBreakdown=breakdown, mode=mode, last_worker={"attempt": attempt})))
+    assert not ("nothing to do" in text and "remedy" in text)
+
+
+def test_a_slow_worker_and_its_remedy_are_stated_once():
+    slow = {"verdict": "Slow", "reason": f"it is 9 times slower; remedy: {FINDING['remedy']}"}
+    named = ("StragglersPresent", "True", "StragglersNamed", "stragglers that have not recovered: worker 2")
+    shown = job(named, timeBreakdown=SLOW, last_worker=slow)
+    text = "\n".join(explained(shown))
+    assert text.count("times slower") == text.count("worker 2") == text.count(FINDING["remedy"]) == 1
+    assert not any(word in text for word in ("rank", "BreakEven"))
+    assert "BreakEven" in "\n".join(explained(shown, everything=True))
+
+
+def test_a_success_is_stated_once():
+    assert "\n".join(explained(job(SUCCEEDED, state="Succeeded"))).count(SUCCEEDED[3]) == 1
+
+
+def waiting_job():
+    crashed = {"phase": "Pending", "attempt": 6, "pod": "first-job-worker-2-5", "crashesTotal": 1}
+    shown = job(NO_NODE, last_worker=crashed)
+    conditions = [
+        structs.replace(c, last_transition_time=NOW - timedelta(minutes=1)) for c in shown.conditions
+    ]
+    return structs.replace(shown, conditions=tuple(conditions))
+
+
+def test_a_job_without_a_node_says_what_it_lacks_and_why_it_needs_a_new_pod():
+    how, why, next_step, *rest = explained(waiting_job())
+    assert "waiting for room" in how
+    assert why == f"why:  {NO_NODE[3].strip()}"
+    assert mentions(next_step, "add or free a node", "cause of the crash")
+    assert "selectors" not in next_step
+    assert "worker 2 (now pod first-job-worker-2-5): 1 crash" in rest
+
+
+def test_old_events_are_left_out_and_the_others_are_dated():
+    events = [
+        event(30, "FailedMount", "unbound claims", "Pod/first-job-worker-0-1"),
+        event(11, "WorkersRestarted", "an old restart\nTraceback\nValueError"),
+        event(9, "WorkersRestarted", "a recent restart\n  File train.py\nKeyError"),
+        event(
+            0, "FailedScheduling", "0/2 nodes: 2 Insufficient example.com/gpu.", "Pod/first-job-worker-2-5"
+        ),
+    ]
+    lines = explained(waiting_job(), events)
+    (shown,) = [line for line in lines if " event: " in line]
+    assert mentions(shown, f"{events[2].time:%Y-%m-%d %H:%M}", "a recent restart", "KeyError")
+    assert "\n".join(lines).count("Insufficient") == 1
+    assert "an old restart" in "\n".join(explained(waiting_job(), events, everything=True))
