@@ -118,7 +118,8 @@ def _count_ahead(state: State, worker: WorkerState, *, has_no_reservation: bool)
     """
     keeps_order = (state.whole_passes or state.spec.aggregation.redistributes) and not state.quorum.backups
     if keeps_order and (has_no_reservation or state.tickets.returned):
-        return _count_without_ticket(state, worker) + max(0, state.quorum.goal - state.reachable())
+        absent = max(0, state.quorum.goal - state.reachable())
+        return _count_without_ticket(state, worker) + _count_still_on_earlier_share(state) + absent
     return _count_without_ticket(state, worker) if has_no_reservation else 0
 
 
@@ -130,6 +131,16 @@ def _count_without_ticket(state: State, worker: WorkerState) -> int:
         and other.reserved is None
         and not (other.exhausted or state.has_contributed(other.member.rank))
         for other in state.roster.live_workers()
+    )
+
+
+def _count_still_on_earlier_share(state: State) -> int:
+    """Count the workers that will need a ticket once their duplicate of an earlier share is dropped."""
+    return sum(
+        worker.assignment is not None
+        and worker.assignment.iteration < state.iteration
+        and worker.reserved is None
+        for worker in state.roster.live_workers()
     )
 
 

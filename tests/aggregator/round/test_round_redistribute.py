@@ -604,6 +604,17 @@ def test_each_survivor_sends_one_gradient_in_batches_of_at_least_half_the_size(w
     assert Counter(part.member.rank for part in job.emitted.updates[0].contributions) == Counter(range(live))
 
 
+def test_a_worker_that_still_computes_a_duplicate_keeps_its_place_in_the_next_update():
+    job = job_of(4).start()
+    push(job, 1, 3)
+    job.tick(2, {0})  # worker 1 begins the silent worker's mini-batch too
+    push(job, 0)
+    job.tick(2)
+    push(job, 2)
+    finish_iteration(job)
+    assert trained(job)[1] == list(range(4 * BATCH, 8 * BATCH))
+
+
 def test_a_job_that_is_scaled_down_and_loses_a_worker_computes_the_new_global_batch():
     job = job_of(4)
     job.start()
