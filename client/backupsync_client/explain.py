@@ -188,7 +188,8 @@ def _current_events(details: JobDetails) -> Iterator[Event]:
         is_old = is_earlier and event.time is not None and details.now - event.time > _RECENT
         repeats_ready = ready is not None and ready.reason in (event.reason, _READY_REASONS.get(event.reason))
         is_shown_elsewhere = event.reason in (*straggler_text.STRAGGLER_EVENTS, reasons.EXITED)
-        if not (is_resolved or is_old or repeats_ready or is_shown_elsewhere):
+        repeats_warning = any(remark.reason == event.reason for remark in details.job.remarks)
+        if not (is_resolved or is_old or repeats_ready or repeats_warning or is_shown_elsewhere):
             yield structs.replace(event, message=first_and_last_line(event.message))
 
 

@@ -14,12 +14,13 @@ from backupsync.spec import StragglerMode, suggestions
 from backupsync.status_fields import Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.waiting.causes import CAUSES, CURABLE
+from backupsync.waiting.common_delays import CAUSE_OF_PART
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.formatting import count
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Condition, Job, Remark
-from backupsync_client.largest_loss import largest_loss, redistribution_advice
+from backupsync_client.largest_loss import Loss, largest_loss, redistribution_advice
 from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
@@ -285,7 +286,7 @@ def _at_risk(details: JobDetails) -> Answer | None:
         if condition.reason == reasons.SHRUNK:
             return _from_condition("is training with too few workers", condition)
     crashing = _crashing(details)
-    redistributing = _redistributing(job)
+    redistributing = _redistributing(details)
     if crashing and redistributing:
         return crashing._replace(why=f"{redistributing.why}; {crashing.why}")
     return crashing or _catching_up(job) or redistributing
@@ -301,11 +302,18 @@ def _catching_up(job: Job) -> Answer | None:
     return Answer("has workers that cannot train yet", job.progress.catching_up, next_step)
 
 
-def _redistributing(job: Job) -> Answer | None:
-    ready = job.condition("Ready")
+def _redistributing(details: JobDetails) -> Answer | None:
+    ready = details.job.condition("Ready")
     if ready is None or ready.reason != reasons.REDISTRIBUTED:
         return None
-    return _from_condition("is training more slowly, because workers are missing", ready)
+    answer = _from_condition("is training more slowly, because workers are missing", ready)
+    findings = details.breakdown.findings if details.breakdown else ()
+    return answer._replace(
+        covers=(
+            ready,
+            *(finding for finding in findings if finding.cause == CAUSE_OF_PART["missing_workers"]),
+        )
+    )
 
 
 def _slow(details: JobDetails) -> Answer | None:
@@ -318,13 +326,20 @@ def _slow(details: JobDetails) -> Answer | None:
         return _from_condition(_SLOWER, server)
     loss = largest_loss(details)
     if loss is not None and loss.remedy:
-        return Answer(_SLOWER, loss.description, loss.remedy, loss.findings)
+        return Answer(_SLOWER, loss.description, loss.remedy, (*loss.findings, *_warnings_about(loss, job)))
     if slow_worker := _slow_worker(details):
         return slow_worker
     for finding in details.breakdown.findings if details.breakdown else ():
         if finding.remedy and not is_about_a_machine(finding):
             return Answer(_SLOWER, finding.message, finding.remedy, (finding,))
     return None
+
+
+def _warnings_about(loss: Loss, job: Job) -> list[Remark]:
+    """Return the warnings that state the same loss."""
+    if not any(finding.cause == CAUSE_OF_PART["checkpoints"] for finding in loss.findings):
+        return []
+    return [remark for remark in job.remarks if remark.reason == reasons.CHECKPOINTS_SLOW]
 
 
 def _slow_worker(details: JobDetails) -> Answer | None:

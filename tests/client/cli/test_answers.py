@@ -8,7 +8,7 @@ from msgspec import structs
 
 from backupsync.status_fields import JobTime
 from backupsync_client.explain import explain
-from backupsync_client.job_types import Event
+from backupsync_client.job_types import Event, Remark
 
 from .test_overview import FINDING, PAST, SLOW, SUCCEEDED, facts_of, job
 
@@ -106,6 +106,32 @@ def test_a_slow_worker_and_its_remedy_are_stated_once():
     assert text.count("times slower") == text.count("worker 2") == text.count(FINDING["remedy"]) == 1
     assert not any(word in text for word in ("rank", "BreakEven"))
     assert "BreakEven" in "\n".join(explained(shown, everything=True))
+
+
+def test_slow_checkpoints_are_stated_once():
+    finding = {"cause": "checkpoints", "ratio": 0.9, "message": "all wait", "remedy": "save less often"}
+    shown = structs.replace(
+        job(timeBreakdown={"checkpointRatio": 0.9, "findings": [finding]}),
+        remarks=(Remark(reason="CheckpointsSlow", message="a checkpoint takes 5.1 s"),),
+    )
+    text = "\n".join(explained(shown, [event(0, "CheckpointsSlow", "a checkpoint takes 4.5 s")]))
+    assert text.count("save less often") == 1
+    assert "a checkpoint takes" not in text
+
+
+def test_missing_workers_get_one_remedy():
+    finding = {
+        "cause": "missing",
+        "ratio": 0.6,
+        "message": "others compute more",
+        "remedy": "give them nodes",
+    }
+    redistributed = ("Ready", "True", "Redistributed", "2 of 3 workers are missing")
+    shown = job(redistributed, timeBreakdown={"missingWorkersRatio": 0.6, "findings": [finding]})
+    _, why, next_step, *rest = explained(shown)
+    assert "2 of 3 workers are missing" in why
+    assert "add or free nodes" in next_step
+    assert "remedy" not in "\n".join(rest)
 
 
 def test_a_success_is_stated_once():
