@@ -182,6 +182,7 @@ def test_a_job_is_suspended_and_resumed_from_the_command_line(ns: Namespace, run
 
     done = run("get-model", "paused", "--out", "model")
     assert done.code == 0, done.err
+    assert f"(iteration {before:,}, " in done.out
     assert run("resume", "paused").code == 0
     assert run("wait", "paused", "--for", "running", "--timeout", "120").code == 0
     assert job.wait_for_more() > before

@@ -114,7 +114,7 @@ and the trace, but never deletes the script's files.
 | `events` | a list of [`Event`](python-client.md#event), oldest first |
 | `logs` | one [`LogLine`](python-client.md#logline) per line |
 | `explain` | `{"job": NAME, "reasons": [LINE, …]}` |
-| `get-model` | `{"job": NAME, "files": [PATH, …]}` |
+| `get-model` | `{"job": NAME, "files": [PATH, …], "iteration": NUMBER}`, or `null` if it is unknown |
 | `files`, `get-files` | a list of [`File`](python-client.md#file) |
 | `checkpoints` | a list of [`Run`](python-client.md#run), oldest first |
 | `nodes` | a list of [`Suspicion`](python-client.md#suspicion); with `--clear`, those that were cleared |

@@ -43,6 +43,7 @@ def test_a_sweep_is_compared(tmp_path, monkeypatch):
 
     assert "earlier" not in call("get-model", "slow", "--local")
     assert "replaced an existing file" in call("get-model", "fast", "--local")
+    assert f"(iteration {fast['iterations']}, " in call("get-model", "fast", "--local")
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     assert "; pass --local" in CliRunner().invoke(app, ["get-model", "fast"]).stderr

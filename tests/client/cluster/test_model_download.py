@@ -20,7 +20,7 @@ from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_client.cluster import ClusterError
 from backupsync_client.cluster.download import AVERAGED, MODEL, MODEL_SCRIPT, unpack, write_model_files
-from backupsync_client.cluster.safetensors_file import extract_model, read_header
+from backupsync_client.cluster.safetensors_file import extract_model, model_iteration, read_header
 
 SCHEMA = Schema(
     (
@@ -105,6 +105,7 @@ def test_a_checkpoint_becomes_the_model_that_the_aggregator_would_write(director
     directory.save(7, state, {})
     files = fetched(tmp_path, directory.path, averaged=True)
     assert [file.name for file in files] == [MODEL, AVERAGED]
+    assert [model_iteration(file) for file in files] == [7, 7]
     same(files[0], state_dict(state, averaged=False))
     same(files[1], state_dict(state, averaged=True))
     assert load_file(files[0])["half"].dtype == torch.bfloat16
