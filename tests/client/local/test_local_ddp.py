@@ -322,6 +322,13 @@ def failures_by_worker(job):
     return [history.crashes_total + history.losses_total for history in job.status.ranks]
 
 
+def test_a_rank_whose_peer_has_crashed_prints_no_traceback_before_the_cause(job):
+    script = FAILS.replace("sys.exit(75)", 'raise ValueError("a corrupt example")')
+    assert write(job, script).run() == 1, job.explain()
+    assert "ValueError: a corrupt example" in job.output
+    assert "Traceback" not in job.home.worker_log(0, 1, 0).read_text()
+
+
 def test_a_finished_worker_exits_while_rank_0_exports(job):
     start_faulty(job)
     (job.directory / "finish-0").touch()
