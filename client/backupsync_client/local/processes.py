@@ -33,6 +33,8 @@ _CHAINED = (
     "The above exception was the direct cause of the following exception:",
 )
 _ERROR = re.compile(r"^[\d:.]+ (?:ERROR|CRITICAL) (?:worker|chief|aggregator|shard|log)[^:]*: ", re.MULTILINE)
+_INFO = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
+"""Begins a routine line of our own log, which explains no exit."""
 _FALLBACK_LINES = 5
 FROZEN_SECONDS = 30.0
 """A process that has been stopped (SIGSTOP) for this long counts as frozen."""
@@ -49,7 +51,7 @@ def error_output(text: str) -> str:
         return text[_first_of_chain(text, start) :]
     if errors:
         return text[errors[-1].end() :]
-    return "\n".join(text.splitlines()[-_FALLBACK_LINES:])
+    return "\n".join(line for line in text.splitlines()[-_FALLBACK_LINES:] if not _INFO.match(line))
 
 
 class ErrorShortener:

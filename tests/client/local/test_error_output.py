@@ -54,3 +54,7 @@ def test_multi_line_output_is_shown_once_in_full_and_shortened_elsewhere():
     )
     shortener.add(replica)
     assert shortener.shorten(f"worker 3 crashed: {TRACE}") == "worker 3 crashed: ValueError: x"
+
+
+def test_a_routine_log_line_is_not_given_as_the_cause_of_an_exit():
+    assert error_output("loading shard 7\n20:27:25.646 INFO worker 2 of job: joined\n") == "loading shard 7"
