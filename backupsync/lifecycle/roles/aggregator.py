@@ -176,8 +176,7 @@ def start_aggregator(draft: PlanBuilder) -> None:
         draft.note(f"{name} is waiting for the previous aggregator to release its address")
     else:
         first = draft.status.aggregator.attempt == 1
-        origin = draft.kind.aggregator_origin or "a checkpoint"
-        replaces = f"it replaces the previous aggregator and resumes from {origin}"
+        replaces = "it replaces the previous aggregator"
         start_replica(draft, draft.aggregator_id, "the job has no aggregator yet" if first else replaces)
 
 
@@ -305,8 +304,8 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
     """Name the checkpoint's iteration if later ones are missing, so that more is lost than usual."""
     last = draft.last_aggregator_status or draft.status.progress
-    if last is None or last.checkpoint_iteration is None:
-        return "the latest checkpoint"
+    if last is None or not last.checkpoint_iteration:
+        return "the latest checkpoint, if one was written"
     was_not_saved_at_exit = last.phase == "Suspended" and last.checkpoint_iteration < last.iteration
     if last.reason != reasons.CHECKPOINT_FAILED and not was_not_saved_at_exit:
         return "the latest checkpoint"
