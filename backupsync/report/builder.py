@@ -144,7 +144,10 @@ def _report(accumulator: Accumulator, name: str | None) -> Report:
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
         chief_seconds=sums.chief.summary() or UNSET,
-        time_breakdown=accumulator.account.breakdown(header.manifest, batches_per_epoch) or UNSET,
+        time_breakdown=accumulator.account.breakdown(
+            header.manifest, batches_per_epoch, is_first_manifest=True
+        )
+        or UNSET,
         ideal_seconds=summary(ideal),
         ideal_quantiles=percentiles(ideal),
         redistribution=_redistribution(sums) or UNSET,

@@ -141,6 +141,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The longest step among the accepted gradients of recent iterations."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
     waiting: WaitingTotals = msgspec.field(default_factory=WaitingTotals)
+    waiting_since_resume: WaitingTotals | None = None
+    """The part of `waiting` that all workers share, since the settings could last have changed."""
     steps: RecentSteps = msgspec.field(default_factory=RecentSteps)
     ddp_seconds: float = 0.0
     """In a DDP job, the sum of the iteration times."""
@@ -155,9 +157,16 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The work that one backup worker would have skipped in the iterations that had none."""
 
     def breakdown(
-        self, manifest: Mapping[str, Any] | None = None, batches_per_epoch: int | None = None
+        self,
+        manifest: Mapping[str, Any] | None = None,
+        batches_per_epoch: int | None = None,
+        *,
+        is_first_manifest: bool = False,
     ) -> TimeBreakdown | None:
-        """Return where the time has gone, with the remedies that the job's manifest allows."""
+        """Return where the time has gone, with the remedies that the job's manifest allows.
+
+        A trace has only the job's first manifest, whose values a resume may have changed.
+        """
         is_ddp = bool(self.ddp_seconds) or self.steps.ddp
         breakdown = self.waiting.breakdown("rank" if is_ddp else "worker")
         if breakdown is None:
@@ -168,8 +177,12 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             iteration_seconds=median([seconds for seconds, _ in self.steps.updates] or [math.inf]),
             has_length=batches_per_epoch is not None,
             is_on_one_host=self.timing.traffic is not None and self.timing.traffic.one_host,
+            has_current_values=self.waiting_since_resume is None or not is_first_manifest,
         )
-        return with_common_delays(self.steps.advise(breakdown, option), job)
+        recent = breakdown
+        if self.waiting_since_resume is not None:
+            recent = self.waiting_since_resume.breakdown() or TimeBreakdown()
+        return with_common_delays(self.steps.advise(breakdown, option), job, recent)
 
     def batch_size(self, rank: int) -> int | None:
         """Return a rank's latest batch size, if the job balances its batches."""
@@ -220,6 +233,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             case Resumed():
                 # The job's next end repeats this warning if it still holds.
                 self.noticed.pop(reasons.NO_BEST_MODEL, None)
+                self.waiting_since_resume = WaitingTotals()
             case Unsaved():
                 self.unsaved += 1
                 self.unsaved_last = line.error
@@ -230,7 +244,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             case Resized():
                 self.steps = RecentSteps()
             case Waiting():
-                self.waiting.take(line)
+                self._waiting(line)
             case _:
                 pass
 
@@ -246,6 +260,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             return msgspec.convert(told or {}, cls, strict=False, str_keys=True)
         except msgspec.ValidationError:
             return cls()
+
+    def _waiting(self, line: Waiting) -> None:
+        self.waiting.take(line)
+        if self.waiting_since_resume is not None:
+            self.waiting_since_resume.take(msgspec.structs.replace(line, delays=(), losses=()))
 
     def _left_out(self, line: LeftOut) -> None:
         if line.error.startswith((SHORT_BATCH, SKIPPED_BATCH)):

@@ -22,6 +22,7 @@ CAUSE_OF_PART: Final = {
     "missing_workers": "missing",
 }
 """For the parts in `time_shares.PARTS` that all workers have, the cause of the finding about them."""
+BEFORE_RESUME: Final = "mostly before the job was last resumed"
 _MIN_SECONDS: Final = 2.0
 """A part with less time in all is not worth a change, however large its share of a very short run is."""
 _MIN_LOADING_SECONDS: Final = 0.005
@@ -44,15 +45,30 @@ class JobFacts(NamedTuple):
     has_length: bool = True
     """False for a stream."""
     is_on_one_host: bool = False
+    has_current_values: bool = True
+    """False if the job may have resumed with other settings than `spec`. Remedies then name no value."""
 
 
-def with_common_delays(breakdown: TimeBreakdown, job: JobFacts) -> TimeBreakdown:
-    """Add a finding for each large part of the time that a setting can lower."""
+def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
+    """Add a finding for each large part of the time that a setting can lower.
+
+    The remedies follow from `recent`, the time since the job was last resumed, as the user may have followed
+    one of them then.
+    """
     findings = [_with_backup_advice(finding, job) for finding in breakdown.findings]
-    large = (finding for finding in _common_delays(breakdown, job) if finding.ratio > LARGE_SHARE)
-    findings += [finding for finding in large if finding.ratio * breakdown.seconds >= _MIN_SECONDS]
+    remedies = {finding.cause: finding.remedy for finding in _large_delays(recent, job)}
+    for finding in _large_delays(breakdown, job):
+        remedy = remedies.get(finding.cause, "")
+        message = finding.message if remedy else f"{finding.message}, {BEFORE_RESUME}"
+        findings.append(structs.replace(finding, message=message, remedy=remedy))
     findings.sort(key=lambda finding: -finding.ratio - finding.hidden_ratio)
     return structs.replace(breakdown, findings=tuple(findings))
+
+
+def _large_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]:
+    for finding in _common_delays(breakdown, job):
+        if finding.ratio > LARGE_SHARE and finding.ratio * breakdown.seconds >= _MIN_SECONDS:
+            yield finding
 
 
 def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]:
@@ -60,26 +76,26 @@ def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]
     loader_start_ratio = sum(f.ratio for f in breakdown.findings if f.cause == "data" and not f.ranks)
     ratio = round(breakdown.loading_ratio - loader_start_ratio, 3)
     if ratio * job.iteration_seconds >= _MIN_LOADING_SECONDS:
-        message = "all workers wait for their own data"
+        message = "waiting for data on all workers"
         yield Finding(cause="data", ratio=ratio, message=message, remedy=_loading_remedy(job, ratio))
     ratio = breakdown.communication_ratio
     if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and not job.is_on_one_host:
-        message = "the workers wait for the network"
+        message = "waiting for the network"
         yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(spec))
     if spec is None:
         return
     if ratio := breakdown.evaluation_ratio:
-        message = "training pauses for each evaluation"
+        message = "paused for evaluations"
         yield Finding(
-            cause="evaluation", ratio=ratio, message=message, remedy=_evaluation_remedy(spec, ratio)
+            cause="evaluation", ratio=ratio, message=message, remedy=_evaluation_remedy(job, spec, ratio)
         )
     if ratio := breakdown.checkpoint_ratio:
-        message = "the workers wait while the aggregator writes checkpoints"
+        message = "waiting for the aggregator to write checkpoints"
         yield Finding(
-            cause="checkpoints", ratio=ratio, message=message, remedy=_checkpoint_remedy(spec, ratio)
+            cause="checkpoints", ratio=ratio, message=message, remedy=_checkpoint_remedy(job, ratio)
         )
     if ratio := breakdown.missing_workers_ratio:
-        message = "the live workers also compute the mini-batches of missing ones"
+        message = "computing the mini-batches of missing workers"
         remedy = "give the missing workers nodes to run on, or raise aggregation.backupWorkers"
         yield Finding(cause="missing", ratio=ratio, message=message, remedy=remedy)
 
@@ -93,7 +109,12 @@ def _loading_remedy(job: JobFacts, ratio: float) -> str:
     wanted = wanted if job.has_length else 1  # a stream has at most one
     if wanted <= current:
         return "make the dataset's items cheaper to load, or move the data to faster storage"
-    remedy = f"set training.loader.workers: {wanted}, and give each worker a CPU for each of those processes"
+    setting = (
+        f"set training.loader.workers: {wanted}"
+        if job.has_current_values
+        else "raise training.loader.workers"
+    )
+    remedy = f"{setting}, and give each worker a CPU for each of those processes"
     is_script = not value_of(job.spec, "program.entrypoint")
     return (
         f"{remedy}; if the script has its own loader, raise its num_workers instead" if is_script else remedy
@@ -117,11 +138,11 @@ def _network_remedy(spec: Spec | None) -> str:
     )
 
 
-def _evaluation_remedy(spec: Spec, ratio: float) -> str:
+def _evaluation_remedy(job: JobFacts, spec: Spec, ratio: float) -> str:
     if is_on(spec, features.CHIEF):
         return "let the script evaluate less often, or on less data"
     setting = _longer_interval(
-        spec, ratio, "training.evaluation.everyIterations", "training.evaluation.everyEpochs"
+        job, ratio, "training.evaluation.everyIterations", "training.evaluation.everyEpochs"
     )
     remedy = f"evaluate less often: {setting}" if setting else "evaluate on less data"
     if changes := suggestions.backup_worker(spec):
@@ -129,15 +150,17 @@ def _evaluation_remedy(spec: Spec, ratio: float) -> str:
     return remedy
 
 
-def _checkpoint_remedy(spec: Spec, ratio: float) -> str:
-    setting = _longer_interval(spec, ratio, "checkpoint.everyIterations", "checkpoint.everySeconds")
+def _checkpoint_remedy(job: JobFacts, ratio: float) -> str:
+    setting = _longer_interval(job, ratio, "checkpoint.everyIterations", "checkpoint.everySeconds")
     return f"save less often: {setting}; or put the checkpoints on faster storage"
 
 
-def _longer_interval(spec: Spec, ratio: float, *paths: str) -> str:
+def _longer_interval(job: JobFacts, ratio: float, *paths: str) -> str:
     """Say how to lengthen those of these intervals that the job has, so that its pauses take little time."""
     factor = ratio / max(1 - ratio, _TARGET_SHARE) / _TARGET_SHARE
-    intervals = {path: value for path in paths if (value := value_of(spec, path))}
+    intervals = {path: value for path in paths if (value := value_of(job.spec or {}, path))}
+    if intervals and not job.has_current_values:
+        return f"raise {' and '.join(intervals)}"
     return suggestions.instruction({path: _round_up(value * factor) for path, value in intervals.items()})
 
 

@@ -21,7 +21,7 @@ class Loss(NamedTuple):
     remedy: str = ""
     """Empty if no setting lowers it, or if particular workers cause it."""
     findings: tuple[Finding, ...] = ()
-    """The finding that has this remedy, if there is one."""
+    """The finding about this part, if there is one. It has no remedy if the loss has ended with a resume."""
 
 
 def largest_loss(details: JobDetails) -> Loss | None:
@@ -36,10 +36,10 @@ def largest_loss(details: JobDetails) -> Loss | None:
     if part == "restarts":
         return Loss(description, _restart_remedy(details.job))
     if part == "repeated_work":
-        return Loss(f"{description} after a return to a checkpoint", _repeat_remedy(details.job))
+        return Loss(description, _repeat_remedy(details.job))
     for finding in breakdown.findings if breakdown else ():
-        if finding.cause == CAUSE_OF_PART.get(part) and finding.remedy and not finding.ranks:
-            return Loss(f"{description}: {finding.message}", finding.remedy, (finding,))
+        if finding.cause == CAUSE_OF_PART.get(part) and not finding.ranks:
+            return Loss(description, finding.remedy, (finding,))
     return Loss(description)
 
 
@@ -60,5 +60,5 @@ def _restart_remedy(job: Job) -> str:
 def _repeat_remedy(job: Job) -> str:
     save = "let the script save more often"
     if not job.has_chief:
-        save = "save more often, with a lower checkpoint.everySeconds or checkpoint.everyIterations"
+        save = "save more often: set or lower checkpoint.everySeconds or checkpoint.everyIterations"
     return f"{save}; `backupsync events NAME` says why the job had to go back"

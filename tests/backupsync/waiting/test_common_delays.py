@@ -4,7 +4,9 @@ import pytest
 from documents import manifest_text
 from message_facts import mentions
 
+from backupsync.run_warnings import RunCounters
 from backupsync.spec import parse_manifest
+from backupsync.trace import Resumed, Waiting
 from backupsync.waiting.common_delays import JobFacts, with_common_delays
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
@@ -17,8 +19,8 @@ def spec_with(**sections):
 
 def remedies(spec=PROGRAM, iteration_seconds=1.0, seconds=100.0, facts=None, **measured):
     job = JobFacts(spec, iteration_seconds, **(facts or {}))
-    breakdown = with_common_delays(TimeBreakdown(seconds=seconds, **measured), job)
-    return [finding.remedy for finding in breakdown.findings]
+    breakdown = TimeBreakdown(seconds=seconds, **measured)
+    return [finding.remedy for finding in with_common_delays(breakdown, job, breakdown).findings]
 
 
 @pytest.mark.parametrize(
@@ -99,3 +101,28 @@ def test_a_job_that_waits_for_one_slow_machine_is_told_of_backup_workers(backups
     slow = Finding(cause="compute", ratio=0.65, ranks=(1,), remedy="check it")
     (remedy,) = remedies(spec_with(aggregation={"backupWorkers": backups}), findings=(slow,))
     assert ("backupWorkers: 1" in remedy) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("loading_after", "is_first_manifest", "remedy"),
+    [
+        (None, False, ""),
+        (5, False, ""),
+        (50, False, "set training.loader.workers: 8"),
+        (50, True, "raise training.loader.workers"),
+    ],
+)
+def test_after_a_resume_the_remedy_follows_only_from_the_time_since(loading_after, is_first_manifest, remedy):
+    def loading(seconds):
+        return Waiting(at=0, iteration=0, seconds=100, communication_seconds=0, loading_seconds=seconds)
+
+    counters = RunCounters()
+    counters.take(loading(70))
+    counters = RunCounters.load(counters.dump())
+    counters.take(Resumed(at=0, epoch=2, iteration=0, next_ticket=0))
+    if loading_after is not None:
+        counters.take(loading(loading_after))
+    manifest = {"spec": spec_with(training={"loader": {"workers": 4}})}
+    (finding,) = counters.breakdown(manifest, 100, is_first_manifest=is_first_manifest).findings
+    assert finding.remedy.partition(",")[0] == remedy
+    assert ("before the job was last resumed" in finding.message) == (not remedy)
