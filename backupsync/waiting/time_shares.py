@@ -33,12 +33,13 @@ def time_shares(
     return shares
 
 
-def describe_shares(shares: Mapping[str, float]) -> str:
-    """Return one line with the parts of at least 1 %."""
+def describe_shares(shares: Mapping[str, float], *, is_analyzed: bool = True) -> str:
+    """Return one line with the parts of at least 1 %. Without an analysis, "training" includes the rest."""
+    labels = PARTS if is_analyzed else {**PARTS, "computing": "training"}
     percentages = {part: round(100 * share) for part, share in shares.items()}
     rounding_error = 100 - sum(percentages.values())
     # Findings repeat the other parts, so computing takes the error if it can.
     can_take_error = percentages["computing"] + rounding_error >= 0
     percentages["computing" if can_take_error else max(shares, key=shares.__getitem__)] += rounding_error
-    parts = (f"{percent}% {PARTS[part]}" for part, percent in percentages.items() if percent)
+    parts = (f"{percent}% {labels[part]}" for part, percent in percentages.items() if percent)
     return f"the job's time: {', '.join(parts)}"

@@ -133,7 +133,7 @@ def job_time_lines(
         time is not None
         and time.slow_worker_seconds + time.restart_seconds + time.repeated_seconds >= _MIN_SHOWN_SECONDS
     ):
-        yield describe_shares(time.shares(None))
+        yield describe_shares(time.shares(None), is_analyzed=False)
     yield from missed_saving_lines(rule)
 
 

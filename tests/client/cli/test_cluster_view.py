@@ -266,7 +266,7 @@ def test_status_and_explain_divide_the_jobs_time():
         jobTime={"trainingSeconds": 420, "slowWorkerSeconds": 120, "restartSeconds": 60, "hiddenSeconds": 75}
     )
     for text in (drawn(render_job(timed, now=NOW), 200), "\n".join(cluster_status_lines(timed, NOW))):
-        assert "70% computing, 20% waiting for slow workers, 10% restarting" in text
+        assert "70% training, 20% waiting for slow workers, 10% restarting" in text
     assert "restarting" not in drawn(render_job(job(), now=NOW))
 
 
