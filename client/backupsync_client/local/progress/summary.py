@@ -224,12 +224,14 @@ def _missing_workers(report: Report) -> Iterator[Text]:
 
 
 def _crashes(job: Job) -> Iterator[Text]:
-    """Count the workers' crashes. Those before the first update are in no part of the job's time."""
+    """Count the crashes. Those before the first update are in no part of the job's time."""
+    counts = []
     if crashes := {worker.rank: worker.crashes_total for worker in job.ranks if worker.crashes_total}:
-        how_often = format_count(sum(crashes.values()), "crash")
-        yield _labelled(
-            "crashes", f"{how_often} of {name_workers(crashes)}; `backupsync events` has the causes"
-        )
+        counts.append(f"{format_count(sum(crashes.values()), 'crash')} of {name_workers(crashes)}")
+    if job.aggregator is not None and job.aggregator.crashes:
+        counts.append(f"{format_count(job.aggregator.crashes, 'crash')} of the aggregator")
+    if counts:
+        yield _labelled("crashes", f"{', '.join(counts)}; `backupsync events` has the causes")
 
 
 def _labelled(name: str, message: str, style: str = "") -> Text:
