@@ -75,6 +75,9 @@ def first_and_last_line(message: str) -> str:
     first, *rest = message.strip().splitlines() or [""]
     if not rest:
         return first
+    error_type, _, error_text = rest[-1].strip().partition(": ")
+    if error_text and error_type in first and first.rstrip().endswith(error_text):
+        return first
     return (
         f"{first.removesuffix('Traceback (most recent call last):').rstrip()} … {rest[-1].strip()}".lstrip()
     )

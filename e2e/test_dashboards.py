@@ -121,7 +121,7 @@ def test_all_views_show_the_same_slow_worker_and_the_same_time(
     for command in ("status", "explain"):
         text = run(command, job.name, "--cluster").out
         assert "waiting for slow workers" in text
-        assert "waiting for rank 1" in text
+        assert "worker 1" in text
 
 
 @pytest.mark.full

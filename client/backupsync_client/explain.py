@@ -182,14 +182,15 @@ def _current_events(details: JobDetails) -> Iterator[Event]:
     """Yield the recent events that no condition or later state has overtaken, each in one line."""
     ready = details.job.condition("Ready")
     changed_at = None if ready is None else ready.last_transition_time
+    stated = {remark.reason for remark in details.job.remarks}
+    stated |= {c.reason for c in details.job.conditions if (c.type, c.status) == ("Failed", "True")}
     for event in details.events:
         is_earlier = changed_at is not None and event.time is not None and event.time < changed_at
         is_resolved = is_earlier and (event.object.startswith("Pod/") or event.reason in _START_PROBLEMS)
         is_old = is_earlier and event.time is not None and details.now - event.time > _RECENT
         repeats_ready = ready is not None and ready.reason in (event.reason, _READY_REASONS.get(event.reason))
         is_shown_elsewhere = event.reason in (*straggler_text.STRAGGLER_EVENTS, reasons.EXITED)
-        repeats_warning = any(remark.reason == event.reason for remark in details.job.remarks)
-        if not (is_resolved or is_old or repeats_ready or repeats_warning or is_shown_elsewhere):
+        if not (is_resolved or is_old or repeats_ready or event.reason in stated or is_shown_elsewhere):
             yield structs.replace(event, message=first_and_last_line(event.message))
 
 

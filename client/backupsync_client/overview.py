@@ -14,7 +14,7 @@ from backupsync.spec import StragglerMode, suggestions
 from backupsync.status_fields import Member
 from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.waiting.causes import CAUSES, CURABLE
-from backupsync.waiting.common_delays import CAUSE_OF_PART
+from backupsync.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.formatting import count
@@ -44,7 +44,8 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     "start it again",
     reasons.PROGRAM_BROKEN: "fix the program or its input, and start the job again",
     reasons.PROGRAM_REFUSED: "fix the program or the manifest, and start the job again",
-    reasons.SCRIPT_FAILED: "fix the script, and start the job again; --resume continues from its checkpoint",
+    reasons.SCRIPT_FAILED: "fix the script, and start the job again: with --resume if the script loads its "
+    "own checkpoints, otherwise with --replace",
     reasons.JOINING: "wait; if this lasts, read `backupsync logs NAME --all`",
     reasons.AGGREGATOR_NOT_READY: "wait; if this lasts, read `backupsync logs NAME --aggregator`",
     reasons.BELOW_QUORUM: "`backupsync events NAME` says why workers are missing; a running job replaces "
@@ -52,7 +53,7 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.REDISTRIBUTED: "it speeds up once they return; `backupsync events NAME` says why they are "
     "missing; if their pods are pending, add or free nodes",
     reasons.SHRUNK: "the missing workers are replaced; if they stay away, read `backupsync events NAME`",
-    reasons.STOPPED: "repeat `backupsync run` to continue",
+    reasons.STOPPED: "repeat `backupsync run` with the same arguments to continue",
 }
 """For the reasons whose remedy in the reference is too long here, or assumes a cluster."""
 _REMEDIES: Final[Mapping[str, str]] = {
@@ -174,6 +175,8 @@ def _succeeded(details: JobDetails, succeeded: Condition) -> Answer:
         results = "the results are the files that its script has saved"
     if job.remarks:
         next_step = f"{results}; check whether a warning affects the model"
+        if [remark.reason for remark in job.remarks] == [reasons.BACKUPS_WASTED]:
+            next_step = f"{results}; the warning only concerns the speed of the next run"
         answer = _from_warnings("has succeeded", job)
         return answer._replace(next_step=next_step, covers=(*answer.covers, succeeded))  # it lists them too
     how = "has succeeded, but more slowly than it could"
@@ -239,9 +242,9 @@ def _blocked(details: JobDetails) -> Answer | None:
     elif crashing := _crashing(details):
         return crashing
     else:
-        answer = _from_condition(
-            "has not begun to train" if job.state == "Pending" else "is not training", ready
-        )
+        has_trained = job.progress is not None and job.progress.iteration > 0
+        starting = "is resuming" if has_trained else "has not begun to train"
+        answer = _from_condition(starting if job.state == "Pending" else "is not training", ready)
     return _with_quorum_advice(answer._replace(longest_why=_LONGEST_WAIT), job, ready)
 
 
@@ -420,9 +423,11 @@ def _healthy(details: JobDetails) -> Answer:
         )
     if _condition(job, "StragglersPresent", "False"):
         why += "; no slow worker was found"
-    if loss := largest_loss(details):
-        why += f"; {loss.description}, which no setting would lower for this job"
+    loss = largest_loss(details)
+    if loss is not None:
+        comment = BEFORE_RESUME if loss.findings else "which no setting would lower for this job"
+        why += f"; {loss.description}, {comment}"
     next_step = "nothing to do"
     if job.progress.eta_seconds is not None:
         next_step += f"; training ends in about {duration(round(job.progress.eta_seconds))}"
-    return Answer("is training normally", why, next_step)
+    return Answer("is training normally", why, next_step, loss.findings if loss else ())

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.kube.job_status import STALLED
 from backupsync.status_fields import Member
 from backupsync.waiting.causes import CAUSES, CURABLE, SLOW_MACHINE
 from backupsync.waiting.totals import Finding, TimeBreakdown
@@ -37,6 +38,8 @@ _NORMAL_REASONS: Final = (
 
 def is_normal(condition: Condition, *, is_local: bool = False) -> bool:
     """Whether a condition has nothing to report. One that this version does not know is shown."""
+    if condition.type == STALLED:  # it repeats Failed or Accepted, for tools such as Flux
+        return True
     if condition.reason in (reasons.SUSPENDING, reasons.SUSPEND_REFUSED):
         return False
     if condition.reason == reasons.SUSPENDED:  # the other conditions only repeat it

@@ -134,6 +134,15 @@ def test_missing_workers_get_one_remedy():
     assert "remedy" not in "\n".join(rest)
 
 
+def test_a_loss_that_has_ended_with_a_resume_needs_no_remedy():
+    how, why, next_step, *_ = explained(
+        job(timeBreakdown={"loadingRatio": 0.6, "findings": [LOADING | {"remedy": ""}]})
+    )
+    assert "normally" in how
+    assert mentions(why, "60%", "loading data", "before the job was last resumed")
+    assert "nothing to do" in next_step
+
+
 def test_a_success_is_stated_once():
     assert "\n".join(explained(job(SUCCEEDED, state="Succeeded"))).count(SUCCEEDED[3]) == 1
 
@@ -170,3 +179,14 @@ def test_old_events_are_left_out_and_the_others_are_dated():
     assert mentions(shown, f"{events[2].time:%Y-%m-%d %H:%M}", "a recent restart", "KeyError")
     assert "\n".join(lines).count("Insufficient") == 1
     assert "an old restart" in "\n".join(explained(waiting_job(), events, everything=True))
+
+
+def test_a_failure_has_one_traceback_and_a_cause_without_repetition():
+    cause = "rank 1 raised ValueError at ddp.py, line 7: bad sample"
+    message = f"{cause}\nTraceback (most recent call last):\n  File ddp.py\nValueError: bad sample"
+    failed = ("Failed", "True", "ScriptFailed", message)
+    shown = job(failed, ("Stalled", *failed[1:]), state="Failed")
+    _, why, next_step, *rest = explained(shown, [event(0, "ScriptFailed", f"{message}!")])
+    assert why == f"why:  {cause}"
+    assert mentions(next_step, "--resume", "--replace")
+    assert "\n".join(rest).count(cause) == 1

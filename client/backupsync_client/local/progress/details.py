@@ -113,7 +113,8 @@ def _as_job_event(name: str, event: Event) -> job_types.Event:
 def _notes(status: JobStatus) -> Iterator[str]:
     if (progress := status.progress) is not None:
         has_own_reason = progress.reason not in (reasons.NONE, *(c.reason for c in status.conditions))
-        if status.active and has_own_reason:
+        is_quoted = any(progress.message in condition.message for condition in status.conditions)
+        if status.active and has_own_reason and not is_quoted:
             yield f"the aggregator is in phase {progress.phase}: {progress.reason}: {progress.message}"
         if status.active and (waiting := chief_wait(progress.chief)):
             yield waiting
