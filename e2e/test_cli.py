@@ -133,7 +133,7 @@ def test_explain_shows_why_a_pod_is_not_running(ns: Namespace, run: Cli) -> None
         lambda: "pod stuck-worker-0-1 and 1 more: Pending: Unschedulable: " in explanation(),
         explain=explanation,
     )
-    assert "condition Ready=False" in explanation()
+    assert "is waiting for room" in explanation()
     lost = run("logs", "stuck", "--rank", "0")
     assert lost.code == 2
     assert "stuck-worker-0-1 is Pending" in lost.err

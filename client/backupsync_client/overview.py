@@ -329,7 +329,7 @@ def _slow(details: JobDetails) -> Answer | None:
         return _from_condition(_SLOWER, server)
     loss = largest_loss(details)
     if loss is not None and loss.remedy:
-        return Answer(_SLOWER, loss.description, loss.remedy, (*loss.findings, *_warnings_about(loss, job)))
+        return _from_loss(loss, job)
     if slow_worker := _slow_worker(details):
         return slow_worker
     for finding in details.breakdown.findings if details.breakdown else ():
@@ -338,11 +338,17 @@ def _slow(details: JobDetails) -> Answer | None:
     return None
 
 
-def _warnings_about(loss: Loss, job: Job) -> list[Remark]:
-    """Return the warnings that state the same loss."""
-    if not any(finding.cause == CAUSE_OF_PART["checkpoints"] for finding in loss.findings):
-        return []
-    return [remark for remark in job.remarks if remark.reason == reasons.CHECKPOINTS_SLOW]
+def _from_loss(loss: Loss, job: Job) -> Answer:
+    """Give one remedy for a loss, even if a warning is about it too."""
+    causes = {finding.cause for finding in loss.findings}
+    answer = Answer(_SLOWER, loss.description, loss.remedy, loss.findings)
+    for warning in job.remarks:
+        covers = (*loss.findings, warning)
+        if warning.reason == reasons.CHECKPOINTS_SLOW and CAUSE_OF_PART["checkpoints"] in causes:
+            return answer._replace(covers=covers)
+        if warning.reason == reasons.EXCHANGE_BOTTLENECK and CAUSE_OF_PART["communication"] in causes:
+            return answer._replace(next_step=warning.message, covers=covers)  # it has measured what helps
+    return answer
 
 
 def _slow_worker(details: JobDetails) -> Answer | None:

@@ -58,3 +58,19 @@ def test_the_status_the_report_and_the_plan_recommend_shards(jobs: Callable[[str
     assert job.report["remarks"] == [msgspec.to_builtins(warning)]
     plan = CliRunner().invoke(app, ["plan", "--trace", str(job.home.trace_file)])
     assert "--set aggregation.shards=3" in plan.stdout, plan.output
+
+
+@pytest.mark.usefixtures("slow_link")
+def test_explain_names_the_link_and_one_remedy(jobs: Callable[[str], ThreadedJob]) -> None:
+    job = jobs("slow-link").write(
+        program={"entrypoint": "wide:Wide"},
+        aggregation={"workers": 3, "backupWorkers": 0, "wire": {"transport": "Tcp"}},
+        training={"iterations": 100_000, "optimizer": {"lr": 1e-6}},
+    )
+    job.start()
+    job.wait(lambda: job.iteration >= 45)
+    text = job.call("explain", job.name, "--local").stdout
+    _, why, next_step, *_ = text.splitlines()
+    assert "communicating" in why
+    assert "aggregation.shards" in next_step
+    assert text.count("aggregation.shards") == 1
