@@ -1,9 +1,12 @@
 """Worker pods that are deleted, killed, evicted, out of memory or never started."""
 
+import re
+
 import pytest
 
 from backupsync.kube import names
 from support.api import ApiError, Object, name_of, path_of
+from support.cli import Cli
 from support.fault_injection import FaultInjector
 from support.job import Job, alive, attempt_of, rank_of, uids
 from support.manifest import endless, on_node, worker_template
@@ -81,6 +84,34 @@ def test_training_continues_after_a_single_crash(ns: Namespace) -> None:
     job.wait_until_succeeded()
     rank = next(r for r in job.status["ranks"] if r["rank"] == 0)
     assert (rank["attempt"], rank["crashesTotal"]) == (2, 1)
+
+
+@pytest.mark.full
+@pytest.mark.allow_warnings(*CRASHED_WORKER, "Unschedulable")
+def test_explain_names_the_oom_kill_and_the_missing_node(
+    ns: Namespace, node_label: NodeLabel, cli: Cli
+) -> None:
+    node_label.set("yes")
+    limits = {"resources": {"requests": {"cpu": "10m"}, "limits": {"memory": "700Mi"}}}
+    job = ns.start(
+        "no-node",
+        program={"entrypoint": "linear:Hungry", "args": {"at": 100, "step_seconds": 0.1}},
+        training=endless()["training"],
+        worker={"template": worker_template({"nodeSelector": {node_label.key: "yes"}}, limits)},
+    )
+    job.wait(lambda: len([pod for pod in job.pods("worker") if pod["spec"].get("nodeName")]) == 2)
+    node_label.set(None)  # the replacement cannot be scheduled
+    job.wait(lambda: job.condition("Ready")["reason"] == "Unschedulable")
+
+    explained = cli("explain", job.name).out
+
+    print(explained)
+    how, why, next_step, *_ = explained.splitlines()
+    assert "waiting for room" in how
+    assert "selector" in why
+    assert "700Mi" in why
+    assert "add or free a node" in next_step
+    assert set(re.findall(r"no-node-worker-\d+-\d+", explained)) <= set(map(name_of, job.pods("worker")))
 
 
 @pytest.mark.full
