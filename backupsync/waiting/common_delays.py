@@ -80,7 +80,7 @@ def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]
         yield Finding(cause="data", ratio=ratio, message=message, remedy=_loading_remedy(job, ratio))
     ratio = breakdown.communication_ratio
     if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and not job.is_on_one_host:
-        message = "waiting for the network"
+        message = "exchanging gradients and parameters"
         yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(spec))
     if spec is None:
         return

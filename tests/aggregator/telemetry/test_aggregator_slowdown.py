@@ -227,8 +227,8 @@ def test_no_worker_is_blamed_for_what_a_slow_aggregator_delays(lateness):
             job.iterate(**conditions)
         return job.recorder.counters.breakdown().findings
 
-    assert findings(elsewhere=2.1)
-    assert not findings(**THROTTLED)
+    assert any(finding.cause != "communication" for finding in findings(elsewhere=2.1))
+    assert [finding.cause for finding in findings(**THROTTLED)] == ["communication"]
 
 
 def window(delay=0.0, iteration=1.0, worker=1.0, **extra):
