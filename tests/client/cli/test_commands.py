@@ -244,9 +244,8 @@ def test_explain_gives_conditions_and_the_planners_reasons(call, home):
     assert "decision: worker 0 (attempt 2) waits 3 s (backoff)" in result
     printed = json.loads(call("explain", "digits", "--local", "-o", "json").stdout)
     assert printed["job"] == "digits"
-    *details, decision = result.splitlines()[4:]
-    assert printed["reasons"][:-1] == details
-    assert re.fullmatch(r"[\d-]{10} [\d:]{8} " + re.escape(printed["reasons"][-1]), decision)
+    assert printed["reasons"] == result.splitlines()[4:]
+    assert re.match(r"[\d-]{10} [\d:]{8} UTC decision: ", printed["reasons"][-1])
 
 
 def test_logs_are_those_of_the_newest_attempt_of_a_rank(call, home):

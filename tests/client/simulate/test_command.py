@@ -143,7 +143,7 @@ def test_a_plot_is_drawn(tmp_path):
     path = tmp_path / "rules.svg"
     assert run("persistent", "beyond", *FEW, "--plot", str(path)).exit_code == 0
     drawn = path.read_text()
-    for word in ("ours", "dlrover", "False positives vs. detection delay", "goal", "beyond"):
+    for word in ("ours", "dlrover", "False positives vs. detection delay", "more slow worker"):
         assert word in drawn
 
 

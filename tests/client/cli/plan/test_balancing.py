@@ -12,7 +12,7 @@ from .plan_runs import advice_of, call, pasted, run_with_slowdowns
 
 def reported_advice(run):
     remedies = " ".join(found.remedy for found in from_trace(read_trace(run)).time_breakdown.findings)
-    return "".join(re.findall("Smaller batches.*", remedies))
+    return "".join(re.findall(r"Smaller batches.*?minBatchSize: \d+", remedies))
 
 
 @pytest.mark.parametrize(("backups", "machines"), [(0, 4), (1, 4), (1, 8)])
