@@ -206,7 +206,7 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
         spec = {field: spec[field] for field in _POD_SPEC if field in spec}
         if not spec.get("nodeName") and (volumes := _claim_volumes(resource)):
             spec["volumes"] = volumes
-        if containers := _server_resources(resource):
+        if containers := list(_container_resources(resource)):
             spec["containers"] = containers
         status = {field: status[field] for field in _POD_STATUS if field in status}
     elif kind is WORKLOADS:  # without the pod templates, which the operator wrote itself
@@ -229,13 +229,16 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
     }
 
 
-def _server_resources(pod: Object) -> list[Object]:
-    """Return the container of an aggregator or a shard, with only its name and its resources."""
-    return [
-        {"name": container["name"], "resources": container["resources"]}
-        for container in (pod.get("spec") or {}).get("containers") or ()
-        if container.get("name") in ("aggregator", "shard") and container.get("resources")
-    ]
+def _container_resources(pod: Object) -> Iterator[Object]:
+    """Yield our container with its name and resources. Of the many workers, only the memory limit is used."""
+    for container in (pod.get("spec") or {}).get("containers") or ():
+        name = container.get("name")
+        resources = container.get("resources") or {}
+        memory_limit = (resources.get("limits") or {}).get("memory")
+        if name in ("aggregator", "shard") and resources:
+            yield {"name": name, "resources": resources}
+        elif name in ("worker", "chief") and memory_limit:
+            yield {"name": name, "resources": {"limits": {"memory": memory_limit}}}
 
 
 def _claim_volumes(pod: Object) -> list[Object]:

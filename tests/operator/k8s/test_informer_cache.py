@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from backupsync.kube import names
-from backupsync_operator.k8s.informer_cache import InformerCache
+from backupsync.memory_needs import ContainerMemory
+from backupsync_operator.k8s.informer_cache import InformerCache, strip_unused_fields
 from backupsync_operator.k8s.kinds import JOBS, NODES, PODS, SERVICES, Key
 
 KEY = Key("default", "digits")
@@ -140,3 +141,11 @@ def test_a_late_response_does_not_resurrect_a_deleted_object() -> None:
     assert store.put(PODS, child("p", 2)) == ()
     assert store.owned(PODS, KEY, "uid-1") == {}
     assert store.put(PODS, child("p", 3, uid="its successor")) == (KEY,)
+
+
+@pytest.mark.parametrize("role", ["worker", "chief"])
+def test_a_cached_pod_keeps_the_memory_limit_that_an_oom_kill_is_reported_with(role):
+    container = {"name": role, "image": "i", "resources": {"limits": {"memory": "700Mi", "cpu": "2"}}}
+    cached = strip_unused_fields(PODS, {"metadata": {"name": "p"}, "spec": {"containers": [container]}})
+    assert ContainerMemory.of(cached, role).limit == "700Mi"
+    assert "cpu" not in str(cached)
