@@ -129,10 +129,8 @@ def test_explain_shows_why_a_pod_is_not_running(ns: Namespace, run: Cli) -> None
     def explanation() -> str:
         return run("explain", "stuck").out
 
-    wait(
-        lambda: "pod stuck-worker-0-1 and 1 more: Pending: Unschedulable: " in explanation(),
-        explain=explanation,
-    )
+    wait(lambda: "(pods stuck-worker-0-1, stuck-worker-1-1)" in explanation(), explain=explanation)
+    assert explanation().count("node affinity/selector") == 1
     assert "is waiting for room" in explanation()
     lost = run("logs", "stuck", "--rank", "0")
     assert lost.code == 2

@@ -151,7 +151,8 @@ def _ready(draft: PlanBuilder) -> ConditionValue | None:
         return "True", reasons.SCRIPT_RUNNING, "the job is waiting for the chief to exit"
     ready = draft.kind.readiness(draft)
     if ready is None or not draft.kind.cannot_train(draft):
-        draft.update(last_failure="")
+        if all(map(draft.is_running, draft.needed())):  # the aggregator may not have noticed a loss yet
+            draft.update(last_failure="")
         return ready
     status, reason, message = ready
     cause = f"cause: {draft.status.last_failure}" if draft.status.last_failure else ""

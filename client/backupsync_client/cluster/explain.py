@@ -166,11 +166,14 @@ def status_details(job: Job, now: datetime, leases: Sequence[Lease] | None = Non
 
 
 def _without_unscheduled(job: Job, pods: Sequence[tuple[ReplicaId, Pod]]) -> Sequence[tuple[ReplicaId, Pod]]:
-    """Leave out the pods that have no node if the condition Ready already gives the scheduler's message."""
+    """Leave out the replicas that wait for a node, if the condition Ready already says why."""
     ready = job.condition("Ready")
     if ready is None or ready.reason != reasons.UNSCHEDULABLE:
         return pods
-    return [(replica, pod) for replica, pod in pods if (pod.get("spec") or {}).get("nodeName")]
+    waiting = {
+        (replica.role, replica.rank) for replica, pod in pods if not (pod.get("spec") or {}).get("nodeName")
+    }
+    return [(replica, pod) for replica, pod in pods if (replica.role, replica.rank) not in waiting]
 
 
 def explain_pods(pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:

@@ -6,6 +6,7 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
+from backupsync.lifecycle import plan
 from backupsync.lifecycle.state.descriptions import truncate_middle
 
 from .test_job_time import start_replicas, training
@@ -49,6 +50,14 @@ def test_a_backoff_has_its_end(kind):
     until = max(world.status.group.retry_at, world.status.ranks[1].retry_at if kind == "program" else 0)
     assert until > world.now
     assert f"backs off until {datetime.fromtimestamp(until, UTC):%H:%M:%S} UTC" in ready(world).message
+
+
+def test_the_cause_is_kept_if_the_aggregator_notices_the_loss_after_the_planner():
+    world = training()
+    unaware = world.observe().aggregator
+    world.exit(world.worker(1), 137)
+    observed = structs.replace(world.observe(), aggregator=unaware)
+    assert "out of memory" in plan(world.job, observed, world.status, world.now).status.last_failure
 
 
 def test_the_cause_is_forgotten_once_the_job_trains_again():
