@@ -1,7 +1,7 @@
 """Adds up the `Waiting` lines of a run, and selects the findings that are worth reporting."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -124,10 +124,13 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
             for finding in self.findings
         ]
 
-    def lines(self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0) -> list[str]:
-        """Return the account and the findings, for a terminal."""
+    def lines(
+        self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0, omit: Collection[Finding] = ()
+    ) -> list[str]:
+        """Return the account and the findings, for a terminal. Those in `omit` count, but are not listed."""
         lines = [describe_shares(self.shares(restart_ratio, repeated_ratio))]
-        for finding in self.scaled_findings(restart_ratio, repeated_ratio):
+        listed = structs.replace(self, findings=tuple(f for f in self.findings if f not in omit))
+        for finding in listed.scaled_findings(restart_ratio, repeated_ratio):
             lines.append(f"{finding_percent(finding.ratio):>5} {finding.message}")
             if note := hidden_note(finding):
                 lines.append(f"      {note}")

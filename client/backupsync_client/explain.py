@@ -1,6 +1,6 @@
 """The text of `backupsync explain`, for a local job and for one on a cluster."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -13,7 +13,7 @@ from backupsync.reasons import groups
 from backupsync.spec.job import KIND
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.status_fields import Chief, Member, Progress, Shard
-from backupsync.waiting.totals import TimeBreakdown
+from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import straggler_text
 from backupsync_client.formatting import explain_hang, job_time_lines, rule_text
 from backupsync_client.job_details import JobDetails
@@ -59,19 +59,16 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
     """Return what is unusual now, without what the answer has said."""
     job = details.job
     breakdown = details.breakdown
-    if breakdown is not None:
-        findings = tuple(finding for finding in breakdown.findings if not answer.is_repeated_by(finding))
-        breakdown = structs.replace(breakdown, findings=findings)
+    findings = breakdown.findings if breakdown is not None else ()
+    stated = [finding for finding in findings if answer.is_repeated_by(finding)]
     conditions = [c for c in job.conditions if not is_normal(c, is_local=details.local is not None)]
     if any(isinstance(fact, Member) for fact in answer.covers):  # this condition only names the slow workers
         conditions = [condition for condition in conditions if condition.type != "StragglersPresent"]
     conditions = [condition for condition in conditions if not answer.is_repeated_by(condition)]
-    lines = [*_about_the_status(details), *_about_the_job(details, breakdown, conditions)]
+    lines = [*_about_the_status(details), *_about_the_job(details, breakdown, conditions, stated)]
     lines += [f"{r.reason}: {r.message}" for r in job.remarks if not answer.is_repeated_by(r)]
     if not job.finished:
-        named = {
-            rank for finding in (details.breakdown or TimeBreakdown()).findings for rank in finding.ranks
-        }
+        named = {rank for finding in findings for rank in finding.ranks}
         slow = (w for w in job.ranks if w.verdict in SLOW_VERDICTS and not answer.is_repeated_by(w))
         lines += _health_lines(worker for worker in slow if job.ddp or worker.rank not in named)
     lines += details.notes
@@ -107,10 +104,13 @@ def _about_the_status(details: JobDetails) -> Iterator[str]:
 
 
 def _about_the_job(
-    details: JobDetails, breakdown: TimeBreakdown | None, conditions: Iterable[Condition]
+    details: JobDetails,
+    breakdown: TimeBreakdown | None,
+    conditions: Iterable[Condition],
+    stated: Collection[Finding] = (),
 ) -> Iterator[str]:
     job = details.job
-    yield from job_time_lines(job.job_time, breakdown, job.straggler_rule)
+    yield from job_time_lines(job.job_time, breakdown, job.straggler_rule, omit=stated)
     for condition in conditions:
         message = f": {condition.message}" if condition.message else ""
         name = f"{condition.type}={condition.status} ({condition.reason})"

@@ -1,7 +1,7 @@
 """Formats times, counts and metrics for display."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 
 from backupsync.control_api import AggregatorStatus, ChiefStatus
@@ -9,7 +9,7 @@ from backupsync.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync.status_fields import AppliedRule, JobTime, TrainingMetrics
 from backupsync.waiting.time_shares import describe_shares
-from backupsync.waiting.totals import TimeBreakdown
+from backupsync.waiting.totals import Finding, TimeBreakdown
 
 _MAX_EXACT = 1e12
 """Integers below this are shown with all digits."""
@@ -124,11 +124,14 @@ def lost_ratios(time: JobTime | None) -> tuple[float, float]:
 
 
 def job_time_lines(
-    time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None
+    time: JobTime | None,
+    breakdown: TimeBreakdown | None,
+    rule: AppliedRule | None,
+    omit: Collection[Finding] = (),
 ) -> Iterator[str]:
-    """Yield the account of a job's time, its findings, and what Enforce would have saved."""
+    """Yield the account of time, its findings other than `omit`, and what Enforce would have saved."""
     if breakdown is not None:
-        yield from map(printable, breakdown.lines(*lost_ratios(time)))
+        yield from map(printable, breakdown.lines(*lost_ratios(time), omit=omit))
     elif (
         time is not None
         and time.slow_worker_seconds + time.restart_seconds + time.repeated_seconds >= _MIN_SHOWN_SECONDS

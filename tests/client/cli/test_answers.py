@@ -104,6 +104,7 @@ def test_a_slow_worker_and_its_remedy_are_stated_once():
     shown = job(named, timeBreakdown=SLOW, last_worker=slow)
     text = "\n".join(explained(shown))
     assert text.count("times slower") == text.count("worker 2") == text.count(FINDING["remedy"]) == 1
+    assert "% waiting for slow workers" in text
     assert not any(word in text for word in ("rank", "BreakEven"))
     assert "BreakEven" in "\n".join(explained(shown, everything=True))
 
