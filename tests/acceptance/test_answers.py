@@ -92,5 +92,4 @@ def test_the_iterations_that_a_lost_aggregator_takes_with_it_are_reported(jobs):
     events = read_events(job.home.events_file)
     (message,) = [event.message for event in events if event.reason == "TrainingResumed"]
     assert int(re.search(r"the beginning; (\d+) iterations", message)[1]) >= 40
-    assert "1 crash of the aggregator" in job.output
     assert "repeating lost iterations" in "\n".join(answer(job))

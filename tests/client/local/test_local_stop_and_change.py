@@ -30,7 +30,7 @@ def test_an_interrupted_job_resumes_to_an_identical_result(jobs):
     job.interrupt()
     assert job.finish() == 130, job.explain()
     assert f"resume with `backupsync run {job.manifest} --state-dir {job.state}`" in job.output
-    assert f"will resume at iteration {job.report['iterations']:,}\n" in job.output
+    assert "and lose" not in job.output
     job.wait_until_nothing_is_left()
     assert job.run() == 0, job.explain()
     assert "resuming from its latest checkpoint" in job.output

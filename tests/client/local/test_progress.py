@@ -471,3 +471,18 @@ def test_the_summary_names_no_model_of_an_earlier_run(tmp_path, phase):
     console = Console(file=io.StringIO(), width=500, record=True)
     console.print(render_summary(ending))
     assert ("model.safetensors" in console.export_text()) == (phase == "Succeeded")
+
+
+def test_the_summary_counts_the_aggregators_crashes():
+    stored = JobStatus(phase="Succeeded")
+    history = structs.replace(stored.aggregator.history, crashes=1, crashes_total=1)
+    status = structs.replace(
+        stored, aggregator=structs.replace(stored.aggregator, attempt=2, history=history)
+    )
+    ending = RunSummary(
+        job=snapshot().job, status=status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
+        logs="l", go_on="",
+    )  # fmt: skip
+    console = Console(file=io.StringIO(), width=120, record=True)
+    console.print(render_summary(ending))
+    assert "1 crash of the aggregator" in console.export_text()
