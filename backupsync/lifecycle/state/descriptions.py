@@ -54,8 +54,9 @@ def truncate_middle(text: str, longest: int) -> str:
 
 
 def summarize_cause(message: str) -> str:
-    """Return as much of a failure's message as the job's status keeps."""
-    return truncate_middle(first_and_last_line(message), _CAUSE_LENGTH)
+    """Shorten a failure's message for the job's status. The cause comes first, except in a traceback."""
+    cut = truncate_middle if "\n" in message.strip() else shorten
+    return cut(first_and_last_line(message), _CAUSE_LENGTH)
 
 
 def describe_size(workers: int, backups: int) -> str:

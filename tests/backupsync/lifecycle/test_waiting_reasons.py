@@ -7,7 +7,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.lifecycle import plan
-from backupsync.lifecycle.state.descriptions import truncate_middle
+from backupsync.lifecycle.state.descriptions import summarize_cause, truncate_middle
 
 from .test_job_time import start_replicas, training
 
@@ -76,3 +76,9 @@ def test_a_long_message_is_not_cut_inside_a_word(longest):
     assert len(shortened) <= longest
     assert set(shortened.split()) <= {*words, "…"}
     assert shortened.endswith("word99")
+
+
+def test_a_long_cause_keeps_its_beginning_and_a_traceback_its_error():
+    fact = "worker 0 (attempt 1) on node node1 crashed: exit code 137, which usually means out of memory"
+    assert summarize_cause(f"{fact}; {'more words ' * 50}").startswith(fact)
+    assert summarize_cause(f"{'more words ' * 50}\n  File train.py\nKeyError: 7").endswith("KeyError: 7")
