@@ -105,7 +105,6 @@ def test_explain_names_the_oom_kill_and_the_missing_node(
 
     explained = cli("explain", job.name).out
 
-    print(explained)  # shown if the test fails
     how, why, next_step, *_ = explained.splitlines()
     assert "waiting for room" in how
     assert "selector" in why

@@ -12,7 +12,7 @@ from backupsync_client.job_types import Event, Remark
 
 from .test_overview import FINDING, PAST, SLOW, SUCCEEDED, facts_of, job
 
-NOW = datetime.now(UTC)
+NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 LOADING = {"cause": "data", "ratio": 0.6, "message": "all wait for data", "remedy": "set loader.workers: 3"}
 CAUSE = (
     "worker 2 (attempt 1) on node n1 crashed: exit code 137, which usually means out of memory; "
@@ -27,7 +27,8 @@ NO_NODE = (
 
 
 def explained(shown, events=(), everything=False):
-    return explain(facts_of(shown, "--local", events), everything=everything)
+    details = structs.replace(facts_of(shown, "--local", events), now=NOW)
+    return explain(details, everything=everything)
 
 
 def event(minutes_ago, reason, message, about="BackupSyncJob/first-job"):
