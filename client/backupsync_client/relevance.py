@@ -14,6 +14,8 @@ from backupsync_client.job_types import Condition
 
 SLOW_VERDICTS: Final = ("Slow", "Straggler", "Recovering")
 """The rule for stragglers matters only while a worker has one of these."""
+_MIN_REMEDY_SHARE: Final = 0.05
+"""Healthy workers on a busy machine wait for each other this much, and no setting would help them."""
 _NORMAL_STATUS: Final = {
     "Suspended": "False",
     "Succeeded": "False",
@@ -54,6 +56,17 @@ def is_about_a_machine(finding: Finding) -> bool:
     return finding.cause in SLOW_MACHINE or finding.cause == "push"
 
 
+def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
+    """Return the breakdown of an ended job, without the remedies that would gain its next run too little."""
+    findings = (
+        finding
+        if is_about_a_machine(finding) or finding.ratio + finding.hidden_ratio >= _MIN_REMEDY_SHARE
+        else structs.replace(finding, remedy="")
+        for finding in breakdown.findings
+    )
+    return structs.replace(breakdown, findings=tuple(findings))
+
+
 def current_breakdown(
     breakdown: TimeBreakdown | None, workers: Sequence[Member], *, has_ended: bool = False
 ) -> TimeBreakdown | None:
@@ -63,6 +76,8 @@ def current_breakdown(
     """
     if breakdown is None:
         return None
+    if has_ended:
+        breakdown = without_minor_remedies(breakdown)
     renewed_ranks = {worker.rank for worker in workers if worker.attempt > 1 or worker.restarts}
     attempts = {worker.rank: worker.attempt for worker in workers}
     is_any_slow = any(

@@ -145,6 +145,14 @@ def test_a_loss_that_has_ended_with_a_resume_needs_no_remedy():
     assert "nothing to do" in next_step
 
 
+@pytest.mark.parametrize(("ratio", "has_remedy"), [(0.049, False), (0.05, True)])
+def test_an_ended_job_gets_no_remedy_for_a_minor_cause(ratio, has_remedy):
+    breakdown = {"findings": [LOADING | {"ratio": ratio, "ranks": [0, 1]}]}
+    text = "\n".join(explained(job(SUCCEEDED, state="Succeeded", timeBreakdown=breakdown)))
+    assert LOADING["message"] in text
+    assert (LOADING["remedy"] in text) == has_remedy
+
+
 def test_a_success_is_stated_once():
     assert "\n".join(explained(job(SUCCEEDED, state="Succeeded"))).count(SUCCEEDED[3]) == 1
 

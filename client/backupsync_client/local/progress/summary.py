@@ -25,7 +25,7 @@ from backupsync_client.job_types import Job
 from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
-from backupsync_client.relevance import current_breakdown
+from backupsync_client.relevance import current_breakdown, without_minor_remedies
 from backupsync_client.status_view import WrappedFields, device_line, heading, render_job_time
 
 _ROWS = 40
@@ -63,7 +63,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
         parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
         parts += _missing_workers(summary.report)
         breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks)
-        parts += render_job_time(time, breakdown, rule)
+        parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule)
         backups = summary.report.final_backups
         balanced = any(worker.batch_size for worker in summary.report.workers)  # such a job skips no passes
         ddp = summary.report.ddp
