@@ -343,7 +343,7 @@ def _from_loss(loss: Loss, job: Job) -> Answer:
     causes = {finding.cause for finding in loss.findings}
     answer = Answer(_SLOWER, loss.description, loss.remedy, loss.findings)
     for warning in job.remarks:
-        covers = (*loss.findings, warning)
+        covers: tuple[Finding | Remark, ...] = (*loss.findings, warning)
         if warning.reason == reasons.CHECKPOINTS_SLOW and CAUSE_OF_PART["checkpoints"] in causes:
             return answer._replace(covers=covers)
         if warning.reason == reasons.EXCHANGE_BOTTLENECK and CAUSE_OF_PART["communication"] in causes:
