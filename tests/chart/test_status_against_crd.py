@@ -117,7 +117,14 @@ REPLICAS = tuple(
 
 VERDICTS = tuple(
     WorkerHealth(
-        rank=rank, attempt=1, state="Straggler", ratio=2.8, cause="compute", reason="slow", lost_seconds=130.0
+        rank=rank,
+        attempt=1,
+        state="Straggler",
+        ratio=2.8,
+        cause="compute",
+        reason="slow",
+        lost_seconds=130.0,
+        decision="it is replaced after the current move",
     )
     for rank in range(N)
 )
