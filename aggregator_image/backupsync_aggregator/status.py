@@ -367,7 +367,7 @@ def _with_earlier_counts(
         total = counters.ranks.get(rank, RankOutcomes())
         totals = {
             "accepted": total.accepted,
-            "dropped": total.dropped,
+            "dropped": total.dropped + total.unfinished,
             "refused": total.refused + total.not_finite,
         }
         first_counts = {

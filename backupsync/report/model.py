@@ -47,6 +47,7 @@ class WorkerReport(Struct, frozen=True, kw_only=True):
     rank: int
     accepted: int
     dropped: int
+    """Late, unreadable, or still in progress when the worker was lost or the job ended."""
     refused: int
     attempts: int = 1
     """Highest attempt that sent a gradient."""

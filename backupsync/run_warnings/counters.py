@@ -52,6 +52,8 @@ class RankOutcomes(Struct, omit_defaults=True):
     accepted: int = 0
     dropped: int = 0
     """Late or abandoned."""
+    unfinished: int = 0
+    """Dropped because the worker was lost or the job ended. The warnings ignore these."""
     not_finite: int = 0
     refused: int = 0
     """Refused for any other reason."""
@@ -288,6 +290,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
 
     def _gradient(self, line: Gradient) -> None:
         if line.reason in _NOT_COMPUTED:
+            if line.outcome == "dropped":
+                self.ranks.setdefault(line.rank, RankOutcomes()).unfinished += 1
             return
         outcomes = self.ranks.setdefault(line.rank, RankOutcomes())
         outcomes.batch_size = line.batch_size or None

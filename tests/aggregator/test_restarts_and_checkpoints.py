@@ -58,6 +58,25 @@ def test_a_resumed_job_continues_from_its_checkpoint_and_repeats_no_finished_tic
     assert times == sorted(times)
 
 
+def test_the_status_counts_the_dropped_gradients_as_the_trace_does(start, join, tmp_path):
+    out = str(tmp_path / "out")
+    first = start(SPARE, checkpoint_directory=out)
+    peers = [join(first, rank) for rank in range(2)]
+    train(peers, 1)
+    for peer in peers:
+        peer.assigned()  # still in progress when the job stops
+    assert first.stop() == 0
+    second = start(SPARE, checkpoint_directory=out, epoch=2)
+    peers = [join(second, rank) for rank in range(2)]
+    train(peers, 5)
+    assert {peer.await_leave().why for peer in peers} == {"succeeded"}
+    status = second.until_status(lambda s: s.phase == "Succeeded", "success")
+    assert second.stop() == 0
+    gradients = [line for line in read_trace(tmp_path / "trace.jsonl") if isinstance(line, Gradient)]
+    assert sorted(line.rank for line in gradients if line.outcome == "dropped") == [0, 1]
+    assert [member.dropped for member in status.members] == [1, 1]
+
+
 def test_checkpoints_are_written_by_time(start, join, tmp_path):
     by_time = {"training": {"iterations": 6}, "checkpoint": {"everyIterations": None, "everySeconds": 1e-9}}
     aggregator = start(by_time, checkpoint_directory=str(tmp_path / "out"))

@@ -108,11 +108,16 @@ def test_adaptive_wait_is_recommended_only_from_enough_samples_of_long_steps(sam
     assert bool(warnings_for(counters, RunContext(over=True, could_set=("adaptiveWait",)))) == warns
 
 
-@pytest.mark.parametrize("reason", ["ended", "not-live", "unasked"])
-def test_gradients_that_were_never_computed_are_not_counted(run, reason):
+@pytest.mark.parametrize(
+    ("outcome", "reason", "unfinished"),
+    [("dropped", "ended", 1), ("dropped", "not-live", 1), ("refused", "unasked", 0)],
+)
+def test_gradients_that_were_never_computed_are_counted_apart(run, outcome, reason, unfinished):
     before = run.counters.dump()
-    run.gradient(1, "dropped", reason, loss=None)
-    assert run.counters.dump() == before
+    run.gradient(1, outcome, reason, loss=None)
+    after = run.counters.dump()
+    assert after["ranks"]["1"].pop("unfinished", 0) == unfinished
+    assert after == before
 
 
 def test_a_mini_batch_that_is_left_out_is_named_with_its_error(run):
