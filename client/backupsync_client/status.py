@@ -119,7 +119,7 @@ def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
 
 
 def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
-    """Return the workers by rank. Replaced workers are shown only if there are no others."""
+    """Return the workers by rank. A replaced worker is shown until its successor has joined."""
     slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
     slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
     rows = []
@@ -130,7 +130,8 @@ def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[Worker
         rows.append(row)
     if status.skipped_ratio is not None:  # a DDP worker is fenced when its script ends
         return [structs.replace(row, state="Finished") if row.state == "Fenced" else row for row in rows]
-    return [row for row in rows if row.state != "Fenced"] or rows
+    current_ranks = {row.rank for row in rows if row.state != "Fenced"}
+    return [row for row in rows if row.state != "Fenced" or row.rank not in current_ranks]
 
 
 def _shard_rows(details: JobDetails) -> list[ShardRow]:

@@ -123,6 +123,11 @@ def test_attempts_are_shown_once_there_is_more_than_one():
     assert "…" not in text
 
 
+def test_a_worker_keeps_its_row_until_its_replacement_has_joined():
+    text = drawn(snapshot(member(0), member(1, state="Fenced", accepted=77)), 80)
+    assert re.search(r"1 +fenced .* 77 ", text)
+
+
 def test_replacements_take_the_rows_of_fenced_attempts():
     text = drawn(snapshot(member(0, state="Fenced"), member(0, attempt=2)), 80)
     assert "fenced" not in text
