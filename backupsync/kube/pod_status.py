@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.lifecycle.types import Role
 from backupsync.runtime.crash_output import strip_module_list
-from backupsync.runtime.logs import as_text
+from backupsync.runtime.logs import as_text, without_routine_lines
 
 Status = Mapping[str, Any]
 
@@ -76,8 +76,9 @@ def has_started(container: Status) -> bool:
 
 
 def termination_message(terminated: Status) -> str:
-    """Return a container's termination message as text. It may be the end of a JSON log."""
-    return strip_module_list(as_text(str(terminated.get("message") or ""))).strip()
+    """Return a container's termination message as text. It may be the end of its log, as text or JSON."""
+    message = without_routine_lines(str(terminated.get("message") or ""))
+    return strip_module_list(as_text(message)).strip()
 
 
 def node_restarted(pod: Mapping[str, Any], name: str) -> bool:

@@ -14,6 +14,8 @@ _CUT_RECORD: Final = re.compile(r'(?:"(?:role|job|rank|attempt|epoch|process)": 
 """The end of one of our JSON lines."""
 _CUT_FIELD: Final = re.compile(r'(?:.*"(?:message|traceback)": ")?((?:[^"\\]|\\.)*)"(?:, "role": .*)?\}')
 """The same, if it still contains part of the message or the traceback."""
+_ROUTINE_LINE: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
+"""Begins a line of our text log that has the level INFO."""
 
 
 def printable(text: str) -> str:
@@ -41,6 +43,17 @@ def as_text(log: str, prefix: str = "") -> str:
         else:
             lines.append(line)
     return "\n".join(lines)
+
+
+def without_routine_lines(log: str) -> str:
+    """Return a log, as text or JSON, without its lines of the level INFO, which explain no exit."""
+    return "\n".join(line for line in log.split("\n") if not _is_routine(line))
+
+
+def _is_routine(line: str) -> bool:
+    if (record := _record(line)) is not None:
+        return record.get("level") == "INFO" and not record.get("traceback")
+    return _ROUTINE_LINE.match(line) is not None
 
 
 def _record(line: str) -> dict[str, object] | None:

@@ -77,7 +77,11 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     if replica.exit is ExitKind.OUT_OF_MEMORY and out_of_memory_line(text):
         return f"{text}; {memory_remedy(replica, memory_advice)}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:
-        remedy = f"exit code 137, which usually means out of memory; {memory_remedy(replica, memory_advice)}"
+        is_certain = replica.reason == "OOMKilled"
+        cause = (
+            "out of memory (OOMKilled)" if is_certain else "exit code 137, which usually means out of memory"
+        )
+        remedy = f"{cause}; {memory_remedy(replica, memory_advice)}"
         return f"{remedy}; {text}" if text else remedy
     signal = killed_by(replica.exit_code)
     if signal and not text.startswith(PROGRAM_EXITED):

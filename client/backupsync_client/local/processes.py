@@ -17,7 +17,7 @@ from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_module_list, summarize_crash
 from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of
-from backupsync.runtime.logs import as_text, printable
+from backupsync.runtime.logs import as_text, printable, without_routine_lines
 from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.termination_message import MAX_BYTES
 from backupsync_client.local.chief_output import ChiefOutput, OutputCopier
@@ -33,8 +33,6 @@ _CHAINED = (
     "The above exception was the direct cause of the following exception:",
 )
 _ERROR = re.compile(r"^[\d:.]+ (?:ERROR|CRITICAL) (?:worker|chief|aggregator|shard|log)[^:]*: ", re.MULTILINE)
-_INFO = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
-"""Begins a routine line of our own log, which explains no exit."""
 _FALLBACK_LINES = 5
 FROZEN_SECONDS = 30.0
 """A process that has been stopped (SIGSTOP) for this long counts as frozen."""
@@ -51,7 +49,7 @@ def error_output(text: str) -> str:
         return text[_first_of_chain(text, start) :]
     if errors:
         return text[errors[-1].end() :]
-    return "\n".join(line for line in text.splitlines()[-_FALLBACK_LINES:] if not _INFO.match(line))
+    return without_routine_lines("\n".join(text.splitlines()[-_FALLBACK_LINES:]))
 
 
 class ErrorShortener:

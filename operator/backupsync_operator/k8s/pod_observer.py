@@ -253,7 +253,8 @@ def _normalize_reason(waiting: pod_status.WaitingReason) -> pod_status.WaitingRe
 
 
 def _exit_message(code: int, reason: str) -> str:
-    return f"exit code {code} ({reason})" if reason and reason not in ("Error", "Completed") else ""
+    """Give the kubelet's reason if it says more than the exit code and its kind do."""
+    return "" if reason in ("", "Error", "Completed", "OOMKilled") else f"exit code {code} ({reason})"
 
 
 class PodEvents:

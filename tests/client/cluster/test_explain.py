@@ -343,7 +343,7 @@ def test_pods_of_an_earlier_job_and_their_late_events_are_left_out(client, fake)
 @pytest.mark.parametrize(
     ("code", "message", "expected"),
     [
-        (1, '{"level": "INFO", "message": "joined"}\n', "Error (exit code 1): joined"),
+        (1, '{"level": "ERROR", "message": "no data"}\n', "Error (exit code 1): no data"),
         (
             1,
             '{"job":"d","uid":"u","epoch":1,"phase":"Failed","message":"diverged"}',

@@ -8,6 +8,7 @@ import pytest
 
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.kube.names import pod_name, replica_labels
+from backupsync.lifecycle.state.descriptions import describe_exit
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.logs import formatter
@@ -391,7 +392,7 @@ def test_a_json_log_becomes_text_wherever_the_kubelet_truncated_it():
     lines = formatter("json", "worker", {"job": "digits", "rank": 1, "attempt": 2})
     error = (ValueError, ValueError('a "bad"\nbatch'), None)
     first, second, third = (
-        lines.format(logging.LogRecord("x", logging.INFO, "", 0, text, (), raised))
+        lines.format(logging.LogRecord("x", logging.WARNING, "", 0, text, (), raised))
         for text, raised in (('read "a.csv"', None), ("failed", error), ("joined", None))
     )
     whole = replica_of(pod(terminated(137, message=f"{first}\n{second}\nplain {{}}\n"))).message
@@ -401,6 +402,16 @@ def test_a_json_log_becomes_text_wherever_the_kubelet_truncated_it():
             message = replica_of(pod(terminated(137, message=f"{line[cut:]}\n{third}"))).message
             assert message.endswith("joined")
             assert not re.search(r'": |}|\\n', message), line[cut:]
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_a_routine_log_line_is_not_given_as_the_cause_of_a_kill(log_format):
+    lines = formatter(log_format, "worker", {"job": "digits", "rank": 1, "attempt": 2})
+    joined = lines.format(logging.LogRecord("x", logging.INFO, "", 0, "joined", (), None))
+    assert replica_of(pod(terminated(137, message=f"loading part 7\n{joined}\n"))).message == "loading part 7"
+    killed = replica_of(pod(terminated(137, reason="OOMKilled", message=joined)))
+    assert describe_exit(killed).endswith("give it more memory")
+    assert describe_exit(killed).count("OOMKilled") == 1
 
 
 def test_a_sidecar_that_never_started_is_named_and_keeps_the_pod():
