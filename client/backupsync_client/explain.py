@@ -15,7 +15,7 @@ from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.status_fields import Chief, Member, Progress, Shard
 from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import straggler_text
-from backupsync_client.formatting import explain_hang, job_time_lines, rule_text
+from backupsync_client.formatting import explain_hang, job_time_lines, rule_text, without_repeated_ending
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Condition, Decision, Event, Job
 from backupsync_client.overview import Answer, answer_for, overview
@@ -73,7 +73,12 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
         lines += _health_lines(worker for worker in slow if job.ddp or worker.rank not in named)
     lines += details.notes
     said = [answer.why, *lines]
-    lines += explain_events([event for event in _current_events(details) if not _is_duplicate(event, said)])
+    events = [event for event in _current_events(details) if not _is_duplicate(event, said)]
+    last_whole_line = answer.why
+    for line in explain_events(events):
+        lines.append(without_repeated_ending(line, last_whole_line))
+        if lines[-1] == line:
+            last_whole_line = line
     return lines
 
 

@@ -20,6 +20,8 @@ _MIN_SHOWN_SECONDS = 1.0
 """`clock` would show a shorter time as 0:00."""
 _MAX_METRICS = 8
 """Maximum number of metrics in a line."""
+_MIN_REPEATED_LENGTH = 60
+"""A shorter ending of a message is quicker to read again than to look up."""
 _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
 """A word with the spaces before it. A command in backticks is one word, so that it can be copied."""
 _CONTINUATION = " " * len("next: ")
@@ -199,3 +201,13 @@ def age(since: datetime | None, now: datetime) -> str:
         if seconds >= 2 * size:
             return f"{seconds // size}{unit}"
     return f"{seconds}s"
+
+
+def without_repeated_ending(message: str, earlier: str) -> str:
+    """Refer to `earlier` for the clauses with which both messages end, such as a cause and its remedy."""
+    clauses = message.split("; ")
+    for kept in range(1, len(clauses)):
+        ending = "; ".join(clauses[kept:])
+        if len(ending) >= _MIN_REPEATED_LENGTH and earlier.endswith(ending):
+            return "; ".join([*clauses[:kept], "the rest is as above"])
+    return message

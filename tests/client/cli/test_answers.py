@@ -175,6 +175,20 @@ def test_a_job_without_a_node_says_what_it_lacks_and_why_it_needs_a_new_pod():
     assert "worker 2 (now pod first-job-worker-2-5): 1 crash" in rest
 
 
+def test_events_do_not_repeat_a_cause_that_stands_above_them():
+    remedy = "lower spec.training.batchSize, raise spec.training.accumulate, or give it more memory"
+    other_remedy = "correct the script, which has raised an exception in its first step"
+    lacks_room = ("Ready", "False", "Unschedulable", f"worker 2 is pending; cause: out of memory; {remedy}")
+    events = [
+        event(0, "WorkerReplaced", f"worker {rank} crashed; {ending}")
+        for rank, ending in enumerate((remedy, other_remedy, other_remedy))
+    ]
+    text = "\n".join(explained(job(lacks_room), events))
+    assert all(f"worker {rank} crashed" in text for rank in range(3))
+    assert text.count(remedy) == text.count(other_remedy) == 1
+    assert "as above" not in "\n".join(explained(job(lacks_room), events, everything=True))
+
+
 def test_old_events_are_left_out_and_the_others_are_dated():
     events = [
         event(30, "FailedMount", "unbound claims", "Pod/first-job-worker-0-1"),

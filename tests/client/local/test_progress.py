@@ -390,6 +390,18 @@ def test_plain_progress_prints_on_a_phase_change_but_not_on_every_reconcile():
     ]
 
 
+@pytest.mark.parametrize(("later", "length", "times_shown"), [(60, 60, 1), (61, 60, 2), (60, 59, 2)])
+def test_a_long_cause_of_several_crashes_is_shown_once(later, length, times_shown):
+    out = io.StringIO()
+    progress = PlainProgress(out)
+    cause = "cause: out of memory; lower the batch size".ljust(length, "!")
+    for rank, at in enumerate((0.0, later)):
+        message = f"worker {rank} crashed; {cause}"
+        progress.show_event(Event(at=at, kind="Warning", reason="WorkerReplaced", message=message))
+    assert "worker 1 crashed; " in out.getvalue()
+    assert out.getvalue().count(cause) == times_shown
+
+
 def test_identical_error_output_is_shown_once():
     out = io.StringIO()
     progress = PlainProgress(out)

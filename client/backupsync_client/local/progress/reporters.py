@@ -23,6 +23,7 @@ from backupsync_client.formatting import (
     metrics_text,
     number,
     skipping_text,
+    without_repeated_ending,
 )
 from backupsync_client.local.events import Event, Snapshot
 from backupsync_client.local.job_kinds import kind_of
@@ -35,6 +36,8 @@ _ANNOUNCED = frozenset({"Stopping", "Suspended"})
 _ROUTINE = frozenset({"Started", "Exited"})
 _STARTING_SECONDS = 15.0
 """The pause between two lines about a start, which takes about this long on a laptop."""
+_REPEAT_SECONDS = 60.0
+"""After this time, a warning may have scrolled out of view, so the next one is printed in full."""
 _OTHER_LINES = 12
 """Lines of the view other than worker rows."""
 
@@ -56,12 +59,35 @@ class TracebackDeduplicator:
         return event
 
 
+class _CauseDeduplicator:
+    """Shows a cause and its remedy only once when several workers crash with it within a short time."""
+
+    def __init__(self) -> None:
+        self._last_whole_by_reason: dict[str, Event] = {}
+
+    def shorten(self, event: Event) -> Event:
+        """Return the event, without the end of its message if a recent warning of its kind had it too."""
+        if event.kind != "Warning":
+            return event
+        earlier = self._last_whole_by_reason.get(event.reason)
+        if earlier is not None and event.at - earlier.at <= _REPEAT_SECONDS:
+            message = without_repeated_ending(event.message, earlier.message)
+            if message != event.message:
+                return msgspec.structs.replace(event, message=message)
+        self._last_whole_by_reason[event.reason] = event
+        return event
+
+
 class _Reporter(Display):
     """Makes a display an observer of a local job."""
 
     @cached_property
     def _tracebacks(self) -> TracebackDeduplicator:
         return TracebackDeduplicator()
+
+    @cached_property
+    def _causes(self) -> _CauseDeduplicator:
+        return _CauseDeduplicator()
 
     @cached_property
     def _output(self) -> OutputPrinter:
@@ -84,7 +110,7 @@ class _Reporter(Display):
         shortened = self._tracebacks.shorten(event)
         if event.role == "worker" and shortened != event:
             return  # the planner's event about this exit names the worker and the error too
-        self.add_event(event_line(shortened), warning=event.kind == "Warning")
+        self.add_event(event_line(self._causes.shorten(shortened)), warning=event.kind == "Warning")
 
 
 class LiveProgress(LiveDisplay, _Reporter):
